@@ -14,7 +14,14 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from allsource.client.consuming.consumer import Consumer, handled_position, has_start, is_releasing, release
+from allsource.client.consuming.consumer import (
+    Consumer,
+    handled_position,
+    has_start,
+    is_delayed,
+    is_releasing,
+    release,
+)
 from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Options
@@ -76,6 +83,7 @@ class HostedMember:
         self._consumer = Consumer(access, options, self.batches.handle)
         self._consumer.member = name
         store.feed.handled = partial(handled_position, self._consumer)
+        store.feed.is_delayed = partial(is_delayed, self._consumer)
         self._now = asyncio.get_running_loop().time
         self.renew()
         self._work = asyncio.create_task(self._consume())

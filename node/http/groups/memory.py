@@ -9,6 +9,10 @@ No member may wait for memory that only its own progress frees. So a member with
 one. An ordered member needs a page of every partition before it delivers anything, and therefore waits only
 while it has none. Members are charged at most three eighths of the budget even then, because subscriptions
 stop at half of it, and the requests that settle events need the rest.
+
+A page in backoff is not freed by the worker's progress either, and must not hold up other partitions. A
+member that has only such pages *borrows* its next one from a reserve of an eighth of the budget. Its own
+loans count twice, so that a worker that fails at every event leaves half of the reserve to the others.
 """
 
 from __future__ import annotations
@@ -18,6 +22,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
+from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Options
 from allsource.client.consuming.prefetch import size_of
 from allsource.node.admission.pipeline import UserAdmission
@@ -35,6 +40,8 @@ class MemberMemory(ConnectionContext):
     def __init__(self, context: ConnectionContext) -> None:
         self._budget, self._work = context.budget, context.work
         self._held = self._charged = 0
+        self.lent = 0
+        """The bytes of the pages that members have borrowed."""
 
     async def work(self, size: int, run: Callable[[], _T]) -> _T:
         return await self._work(size, run)
@@ -59,6 +66,10 @@ class MemberMemory(ConnectionContext):
             else total < bytes_max // 2 and self._held < bytes_max // 4
         )
 
+    def can_lend(self, borrowed: int) -> bool:
+        """Whether a member that has borrowed this many bytes may borrow another page."""
+        return self.lent + borrowed < self._budget.bytes_max // 8
+
     def has_room_for_ordered(self) -> bool:
         """Whether an ordered member may start to read."""
         return max(self._budget.total, self._held) < self._budget.bytes_max // 2
@@ -80,10 +91,16 @@ class MemberFeed(ServiceFeed):
         self._needs_all_partitions = options.ordered
         self.handled: Callable[[int], int | None] = lambda partition: None
         """The position up to which a partition is handled; None if the member does not hold it."""
+        self.is_delayed: Callable[[int], bool] = lambda partition: False
+        """Whether a partition's events wait for a backoff."""
         self._pages: dict[int, dict[int, int]] = {}
         """The sizes of the charged pages, by partition and by the position of their last event."""
+        self._borrowed: dict[tuple[int, int], int] = {}
+        """The sizes of those that are borrowed, by the same two keys."""
         self._waiting: dict[asyncio.Event, int] = {}
         """The reads that wait for room, with their partitions."""
+        self._log = LOG.get()
+        self._has_warned = False
 
     async def follow(
         self,
@@ -106,11 +123,16 @@ class MemberFeed(ServiceFeed):
             del span
             span = await self._with_room(partition, partial(follow, waits=False))
         if span.events and not self.closing:
-            pages, last = self._pages.setdefault(partition, {}), span.events[-1].position
-            size = sum(map(size_of, span.events))
-            self.memory.hold_ahead(size - pages.get(last, 0))  # an ordered reader can get a page twice
-            pages[last] = size
+            self._charge(partition, span.events[-1].position, sum(map(size_of, span.events)))
         return span
+
+    def _charge(self, partition: int, last: int, size: int) -> None:
+        if self._must_borrow(partition):
+            self._borrowed[partition, last] = size
+            self.memory.lent += size
+        pages = self._pages.setdefault(partition, {})
+        self.memory.hold_ahead(size - pages.get(last, 0))  # an ordered reader can get a page twice
+        pages[last] = size
 
     def poll(self) -> None:
         """Release the pages that are handled, and resume the reads that have room. Call this regularly."""
@@ -119,6 +141,17 @@ class MemberFeed(ServiceFeed):
         for has_room, partition in self._waiting.items():
             if self._has_room_for(partition):
                 has_room.set()
+        self._warn_if_held_up()
+
+    def _warn_if_held_up(self) -> None:
+        following = self._next_partition()
+        is_held_up = following is not None and self._must_borrow(following) and not self._can_borrow()
+        if is_held_up and not self._has_warned:
+            self._log.warning(
+                "this member's other partitions wait until a backoff ends, because the node has no memory"
+                " for more of its events. Park the events that fail, or raise limits.held_bytes_max"
+            )
+        self._has_warned = is_held_up
 
     def close(self) -> None:
         for partition in self._pages:
@@ -131,12 +164,27 @@ class MemberFeed(ServiceFeed):
             return has_pages or self.memory.has_room_for_ordered()
         if self.memory.has_room(reads_ahead=bool(self._pages.get(partition))):
             return True
-        is_next = next(iter(self._waiting.values()), partition) == partition
-        return is_next and not has_pages
+        if self._pages.get(partition) or self._next_partition() not in (None, partition):
+            return False
+        return not has_pages or (self._must_borrow(partition) and self._can_borrow())
+
+    def _next_partition(self) -> int | None:
+        """The partition without a page that has waited longest."""
+        return next((each for each in self._waiting.values() if not self._pages.get(each)), None)
+
+    def _must_borrow(self, partition: int) -> bool:
+        """Whether a partition's first page has no room, and all pages of the member are in backoff."""
+        held = [each for each, pages in self._pages.items() if pages]
+        if not held or partition in held or self.memory.has_room(reads_ahead=False):
+            return False
+        return all(map(self.is_delayed, held))
+
+    def _can_borrow(self) -> bool:
+        return self.memory.can_lend(sum(self._borrowed.values()))
 
     async def _with_room(self, partition: int, read: Callable[[], Awaitable[Span]]) -> Span:
         """Read a page when there is room for it. The read keeps its turn until the page has arrived."""
-        has_room = asyncio.Event()
+        has_room, self._log = asyncio.Event(), LOG.get()  # only the member's own tasks have its logger
         self._waiting[has_room] = partition
         try:
             while True:
@@ -157,3 +205,4 @@ class MemberFeed(ServiceFeed):
         pages = self._pages.get(partition, {})
         for last in list(filter(is_gone, pages)):
             self.memory.hold_ahead(-pages.pop(last))
+            self.memory.lent -= self._borrowed.pop((partition, last), 0)

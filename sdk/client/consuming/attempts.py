@@ -89,6 +89,8 @@ class Attempts:
         self._now = asyncio.get_running_loop().time
         self._alone_until = self._now() + ALONE_S
         self._has_begun = False
+        self.delayed = 0
+        """How many calls wait for a backoff to end, or for the suspects of other partitions."""
         self.failure: HandlerFailed | EventsDeleted | None = None
         """The failure that ended work on the partition."""
         if claim.suspect:
@@ -182,7 +184,7 @@ class Attempts:
         is_first = event.position == self._claim.suspect
         crashes = self._claim.crashes if is_first else 0
         while crashes and self._isolation.unchecked and self._may_run_alone and not self._given_up.is_set():
-            await pause(POLL_S, self._given_up)
+            await self._delay(POLL_S)
         if crashes >= self._options.retry.attempts:
             self.end_care()
             if self._options.poison == "stop":  # the next run calls the handler again
@@ -263,8 +265,17 @@ class Attempts:
             )
             if attempt >= retry.attempts or self._given_up.is_set() or isinstance(error, LastAttempt):
                 return error
-            await pause(retry.wait_s(attempt), self._given_up)
+            wait_s = retry.wait_s(attempt)
+            await (pause(wait_s, self._given_up) if is_replay else self._delay(wait_s))
             attempt += 1
+
+    async def _delay(self, seconds: float) -> None:
+        """Hold up the partition's events. A replay does not."""
+        self.delayed += 1
+        try:
+            await pause(seconds, self._given_up)
+        finally:
+            self.delayed -= 1
 
     async def _call(self, events: list[Event], context: Context) -> BaseException | None:
         """Call the handler once, and return its error."""

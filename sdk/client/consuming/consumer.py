@@ -444,6 +444,12 @@ def handled_position(consumer: Consumer[Any], partition: int) -> int | None:
     return None if worker is None else worker.progress.position
 
 
+def is_delayed(consumer: Consumer[Any], partition: int) -> bool:
+    """Whether an event of this partition waits before its next attempt, in a group that is not ordered."""
+    worker = consumer._held.get(partition)
+    return isinstance(worker, PartitionWorker) and worker.is_delayed
+
+
 def is_releasing(consumer: Consumer[Any], partition: int) -> bool:
     """Whether the member starts no further events of this partition."""
     worker = consumer._held.get(0 if consumer._options.ordered else partition)

@@ -147,6 +147,11 @@ class PartitionWorker:
         """Whether it starts no further events."""
         return self._given_up.is_set()
 
+    @property
+    def is_delayed(self) -> bool:
+        """Whether an event waits before its next attempt."""
+        return hasattr(self, "attempts") and self.attempts.delayed > 0
+
     def give_up(self) -> None:
         """Finish the events in progress and release the partition."""
         self._given_up.set()

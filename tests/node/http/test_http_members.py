@@ -682,6 +682,38 @@ async def test_a_member_holds_one_page_at_a_time_while_the_budget_is_used_up(htt
     assert sorted(taken, key=lambda value: value.split()[0]) == sorted(values)
 
 
+async def test_a_backoff_holds_up_only_its_partition_while_the_budget_is_used_up(http, client, budget):
+    budget.change(budget.bytes_max // 2)
+    for _ in range(4):
+        for stream in STREAMS:
+            await fill(client, stream, stream + " " * 300_000)
+    member = await join(http, backoff_ms=600_000, backoff_max_ms=600_000)
+    others = set(STREAMS)
+    for _ in range(2):
+        await member.send("retry", fetched := await member.next(), index=0)
+        others.remove(fetched["events"][0]["stream"])
+    assert {value.strip() for value in await member.take(4)} == others
+
+
+async def test_pages_in_backoff_stay_within_the_budget(http, client, budget):
+    budget.bytes_max = 8 << 20
+    budget.change(used := budget.bytes_max // 2)
+    for stream in STREAMS:
+        await fill(client, stream, "x" * 600_000)
+    member = await join(http, backoff_ms=600_000, backoff_max_ms=600_000)
+    for _ in range(2):
+        await member.send("retry", await member.next())
+    while not any("held_bytes_max" in warning for warning in member.warnings):
+        fetched = await member.fetch()
+        assert fetched["warnings"]
+        assert not fetched["batch"]
+    assert budget.total - used < 3 * 600_000
+    await member.leave()  # returns what it has borrowed
+    member = await join(http, backoff_ms=600_000, backoff_max_ms=600_000)
+    for _ in range(2):
+        await member.send("retry", await member.next())
+
+
 async def test_slow_workers_leave_room_for_subscriptions_and_ordered_members(node, http, client, budget):
     budget.bytes_max = 8 << 20
     for number in range(40):
