@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, TypeAlias
 
-from allsource.client.consuming.attempts import LastAttempt
+from allsource.client.consuming.attempts import LastAttempt, ReportedError
 from allsource.client.consuming.options import BatchContext, Context, ReplayContext
 from allsource.client.consuming.prefetch import size_of
 from allsource.client.consuming.retry import RetryAbandoned
@@ -30,15 +30,8 @@ JOINED_BYTES_MAX = 1 << 20
 """A batch of this size takes no further call."""
 
 
-class WorkerError(Exception):
-    """A failure that the worker has reported."""
-
-    def __repr__(self) -> str:
-        return str(self)
-
-
-class _WorkersLastAttempt(WorkerError, LastAttempt):
-    """Such a failure, after which the event is parked or stops the member."""
+class _WorkersLastAttempt(ReportedError, LastAttempt):
+    """A failure after which the event is parked or stops the member."""
 
 
 @dataclass
@@ -209,11 +202,11 @@ class Batches:
         self.take_back()
         self._settled = number, outcome
 
-    def _count_failure(self, call: _Call, event: Event, reason: str, *, parks: bool) -> WorkerError:
+    def _count_failure(self, call: _Call, event: Event, reason: str, *, parks: bool) -> ReportedError:
         reports = call.reports[event.partition]
         count = reports.failures[event.position] = reports.failures.get(event.position, 0) + 1
         if not parks and count < self._attempts:
-            return WorkerError(reason)
+            return ReportedError(reason)
         error = reports.last_attempts[event.position] = _WorkersLastAttempt(reason, count, parks=parks)
         return error
 
@@ -222,7 +215,7 @@ class Batches:
         for call in calls:
             call.is_alone = True
         if len(calls) == 1:
-            calls[0].result.set_exception(WorkerError(reason))
+            calls[0].result.set_exception(ReportedError(reason))
 
     def abandon(self, is_releasing: Callable[[int], bool]) -> None:
         """Leave to the next member the waiting calls of the partitions that are being released."""

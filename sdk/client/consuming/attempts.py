@@ -48,6 +48,14 @@ INLINE_BYTES_MAX = 4096
 be that of a node."""
 
 
+class ReportedError(Exception):
+    """An error that a remote handler has reported as text. Only the group stores the text, and removes it
+    with the event. Warnings and `HandlerFailed` leave it out, because they can be sent after an erasure."""
+
+    def __repr__(self) -> str:
+        return "the worker reported an error"
+
+
 class LastAttempt(Exception):
     """A handler's error after which the events are not attempted again. A batch is split as usual, so the
     handler must raise it again for the one event. With `parks`, that event is parked whatever `poison` is.
@@ -299,7 +307,8 @@ class Attempts:
             await table.move_past(event)
 
     async def _give_in(self, event: Event, error: BaseException, attempts: int) -> bool:
-        stored = repr(error) if isinstance(error, HandlerFailed) else await redact(repr(error), event)
+        text = str(error) if isinstance(error, ReportedError) else repr(error)
+        stored = text if isinstance(error, HandlerFailed) else await redact(text, event)
         parks = self._options.poison == "park"
         if isinstance(error, LastAttempt):
             attempts, parks = error.attempts, parks or error.parks

@@ -276,6 +276,21 @@ async def test_a_fetch_returns_no_data_that_was_erased_before(client, http, orde
     assert await member.take(2) == [None, "last"]
 
 
+@pytest.mark.parametrize(("outcome", "attempts"), [("retry", 5), ("retry", 1), ("park", 5)])
+async def test_a_fetch_does_not_return_the_error_of_an_erased_event(client, http, outcome, attempts):
+    await client.append("s-1", NewEvent.json("T", "Ada"), labels=["person:7"])
+    member = await join(http, attempts=attempts)
+    await member.send(outcome, await member.next(), error="cannot bill Ada")
+    await client.erase_by_label(["person:7"])
+    try:
+        while not member.warnings:
+            await member.fetch()
+        said = str(member.warnings)
+    except HandlerFailed as failure:
+        said = f"{failure.message} {failure.details}"
+    assert "Ada" not in said
+
+
 async def test_a_stored_error_quotes_no_value_or_label_of_its_batch(client, http):
     await client.append("s-1", NewEvent.json("T", "a secret value"), labels=["email:ada@example.com"])
     await fill(client, "s-1", "other")
