@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from allsource.client import Client, NewEvent, Timer, TimerFired
+from allsource.client import Client, Event, NewEvent, Timer, TimerFired
+from allsource.storage.subscriptions.causes import HandlerCall
 from allsource.storage.subscriptions.outputs import batch_handler
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end, wait_for
 from tests.releases.builds import FORMAT_4, build_of, upgrade
@@ -72,3 +73,23 @@ async def test_both_releases_continue_the_timers_of_the_other(clusters: Clusters
         pending, ended = await export(f"turn-{turn}.jsonl")
         assert pending == len(STREAMS)
         assert ended == len(STREAMS) or (ended == 0 and old != []), "a node of 0.4 cannot list them"
+
+
+async def test_a_longer_batch_knows_the_timers_that_were_pending_at_the_upgrade(clusters: Clusters) -> None:
+    cluster = await clusters.adopt(clusters.config(1, partitions=1))
+    build_of(FORMAT_4).put_into(cluster, "n1")
+    await cluster.start_all()
+    old = [Timer(name, timedelta(days=1), NewEvent.json("Due")) for name in ("stays", "is cancelled")]
+    async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+        with batch_handler(), HandlerCall("g", 0, [Event("in", 1, 0, 1, 1, bytes(16), "In", b"", b"", 0)]):
+            await client.append("order", [], timers=old)
+    assert await end(cluster, "n1") == 0
+    upgrade(cluster)
+    await cluster.start_all()
+    async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+        await client.append("order", [], cancel_timers=["is cancelled"])
+        before = await client.timers("order")
+        with batch_handler():
+            await client.append("order", [], timers=[*old, Timer("new", timedelta(days=2), old[0].event)])
+        *after, new = await client.timers("order")
+        assert (after, new.name) == (before, "new")

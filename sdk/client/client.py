@@ -105,7 +105,7 @@ from allsource.storage.model.subscriptions import Types, selection_of
 from allsource.storage.model.timers import PendingTimer, Timer
 from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.ordered import subscription_of
-from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
+from allsource.storage.subscriptions.outputs import append_output, is_output
 from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 
@@ -466,9 +466,9 @@ class Client:
         wait_s: float,
         as_is: bool = False,
     ) -> Awaitable[AppendResult]:
-        if IN_BATCH_HANDLER.get() and (request.parts or request.timers) and not as_is:
+        if not as_is and is_output(request):
             send = partial(self._append, dispatcher, partition=partition, wait_s=wait_s, as_is=True)
-            return append_each_once(request, send, compress=self._compress)
+            return append_output(request, send, compress=self._compress)
         request = with_after(request, self._clock.seen_us)
         size = _REQUEST_BYTES
         if options_of(request) != NO_OPTIONS:

@@ -321,7 +321,7 @@ class LogRepository(EventStreamRepository):
                     partition, given_us, newest_us, self._clock_us(), request.after_us
                 )
             if may_change_timers(request):
-                decision = with_timers(request, decision, log, timestamp_us)
+                decision = with_timers(request, decision, log, timestamp_us, self._limits.append_bytes_max)
                 assert not isinstance(decision, Unfinished)
             if isinstance(decision, NewAppend) or not writer.is_ahead(partition):
                 return decision, timestamp_us

@@ -107,7 +107,7 @@ from allsource.storage.model.timers import PendingTimer, Timer
 from allsource.storage.reading.timers import QueuePage
 from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.ordered import Read, merged_events, subscription_of
-from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
+from allsource.storage.subscriptions.outputs import append_output, is_output
 from allsource.storage.subscriptions.repository_feed import AppendNotifier, RepositoryFeed, Sources
 from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import (
@@ -424,14 +424,14 @@ class EventStreamRepository(ABC):
     async def _append_valid(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        if IN_BATCH_HANDLER.get() and (request.parts or request.timers):
+        if is_output(request):
 
             async def send(rest: AppendRequest) -> AppendResult:
                 return await self._append_and_notify(
                     partition, rest, check_append(rest, self._limits, is_system=True)
                 )
 
-            return await append_each_once(request, send, compress=self._compresses)
+            return await append_output(request, send, compress=self._compresses)
         return await self._append_and_notify(partition, request, checked)
 
     async def _append_and_notify(

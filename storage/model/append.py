@@ -64,6 +64,7 @@ from allsource.storage.model.retention import Policies, policies_in, policy_chun
 from allsource.storage.model.timers import (
     TIMERS_MAX,
     CancelTimer,
+    Cause,
     FiredTimers,
     Firing,
     SetTimer,
@@ -81,6 +82,7 @@ _OptionalNatural = Natural | None
 _OptionalCondition = Condition | None
 _OptionalFiring = Firing | None
 _OptionalFired = FiredTimers | None
+_OptionalCause = Cause | None
 """Aliases, because mypyc would reduce a union in a field's annotation to `type`."""
 
 
@@ -123,6 +125,7 @@ class AppendRequest(NamedTuple):
     labels of each part, or is empty if no part has any. `condition_history` is `Condition.history`,
     which the condition's tuple does not hold. `repeated_timers` has the streams and names of
     those `timers` that a batch handler may have set with some of its events (`subscriptions.outputs`).
+    `cause` is set if a handler makes the changes of timers.
     """
 
     parts: tuple[AppendPart, ...]
@@ -140,6 +143,7 @@ class AppendRequest(NamedTuple):
     condition_history: _OptionalNatural = None
     fired_timers: _OptionalFired = None
     repeated_timers: Annotated[tuple[tuple[str, str], ...], msgspec.Meta(max_length=TIMERS_MAX)] = ()
+    cause: _OptionalCause = None
 
     def data_bytes(self) -> int:
         """The size of the events of its parts on the wire, in bytes. `append_fields` sizes the rest."""

@@ -144,8 +144,9 @@ FIELDS = {
     "fired_timers": _of_timer_changes("fired_timers", _of_fired)._replace(
         names=AppendRequest.timer_streams
     ),
-    # It only refers to `timers`.
+    # These only describe the changes of timers.
     "repeated_timers": Field(_of_names, None, protocol_3="recognize a repeated batch"),
+    "cause": Field(None, None, protocol_3="recognize a repeated batch"),
 }
 assert tuple(FIELDS) == AppendRequest._fields, "each field of an append needs a row, in the same order"
 

@@ -8,7 +8,8 @@ result:
    or all that it imports.
    Either is a conflict if the records show that the caller would be misled (`_unmade`, `_moved_back`).
 2. Its cancellations apply, unless a timer has fired. Then its new timers apply, unless a limit is exceeded.
-   Those of its `repeated_timers` that were already set are left as they are.
+   Those of its `repeated_timers` that were already set are left as they are, and so are the changes that
+   its `cause` shows to be repetitions (`timer_causes`).
 
 A deletion and a firing change timers too (`timer_records`).
 """
@@ -19,7 +20,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from allsource.storage.model import timer_records
+from msgspec.structs import replace
+
+from allsource.storage.model import timer_causes, timer_records
 from allsource.storage.model.append import AppendLimits, AppendPart, AppendRequest, deletion_in
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.conditions import Unfinished
@@ -30,6 +33,7 @@ from allsource.storage.model.errors import EventIdConflict, MarkRefused, NotFoun
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.timer_history import Life, life_in
+from allsource.storage.model.timer_plan import Plan
 from allsource.storage.model.timer_records import (
     NOWHERE,
     Change,
@@ -40,6 +44,7 @@ from allsource.storage.model.timer_records import (
 )
 from allsource.storage.model.timers import (
     TIMER_BYTES_MAX,
+    Cause,
     FiredTimers,
     Firing,
     SetTimer,
@@ -53,49 +58,77 @@ TIMERS_UNCHANGED = "timers_unchanged"
 TIMER_MOVED = "timer_moved"
 """The `reason` of a conflict that repeats an append whose timer was then moved with the same event."""
 
+BATCH_OVERLAPS = "batch_overlaps"
+"""The `reason` of a conflict whose cancellation may belong to the events of an earlier, shorter batch."""
+
 _FIRED_AT_ONCE = 256
 _DIGESTS_MAX = 8192
 """Bounds the work of `_moved_back`."""
 
 
-def with_timers(request: AppendRequest, decision: Decision, log: DecisionLog, now_us: int) -> Decision:
+def with_timers(
+    request: AppendRequest, decision: Decision, log: DecisionLog, now_us: int, bytes_max: int = 0
+) -> Decision:
     """Complete the result of `decide` for a request that `may_change_timers`. `now_us` is the time from
-    which delays count. It must not be before any timestamp of the log."""
+    which delays count. It must not be before any timestamp of the log. `bytes_max` is `append_bytes_max`:
+    the histories of timers may take what the request leaves of it."""
     if (command := deletion_in(request)) is not None:
         return _deleting(request, command, decision, log)
     if request.firing is not None:
         if isinstance(decision, DuplicateIds):
             return _already_stored(request, decision, log)
         return _firing(request, request.firing, decision, log) if type(decision) is NewAppend else decision
-    streams = timed_streams(request)
     key = b"" if request.parts else _key_of(request)
-    if key and (place := _place_of_import(request, log)) is not None:
-        return DuplicateIds(place)
-    if key and key in (record := log.timers(streams[0]))[0].requests:
-        later = record[0].requests[::-1].index(key)
-        return _moved_back(request, streams[0], later, log) or DuplicateIds(record[1])
+    spare_bytes = max(
+        0, bytes_max - sum([part.size for part in request.parts]) - label_bytes(request.labels)
+    )
+    if key and (repeated := _repetition(request, key, log, now_us, spare_bytes)) is not None:
+        return repeated
     if key and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
         return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
     if isinstance(decision, DuplicateIds):
         return _unmade(request, decision.place, log) or decision
     if not isinstance(decision, NewAppend):
         return decision
-    return _changing(request, decision, key, log, now_us)
+    return _changing(_asked_in(request), decision, key, log, now_us, spare_bytes)
+
+
+def _repetition(
+    request: AppendRequest, key: bytes, log: DecisionLog, now_us: int, spare_bytes: int
+) -> Decision | None:
+    """The decision for a request without events, if it repeats an earlier one."""
+    if (place := _place_of_import(request, log)) is not None:
+        return DuplicateIds(place)
+    first = timed_streams(request)[0]
+    timers, place = log.timers(first)
+    if key not in timers.requests:
+        return None
+    every = _asked_in(request, is_known=True) if request.cause is not None else {}
+    if behind := {name: each for name, each in every.items() if any(each.behind(newest(log, name)[0]))}:
+        return _changing(behind, NewAppend(Append(()), ()), b"", log, now_us, spare_bytes)
+    return _moved_back(request, first, timers.requests[::-1].index(key), log) or DuplicateIds(place)
 
 
 @dataclass(slots=True)
 class _Asked:
     """What a request asks for in one stream. The timers are listed by name."""
 
+    cause: Cause | None
+    has_events: bool
+    """A request with events has `repeated` timers only if some of its original events were stored."""
+    is_known: bool
+    """Whether the stream remembers the whole request."""
     cancelled: list[str] = field(default_factory=list)
     new: dict[str, SetTimer] = field(default_factory=dict)
     repeated: dict[str, SetTimer] = field(default_factory=dict)
     imported: FiredTimers | None = None
-    is_repetition: bool = False
-    """A request with events has `repeated` timers only if some of its original events were stored."""
 
     def is_idle(self, stream: str, log: DecisionLog) -> bool:
         """Whether it surely changes nothing, so that the stream's record need not be decoded."""
+        if (
+            self.cause is not None and not self.has_events
+        ):  # only its row shows that a cancellation was made
+            return False
         return not (self.new or self.imported or log.may_have_timers(stream, self.cancelled))
 
     def import_keys(self) -> dict[str, bytes]:
@@ -104,7 +137,7 @@ class _Asked:
         return keys or {"": key_of(self.imported)}
 
     def applied(self, timers: StreamTimers, now_us: int) -> StreamTimers | Rejected:
-        made: set[str] = set()
+        made = {*self.new, *self.cancelled} if self.is_known else set()
         if self.imported is not None:
             keys = self.import_keys()
             made = {name for name in self.new if keys[name] in timers.imported}
@@ -112,12 +145,47 @@ class _Asked:
             if not self.new:
                 timers = timer_records.with_imported(timers, self.imported)
         if self.repeated:
-            made |= timer_records.was_set(timers, self.repeated.values(), is_repetition=self.is_repetition)
-        after = timer_records.cancelled(timers, dict.fromkeys(n for n in self.cancelled if n not in made))
+            made |= timer_records.was_set(timers, self.repeated.values(), is_repetition=self.has_events)
+        cancelled = [name for name in self.cancelled if name not in made]
         new = [timer for name, timer in self.new.items() if name not in made]
+        if self.cause is not None:
+            if isinstance(plan := self._plan(self.cause, timers, made), Rejected):
+                return plan
+            cancelled, new = plan.cancelled, plan.new
+            timers = replace(timers, causes=timer_causes.with_rows(timers.causes, plan.rows))
+        after = timer_records.cancelled(timers, dict.fromkeys(cancelled))
         return (
             timer_records.with_set(after, new, now_us) if new and not isinstance(after, Rejected) else after
         )
+
+    def _plan(self, cause: Cause, timers: StreamTimers, made: set[str]) -> Plan | Rejected:
+        plan = Plan(timers, cause, has_events=self.has_events)
+        cancelled = dict.fromkeys(self.cancelled)
+        for name, timer in self.new.items():
+            if name in made:
+                plan.repeat(timer)
+            elif not (
+                cause.is_partial and plan.repeat(timer)
+            ):  # it may be sent only because it is `behind`
+                plan.set(timer, cancels=name in cancelled)
+        for name in cancelled:
+            if name not in self.new and not plan.cancel(name, is_known=name in made):
+                return EventIdConflict(
+                    f"a shorter batch may have cancelled timer {name!r} of stream {timers.stream!r}. Let"
+                    " this error leave the handler, which then gets the events one at a time",
+                    stream=timers.stream,
+                    reason=BATCH_OVERLAPS,
+                )
+        return plan
+
+    def behind(self, timers: StreamTimers) -> Iterator[str]:
+        """The names that a repetition must change, or whose rows it must change, because of its cause."""
+        if self.cause is not None:
+            plan = Plan(timers, self.cause, has_events=False)
+            yield from (name for name, timer in self.new.items() if plan.repeat(timer))
+            if self.is_known:
+                names = [name for name in self.cancelled if name not in self.new]
+                yield from (name for name in names if plan.follows_own_timer(name))
 
     def unmade(self, timers: StreamTimers, original: Place) -> Iterator[str]:
         """The names that the append at `original` did not change like this, nor any later one."""
@@ -137,6 +205,8 @@ class _Asked:
                 is_made = changed_at == original and (name in pending or life.has_fired or key in fired)
             if changed_at <= original and not is_made:
                 yield name
+        if self.repeated:
+            yield from self.behind(timers)
 
 
 def _differs(timer: SetTimer, pending: StoredTimer, life: Life) -> bool:
@@ -151,9 +221,11 @@ def _differs(timer: SetTimer, pending: StoredTimer, life: Life) -> bool:
     )
 
 
-def _asked_in(request: AppendRequest) -> dict[str, _Asked]:
+def _asked_in(request: AppendRequest, *, is_known: bool = False) -> dict[str, _Asked]:
     """By stream, in the order of `timed_streams`."""
-    asked = {stream: _Asked(is_repetition=bool(request.parts)) for stream in request.timer_streams()}
+    asked = {
+        stream: _Asked(request.cause, bool(request.parts), is_known) for stream in request.timer_streams()
+    }
     repeated = set(request.repeated_timers)
     for stream, name, _ in request.cancelled_timers:
         asked[stream].cancelled.append(name)
@@ -176,11 +248,16 @@ def _place_of_import(request: AppendRequest, log: DecisionLog) -> Place | None:
 
 
 def _changing(
-    request: AppendRequest, decision: NewAppend, key: bytes, log: DecisionLog, now_us: int
+    every: dict[str, _Asked],
+    decision: NewAppend,
+    key: bytes,
+    log: DecisionLog,
+    now_us: int,
+    spare_bytes: int,
 ) -> Decision:
     changes: list[Change] = []
     newest_index = size = 0
-    for stream, asked in _asked_in(request).items():
+    for stream, asked in every.items():
         remembers = bool(key) and not changes
         if not remembers and asked.is_idle(stream, log):
             continue
@@ -198,7 +275,7 @@ def _changing(
         size += timer_records.least_size(after) if after != before else 0
         if size > 2 * TIMER_BYTES_MAX:  # the other streams may have a thousand times as much
             return ExpectationFailed(too_many_timer_bytes(size), newest_index)
-    return _decision(timer_records.with_records(decision, changes, log), newest_index)
+    return _decision(timer_records.with_records(decision, changes, log, spare_bytes), newest_index)
 
 
 def timed_streams(request: AppendRequest) -> list[str]:
@@ -251,12 +328,12 @@ def _moved_back(
 def _unmade(request: AppendRequest, original: Place, log: DecisionLog) -> ExpectationFailed | None:
     """The conflict of a request whose events are stored at `original`, if that append lacked some of its
     changes, and no later one has overridden them."""
-    unmade = [
+    unmade = {
         (stream, name)
         for stream, asked in _asked_in(request).items()
         if not asked.is_idle(stream, log)
         for name in asked.unmade(newest(log, stream)[0], original)
-    ]
+    }
     if not unmade:
         return None
     stream, name = min(unmade)

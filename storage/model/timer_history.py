@@ -57,8 +57,13 @@ def lives_in(history: bytes) -> list[Life]:
 
 def life_in(history: bytes, name_key: bytes) -> Life:
     """The row of a name, or one in which nothing is known."""
-    at = _offset_of(history, name_key)
+    at = offset_of(history, name_key)
     return Life(name_key) if at < 0 else _life_at(history, at)
+
+
+def newest(history: bytes, count: int) -> bytes:
+    """The last `count` rows."""
+    return history[-count * _ROW.size :]
 
 
 def placed(history: bytes, place: Place) -> bytes:
@@ -71,7 +76,7 @@ def with_lives(history: bytes, new: Sequence[Life]) -> tuple[bytes, bytes, Life 
     has, and the newest row that no longer fits."""
     replaced = []
     for life in new:
-        if (at := _offset_of(history, life.name_key)) >= 0:
+        if (at := offset_of(history, life.name_key)) >= 0:
             if not history.startswith(setting_of(life), at):
                 replaced.append(history[at : at + _ROW.size])
             history = history[:at] + history[at + _ROW.size :]
@@ -95,10 +100,11 @@ def settings_in(history: bytes) -> list[bytes]:
     ]
 
 
-def _offset_of(history: bytes, name_key: bytes) -> int:
-    at = history.find(name_key)
-    while at > 0 and at % _ROW.size:
-        at = history.find(name_key, at + 1)
+def offset_of(rows: bytes, key: bytes, size: int = _ROW.size) -> int:
+    """The offset of the row that begins with this key, or -1."""
+    at = rows.find(key)
+    while at > 0 and at % size:
+        at = rows.find(key, at + 1)
     return at
 
 

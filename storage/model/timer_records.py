@@ -26,7 +26,8 @@ without them.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+import struct
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from operator import attrgetter
 from typing import NamedTuple, Protocol
@@ -34,7 +35,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from allsource.storage.model import timer_history
+from allsource.storage.model import timer_causes, timer_history
 from allsource.storage.model.chunks import PackedEvent, unpack_chunks
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.entry import Append, Mark, NewAppend, Place, TimedAppend, TimerRecord
@@ -68,6 +69,15 @@ IMPORTED_MAX = 2 * TIMERS_MAX
 _DIGEST_CHARS = 32
 _MARKS_BYTES = 200
 """An upper bound for what the marks of one record add to an entry."""
+_INHERITED = struct.Struct(f">{KEY_BYTES}s16sQ")
+"""The key of a timer's name, the id of its stored event, and its due time."""
+_OWN_IDS_MAX = 4096
+"""Bounds the work of `_inherited_among`."""
+_SPARE_BYTES_MAX = 4 << 20
+_ABRIDGED_BYTES = 20
+"""An upper bound for what the fields of an abridged record take besides its digests."""
+_ABRIDGED_MAX = 16
+"""How many timers of its history such a record keeps. It bounds the work for a thousand streams."""
 
 
 class StoredTimer(NamedTuple):
@@ -100,6 +110,10 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The digests of the last timers that left the history, oldest first. They outlast a deletion."""
     imported: bytes = b""
     """The digests of what imports stored last, oldest first. No other change displaces them."""
+    causes: bytes = b""
+    """What handlers changed last (`timer_causes`)."""
+    inherited: bytes = b""
+    """The timers that were pending in the last record without a history, as rows of `_INHERITED`."""
 
 
 _FIELDS_BEFORE_HISTORY = StreamTimers.__struct_fields__.index("history")
@@ -172,6 +186,9 @@ def placed(timers: StreamTimers, place: Place) -> StreamTimers:
 def newest(log: TimerLog, stream: str) -> tuple[StreamTimers, Place]:
     """The stream's newest record, `placed`, and its place. Every change starts from this."""
     timers, place = log.timers(stream)
+    if timers.pending and not (timers.history or timers.former or timers.inherited):
+        rows = [_INHERITED.pack(key_of(each.name), each.event[0], each.due_us) for each in timers.pending]
+        timers = replace(timers, inherited=b"".join(rows))
     return placed(timers, place), place
 
 
@@ -219,18 +236,34 @@ def life_of(timer: SetTimer) -> Life:
     return Life(key_of(timer.name), key_of(event_id), key_of(timer.due_us, timer.is_delay), HERE)
 
 
-def was_set(timers: StreamTimers, candidates: Iterable[SetTimer], *, is_repetition: bool) -> set[str]:
+def was_set(timers: StreamTimers, candidates: Collection[SetTimer], *, is_repetition: bool) -> set[str]:
     """The names of the candidates that the stream remembers, pending or not. In a known
     repetition, a fired timer whose name the history lacks is taken for the same."""
-    fired, names = set(timers.fired if is_repetition else ()), set()
+    fired, names = set(timers.fired if is_repetition else ()), set(_inherited_among(timers, candidates))
     for timer in candidates:
         new = life_of(timer)
         life = life_in(timers.history, new.name_key)
         is_same = (life.id_key, life.due_key) == (new.id_key, new.due_key)
-        is_former = _digest_of(setting_of(new)) in timers.former
+        is_former = digest_of(new) in timers.former
         if is_same or is_former or (not life.id_key and new.name_key in fired):
             names.add(timer.name)
     return names
+
+
+def _inherited_among(timers: StreamTimers, candidates: Collection[SetTimer]) -> Iterator[str]:
+    """The names of the candidates that are `inherited`. Only the id of the stored event identifies one, and
+    that depends on the revision at which it was set. A delay matches any due time."""
+    rows = {key: (own_id, due_us) for key, own_id, due_us in _INHERITED.iter_unpack(timers.inherited)}
+    for timer in candidates if rows else ():
+        own_id, due_us = rows.get(key_of(timer.name), (b"", 0))
+        revisions = range(timers.revision)[-min(REQUESTS_MAX, _OWN_IDS_MAX // len(candidates)) :]
+        if (timer.is_delay or timer.due_us == due_us) and _is_own_id(own_id, timer, revisions):
+            yield timer.name
+
+
+def digest_of(life: Life) -> bytes:
+    """The digest that identifies its timer."""
+    return _digest_of(setting_of(life))
 
 
 def _digest_of(setting: bytes) -> bytes:
@@ -338,7 +371,11 @@ def revisions_that_moved(timers: StreamTimers, pending: StoredTimer, timer: SetT
 
 def has_event_of(pending: StoredTimer, timer: SetTimer, revisions: range) -> bool:
     """Whether the pending timer was set with the event of `timer`, at one of these revisions."""
-    event_id, own_id = unpack_chunks(timer.chunks)[0][0], pending.event[0]
+    return _is_own_id(pending.event[0], timer, revisions)
+
+
+def _is_own_id(own_id: bytes, timer: SetTimer, revisions: range) -> bool:
+    event_id = unpack_chunks(timer.chunks)[0][0]
     return event_id[:6] == own_id[:6] and any(_own_id(event_id, timer, at) == own_id for at in revisions)
 
 
@@ -353,7 +390,8 @@ def fired(timers: StreamTimers, event_ids: Collection[bytes]) -> StreamTimers | 
 def after_deletion(timers: StreamTimers, command: Deletion) -> StreamTimers:
     """The timers that remain after a deletion of their stream's events."""
     if command.cancels_timers and (timers.pending or timers.fired or timers.history):
-        return _with_pending(replace(_retiring_history(timers), fired=()), ())
+        causes = timer_causes.without_displaced(timers.causes)
+        return _with_pending(replace(_retiring_history(timers), fired=(), causes=causes), ())
     if labels := set(command.timer_labels):
         return _ended(timers, {each.name for each in timers.pending if labels.issubset(each.labels)})
     return timers
@@ -398,7 +436,7 @@ def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
 
 def import_key(timer: SetTimer) -> bytes:
     """The digest by which `StreamTimers.imported` holds a timer."""
-    return _digest_of(setting_of(life_of(timer)))
+    return digest_of(life_of(timer))
 
 
 def remembering_import(timers: StreamTimers, keys: Iterable[bytes]) -> StreamTimers:
@@ -418,8 +456,11 @@ def _with_pending(timers: StreamTimers, pending: Sequence[StoredTimer]) -> Strea
     return replace(timers, pending=tuple(pending), queued_us=queued_us)
 
 
-def with_records(new: NewAppend, changes: Iterable[Change], log: TimerLog) -> NewAppend | TooLarge:
-    """The append with a record and its marks for each stream whose timers differ."""
+def with_records(
+    new: NewAppend, changes: Iterable[Change], log: TimerLog, spare_bytes: int = 0
+) -> NewAppend | TooLarge:
+    """The append with a record and its marks for each stream whose timers differ. Its entry has room for
+    `spare_bytes` beyond the limit of timers."""
     changed: list[StreamTimers] = []
     marks, added = list(new.append.marks), 0
     for before, after in changes:
@@ -430,7 +471,7 @@ def with_records(new: NewAppend, changes: Iterable[Change], log: TimerLog) -> Ne
         added += len(after.pending) - len(before.pending)
     if not changed:
         return new
-    if isinstance(records := _records_of(changed), TooLarge):
+    if isinstance(records := _records_of(changed, spare_bytes), TooLarge):
         return records
     count = log.mark(COUNT_MARK) or MarkAt(0, 0, 0, 0)  # a PostgreSQL repository counts its rows instead
     marks.append(Mark(COUNT_MARK, max(0, count.position + added), count.generation + 1))
@@ -457,15 +498,34 @@ def least_size(timers: StreamTimers) -> int:
     return len(pack(timers.pending)) + KEY_BYTES * (len(timers.fired) + len(timers.requests))
 
 
-def _records_of(every: Sequence[StreamTimers]) -> tuple[TimerRecord, ...] | TooLarge:
-    """The records of one append. Their histories do not count towards its limit, and yield to it."""
+def _records_of(every: Sequence[StreamTimers], spare_bytes: int) -> tuple[TimerRecord, ...] | TooLarge:
+    """The records of one append. What they remember of past timers does not count towards its limit. If
+    that exceeds the spare room, each record that has more than its share keeps only the newest digests."""
     contents = list(map(pack, every))
     room = 2 * TIMER_BYTES_MAX - _MARKS_BYTES * len(every)
     if sum(map(len, contents)) > room:
-        contents = [pack(msgspec.structs.astuple(timers)[:_FIELDS_BEFORE_HISTORY]) for timers in every]
-    if (excess := sum(map(len, contents)) - room) > 0:
-        return too_many_timer_bytes(2 * TIMER_BYTES_MAX + excess)
+        least = [pack(msgspec.structs.astuple(timers)[:_FIELDS_BEFORE_HISTORY]) for timers in every]
+        if (room := room - sum(map(len, least))) < 0:
+            return too_many_timer_bytes(2 * TIMER_BYTES_MAX - room)
+        room += min(spare_bytes, _SPARE_BYTES_MAX)
+        by_need = sorted(range(len(every)), key=lambda at: len(contents[at]) - len(least[at]))
+        for done, at in enumerate(by_need):
+            if len(contents[at]) - len(least[at]) > (share := room // (len(every) - done)):
+                contents[at] = _abridged(every[at], share) or least[at]
+            room -= len(contents[at]) - len(least[at])
     return tuple(map(TimerRecord, [stream_mark(timers.stream) for timers in every], contents))
+
+
+def _abridged(timers: StreamTimers, room: int) -> bytes:
+    """The record with digests instead of a history, in at most `room` bytes. Empty if none fits."""
+    if (count := (room - _ABRIDGED_BYTES) // KEY_BYTES) <= 0:
+        return b""
+    newest = b"".join(map(_digest_of, settings_in(timer_history.newest(timers.history, _ABRIDGED_MAX))))
+    former = (timers.former + newest)[-KEY_BYTES * min(count, TIMERS_MAX) :]
+    imported = timers.imported[max(0, len(timers.imported) + len(former) - KEY_BYTES * count) :]
+    return pack(
+        replace(without_history(timers), former=former, imported=imported, causes=b"", inherited=b"")
+    )
 
 
 def queue_from(time_us: int, log: TimerLog) -> NewAppend | Rejected:

@@ -31,7 +31,9 @@ KEY_BYTES = 8
 """The size of the digest by which it remembers a name."""
 HISTORY_MAX = 256
 """How many names the history of a stream holds."""
+POINT_BYTES = 18
 
+Point = Annotated[bytes, Meta(min_length=POINT_BYTES, max_length=POINT_BYTES)]
 NameKeys = Annotated[
     tuple[Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)], ...],
     Meta(max_length=FIRED_MAX),
@@ -88,6 +90,23 @@ class CancelTimer(NamedTuple):
     stream: str
     name: str
     id: Annotated[bytes, Meta(min_length=16, max_length=16)]
+
+
+class Cause(NamedTuple):
+    """The call of a handler that changes timers. `first` and `last` are the `point_of` its oldest and its
+    newest event, and `step` counts its appends. `consumer` identifies the group, and the partition unless
+    the group is ordered. With `is_partial`, the append lacks events that an earlier delivery has stored."""
+
+    consumer: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
+    first: Point
+    last: Point
+    step: Annotated[int, Meta(ge=0, lt=1 << 32)]
+    is_partial: bool = False
+
+
+def point_of(timestamp_us: int, partition: int, position: int) -> bytes:
+    """Bytes that sort events by age. The time comes first, because a restore reuses positions."""
+    return timestamp_us.to_bytes(8) + partition.to_bytes(2) + position.to_bytes(8)
 
 
 class FiredTimers(NamedTuple):

@@ -17,6 +17,7 @@ A deletion is an append too. Its transaction also changes the rows that it conce
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import groupby
@@ -217,7 +218,8 @@ class Appending:
         if isinstance(decision, NewAppend):
             timestamp_us = time_of_append(self.partition, given_us, newest_us, self.clock_us(), after_us)
         if may_change_timers(self.request):
-            decision = with_timers(self.request, decision, log, max(timestamp_us, self.server_us))
+            now_us = max(timestamp_us, self.server_us)
+            decision = with_timers(self.request, decision, log, now_us, sys.maxsize)  # it has no entries
         match decision:
             case Unfinished():
                 raise LongSearch

@@ -11,7 +11,7 @@ sent as `repeated_timers`, so that the node does not set a timer again that may 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
@@ -23,8 +23,7 @@ from allsource.storage.model.errors import EventIdConflict, OutcomeUnknown, Reje
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.timed_append import TIMERS_UNCHANGED
-
-Send = Callable[[AppendRequest], Awaitable[AppendResult]]
+from allsource.storage.subscriptions.causes import Send, has_cause, with_cause
 
 IN_BATCH_HANDLER = ContextVar("allsource.in_batch_handler", default=False)
 
@@ -39,7 +38,24 @@ def batch_handler() -> Iterator[None]:
         IN_BATCH_HANDLER.reset(before)
 
 
-async def append_each_once(request: AppendRequest, send: Send, *, compress: bool) -> AppendResult:
+def is_output(request: AppendRequest) -> bool:
+    """Whether it is an append of a handler that needs `append_output`."""
+    if request.timers or request.cancelled_timers:
+        return has_cause(request) or _is_of_batch(request)
+    return IN_BATCH_HANDLER.get() and bool(request.parts)
+
+
+def _is_of_batch(request: AppendRequest) -> bool:
+    return IN_BATCH_HANDLER.get() and bool(request.parts or request.timers)
+
+
+def append_output(request: AppendRequest, send: Send, *, compress: bool) -> Awaitable[AppendResult]:
+    """Send an append of a handler, so that a redelivery does not repeat it."""
+    send = with_cause(request, send)
+    return _append_each_once(request, send, compress=compress) if _is_of_batch(request) else send(request)
+
+
+async def _append_each_once(request: AppendRequest, send: Send, *, compress: bool) -> AppendResult:
     """Append those events of the request that are not stored yet; the result covers all of them.
 
     An append has at most `STREAMS_MAX` parts. More events become several appends, unless the request has a

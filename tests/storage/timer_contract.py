@@ -281,6 +281,17 @@ class TimerContract:
             await api.append(order, [first, event()], timers=timers)
         assert await names(api, order) == []
 
+    async def test_a_longer_batch_is_recognized_after_a_large_append(self, api: Any, order: str) -> None:
+        appends = [
+            StreamAppend(f"{order}{n}", [], timers=[timer("t", data="x" * 200)]) for n in range(1000)
+        ]
+        with batch_handler():
+            await api.append_many(appends)
+            await api.append(appends[7].stream, [], cancel_timers=["t"])
+            await api.append_many([*appends[:9], StreamAppend(order, [], timers=[timer("new")])])
+        assert (await names(api, appends[7].stream), await names(api, order)) == ([], ["new"])
+        await api.append_many([StreamAppend(each.stream, [], cancel_timers=["t"]) for each in appends])
+
     async def test_merged_batches_make_only_the_missing_changes(self, api: Any, order: str) -> None:
         first, second = event(), event()
         with batch_handler():

@@ -281,8 +281,9 @@ class Batcher:
         try:
             decision = decide(request, checked, backlog.view, True, context.checked_to)
             if may_change_timers(request):
+                now_us = self._start_of_delays(backlog, request)
                 decision = with_timers(
-                    request, decision, backlog.view, self._start_of_delays(backlog, request)
+                    request, decision, backlog.view, now_us, self._limits.append_bytes_max
                 )
             if (
                 type(decision) is NewAppend

@@ -16,9 +16,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from allsource.client.consuming.attempts import LastAttempt
 from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.log import LOG
-from allsource.client.consuming.options import Context, Handle, Options
+from allsource.client.consuming.options import Context, Handle, Options, ReplayContext
 from allsource.client.consuming.ordered_worker import OrderedWorker
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.rebuild import rebuild
@@ -38,6 +39,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import Event
 from allsource.storage.model.group_filter import Activity, Definition, decide_filter
 from allsource.storage.model.groups import DELETED, PAUSED, stream_of_group
+from allsource.storage.subscriptions.causes import HandlerCall
 from allsource.storage.subscriptions.group_records import defining, read_definition
 from allsource.storage.subscriptions.outputs import batch_handler
 from allsource.storage.subscriptions.subscription import OnDeleted
@@ -413,14 +415,26 @@ class Consumer(Generic[_H]):
     @property
     def _handle(self) -> Handle:
         """The handler, adapted to take a list of events."""
-        handler = self.handler
+        handler, is_ordered = self.handler, self._options.ordered
+
+        def call_of(events: list[Event], context: Context) -> HandlerCall:
+            """A parked event is handled out of order, so its replay is not compared with other calls."""
+            replay = f"/{context.position}" if type(context) is ReplayContext else ""
+            return HandlerCall(context.group + replay, None if is_ordered else context.partition, events)
 
         async def batch(events: list[Event], context: Context) -> None:
-            with batch_handler():
-                await handler(events, context)
+            with batch_handler(), call_of(events, context) as call:
+                try:
+                    await handler(events, context)
+                except Exception as error:
+                    if call.must_divide:
+                        why = "the batch overlaps an earlier one, so its events are handled singly"
+                        raise LastAttempt(why, context.attempt, parks=False) from error
+                    raise
 
         async def singly(events: list[Event], context: Context) -> None:
-            await handler(events[0], context)
+            with call_of(events, context):
+                await handler(events[0], context)
 
         return batch if self._options.batch else singly
 

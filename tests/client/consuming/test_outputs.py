@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import random
+from datetime import timedelta
 from uuid import NAMESPACE_OID, uuid5
 
 import pytest
 
-from allsource.client import Backoff, EventIdConflict, NewEvent, WrongExpectedVersion
+from allsource.client import Backoff, EventIdConflict, NewEvent, Timer, WrongExpectedVersion
 from allsource.storage.model.append import STREAMS_MAX
 from allsource.storage.subscriptions.outputs import batch_handler
 from allsource.testing.node import MemoryNode
@@ -88,3 +89,33 @@ async def test_a_batch_that_fails_after_its_append_is_repeated_singly_without_du
         task = running.start(handle)
         await until(lambda: len(done) == 6 or task.done())
     assert (len(done), await stored(client)) == (6, list(range(6)))
+
+
+@pytest.mark.parametrize("ordered", [False, True], ids=["by partition", "ordered"])
+@pytest.mark.parametrize("has_outputs", [False, True], ids=["without events", "with events"])
+@pytest.mark.parametrize(("later", "pending"), [("Note", ["t"]), ("Paid", [])])
+async def test_a_longer_batch_cancels_a_newer_timer_only_for_a_new_event(
+    client, later, pending, has_outputs, ordered
+):
+    done = []
+
+    async def handle(events, context):
+        names = ["t"] if any(event.type == "Paid" for event in events) else []
+        if (new := outputs(event.version for event in events if has_outputs)) or names:
+            await client.append("out", new, cancel_timers=names)
+        done.extend(event.version for event in events)
+
+    async def run_until(version):
+        options = {"prefix": "in", "batch": 10, "retry": Backoff(attempts=1), "ordered": ordered}
+        async with Running() as running:
+            task = running.start(client.consumer("g", **options)(handle))
+            await until(lambda: version in done or task.done())
+
+    await client.append("in", NewEvent.json("Paid"))
+    await run_until(1)
+    await client.append("out", [], timers=[Timer("t", timedelta(1), NewEvent.json("Due"))])
+    await client.append("in", NewEvent.json(later))
+    await client.group("g").reset("beginning")
+    await run_until(2)
+    assert done == [1, 1, 2]
+    assert [each.name for each in await client.timers("out")] == pending

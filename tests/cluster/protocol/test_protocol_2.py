@@ -277,8 +277,8 @@ def test_every_sample_survives_the_translation() -> None:
         if isinstance(request, ListStreams):
             request = request._replace(limit=min(request.limit, 2**24 - 1))
         has_timers = isinstance(request, AppendRequest) and (request.timers or request.firing)
-        has_timers = has_timers or bool(
-            getattr(request, "fired_timers", ()) or getattr(request, "repeated_timers", ())
+        has_timers = has_timers or any(
+            getattr(request, field, ()) for field in ("fired_timers", "repeated_timers", "cause")
         )
         is_new = has_timers or isinstance(request, FindEvents | FindEventId | ReadTimers)
         if is_new or getattr(request, "query", None) is not None:

@@ -81,7 +81,7 @@ from allsource.storage.model.finding import FindEvents, FoundPage, Scope
 from allsource.storage.model.identity import Identity
 from allsource.storage.model.labels import Match
 from allsource.storage.model.timer_records import StoredTimer
-from allsource.storage.model.timers import CancelTimer, FiredTimers, Firing, SetTimer
+from allsource.storage.model.timers import CancelTimer, Cause, FiredTimers, Firing, SetTimer, point_of
 from tests.storage.logs import new_append
 
 SECRET = "the cluster's secret"
@@ -179,6 +179,7 @@ REQUESTS: list[Request] = [
     ),
     AppendRequest((), repeated_timers=(("order-1", "payment"),)),
     ReadTimers(3, at_position=9, fired_after=0),
+    AppendRequest((), cause=Cause(b"consumer", point_of(7, 1, 2), point_of(8, 1, 5), 3, True)),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)

@@ -17,7 +17,7 @@ from allsource.node.requests.context import RequestContext
 from allsource.storage.model.append import AppendRequest, StreamCheck, append_part, may_change_timers
 from allsource.storage.model.append_fields import cost_of, held_bytes, is_plain, options_in, wire_bytes
 from allsource.storage.model.packing import pack
-from allsource.storage.model.timers import FiredTimers, Firing, cancellations_of, timers_of
+from allsource.storage.model.timers import Cause, FiredTimers, Firing, cancellations_of, timers_of
 from tests.node.users import grant
 
 NAMES = [f"other-{number}".ljust(128, "x") for number in range(32)]
@@ -57,6 +57,7 @@ FIELDS = {
         FiredTimers("other", (bytes(8),) * 1000, (bytes(8),) * 1000, 1, (), bytes(8000)), "append", False
     ),
     "repeated_timers": Field(tuple(("other", name) for name in NAMES), None, False),
+    "cause": Field(Cause(bytes(8), bytes(18), bytes(18), 1), None, False),
 }
 
 

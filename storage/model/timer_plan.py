@@ -1,0 +1,71 @@
+"""What an append of a handler does to the timers of one stream, by the rules of `timer_causes`."""
+
+from __future__ import annotations
+
+from allsource.storage.model.timer_causes import Action, Current, Row, row_in
+from allsource.storage.model.timer_history import life_in
+from allsource.storage.model.timer_records import StreamTimers, digest_of, key_of, life_of
+from allsource.storage.model.timers import Cause, SetTimer
+
+
+class Plan:
+    """Collects the names to cancel, the timers to set, and the rows that record both."""
+
+    def __init__(self, timers: StreamTimers, cause: Cause, *, has_events: bool) -> None:
+        self._timers, self._cause, self._has_events = timers, cause, has_events
+        self._pending, self._fired = {timer.name for timer in timers.pending}, set(timers.fired)
+        self.cancelled: list[str] = []
+        self.new: list[SetTimer] = []
+        self.rows: list[Row] = []
+
+    def _state(self, name: str) -> tuple[Row, Current]:
+        key = key_of(name)
+        digest = digest_of(life_in(self._timers.history, key))
+        current = Current(digest, name in self._pending, key in self._fired)
+        return row_in(self._timers.causes, self._cause, key), current
+
+    def set(self, timer: SetTimer, *, cancels: bool) -> None:
+        """Take a timer that the stream does not remember. With `cancels`, the append also cancels it."""
+        row, current = self._state(timer.name)
+        if cancels and not (self._may_repeat and row.is_before(self._cause, current)):
+            self.cancelled.append(timer.name)
+        self.new.append(timer)
+        self.rows.append(row.after_change(self._cause, current, digest_of(life_of(timer))))
+
+    def repeat(self, timer: SetTimer) -> bool:
+        """Take a timer that was set before. Returns whether that changes anything."""
+        row, current = self._state(timer.name)
+        digest = digest_of(life_of(timer))
+        if not row.owes(self._cause, digest):
+            if (seen := row.seen_again(self._cause, digest)) != row:
+                self.rows.append(seen)
+            return seen != row
+        if not row.has_displaced_fired:
+            self.new.append(timer)
+        elif current.is_pending and current.digest == row.timer:  # the fired timer has replaced this one
+            self.cancelled.append(timer.name)
+        self.rows.append(row.after_change(self._cause, current, digest))
+        return True
+
+    def cancel(self, name: str, *, is_known: bool) -> bool:
+        """Take a cancellation. `is_known` says that the stream remembers the whole append. Returns False if
+        the batch must be divided."""
+        row, current = self._state(name)
+        action = Action.MAKE
+        if is_known and not self.follows_own_timer(name):
+            action = Action.SKIP
+        elif self._may_repeat:
+            action = row.cancellation(self._cause, current, has_events=self._has_events)
+        if action is Action.MAKE:
+            self.cancelled.append(name)
+            self.rows.append(row.after_change(self._cause, current))
+        return action is not Action.DIVIDE
+
+    def follows_own_timer(self, name: str) -> bool:
+        """Whether the name has a pending timer that the consumer has set before this append."""
+        row, current = self._state(name)
+        return current.is_pending and row.is_after(self._cause, current)
+
+    @property
+    def _may_repeat(self) -> bool:
+        return self._cause.is_partial or not self._has_events

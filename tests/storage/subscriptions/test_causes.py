@@ -1,0 +1,204 @@
+"""A handler's timers end as if each event had been handled once, however its events are delivered again.
+
+An event opens a timer, closes it, or is a note. Every sequence of them is delivered twice: the first
+delivery ends at any append, and the second has other batches.
+"""
+
+import asyncio
+from contextlib import nullcontext, suppress
+from datetime import timedelta
+from itertools import count, pairwise, product
+from uuid import UUID, uuid4, uuid5
+
+import pytest
+
+from allsource.storage.model.append import AppendRequest, append_part
+from allsource.storage.model.errors import EventIdConflict, TimerFired
+from allsource.storage.model.events import Event, NewEvent
+from allsource.storage.model.timers import Firing, Timer
+from allsource.storage.repository import open_repository
+from allsource.storage.subscriptions.causes import HandlerCall
+from allsource.storage.subscriptions.outputs import batch_handler
+
+OPEN, CLOSE, NOTE = "OCN"
+STREAMS = count()
+
+
+class Crash(Exception):
+    pass
+
+
+class Handler:
+    """`outputs` are the types of events for which it appends one. With `nets`, it makes one append for a
+    batch, with the last change of the timer."""
+
+    def __init__(self, store, outputs, nets=False, *, is_batch=True, has_stable_ids=True):
+        self.store, self.outputs, self.nets = store, outputs, nets
+        self.is_batch, self.has_stable_ids = is_batch, has_stable_ids
+        self.stream = f"order-{next(STREAMS)}"
+        self.appends_left = -1
+        self.too_late = set()
+
+    async def deliver(self, batches):
+        for events in batches:
+            marker = batch_handler() if self.is_batch else nullcontext()
+            with marker, HandlerCall("g", 0, events) as call, suppress(EventIdConflict):
+                for some in [events] if self.nets else [[each] for each in events]:
+                    await self.handle(some)
+                continue
+            assert call.must_divide
+            assert len(events) > 1
+            await self.deliver([[each] for each in events])
+
+    async def handle(self, events):
+        outputs = [self.event_for(each, "Out") for each in events if each.type in self.outputs]
+        changes = {}
+        for each in events:
+            if each.type == OPEN:
+                changes = {"timers": [Timer("t", timedelta(1), self.event_for(each, "Due"))]}
+            elif each.type == CLOSE:
+                changes, closing = {"cancel_timers": ["t"]}, each.position
+        if outputs or changes:
+            if not self.appends_left:
+                raise Crash
+            self.appends_left -= 1
+            try:
+                await self.store.append(self.stream, outputs, **changes)
+            except TimerFired:
+                self.too_late.add(closing)
+
+    def event_for(self, event, type_):
+        id_ = uuid5(event.uuid, self.stream + type_) if self.has_stable_ids else uuid4()
+        return NewEvent.json(type_, event.position, id=id_)
+
+    async def pending(self):
+        return [int(each.event.data) for each in await self.store.timers(self.stream)]
+
+    async def fire(self):
+        """Fire the pending timer now. Returns its number."""
+        for each in await self.store.timers(self.stream):
+            request = AppendRequest((append_part(self.stream, [each.event], "any"),), firing=Firing())
+            await self.store._append_valid(*self.store._validated(request, None))
+            return int(each.event.data)
+        return None
+
+
+def events_of(types):
+    return [
+        Event("in", at, 0, at, 1000, UUID(int=at).bytes, type_, b"", b"", 0)
+        for at, type_ in enumerate(types, 1)
+    ]
+
+
+def cuts_of(events):
+    """Every way to divide them into batches."""
+    for is_cut in product((False, True), repeat=len(events) - 1):
+        ends = [0, *(at for at, cut in enumerate(is_cut, 1) if cut), len(events)]
+        yield [events[first:end] for first, end in pairwise(ends)]
+
+
+def pending_after(events, before=()):
+    changes = [each for each in events if each.type != NOTE]
+    return [each.position for each in changes[-1:] if each.type == OPEN] if changes else list(before)
+
+
+def scenarios():
+    """The events, the first delivery, and the second one."""
+    for types in [*product((OPEN, CLOSE, NOTE), repeat=3), "OCOC", "COCO"]:
+        events = events_of(types)
+        for length in range(1, len(events) + 1):
+            for first, second in product(cuts_of(events[:length]), cuts_of(events)):
+                yield events, first, second
+
+
+def describe(*deliveries):
+    return [" ".join("".join(each.type for each in batch) for batch in batches) for batches in deliveries]
+
+
+@pytest.fixture
+async def store():
+    async with open_repository("memory://") as store:
+        yield store
+
+
+OUTPUTS = pytest.mark.parametrize("outputs", ["", OPEN, CLOSE, OPEN + CLOSE + NOTE], ids="[{}]".format)
+
+
+@OUTPUTS
+async def test_a_delivery_that_ends_at_any_append_is_completed(store, outputs):
+    for events, first, second in scenarios():
+        for appends in range(1, len(first[-1]) + 1):
+            handler = Handler(store, outputs)
+            await handler.deliver(first[:-1])
+            handler.appends_left = appends
+            with suppress(Crash):
+                await handler.deliver(first[-1:])
+            handler.appends_left = -1
+            await handler.deliver(second)
+            assert await handler.pending() == pending_after(events), (describe(first, second), appends)
+
+
+@pytest.mark.parametrize(
+    ("outputs", "has_stable_ids"), [("", True), ("", False), (OPEN + CLOSE + NOTE, True)]
+)
+async def test_the_last_change_of_each_batch_is_enough(store, outputs, has_stable_ids):
+    for events, first, second in scenarios():
+        handler = Handler(store, outputs, nets=True, has_stable_ids=has_stable_ids)
+        await handler.deliver(first + second)
+        assert await handler.pending() == pending_after(events), describe(first, second)
+
+
+@pytest.mark.parametrize("is_batch", [False, True], ids=["single", "batch"])
+@pytest.mark.parametrize("has_stable_ids", [False, True], ids=["random ids", "derived ids"])
+async def test_a_replay_of_single_events_ends_with_the_same_timer(store, is_batch, has_stable_ids):
+    for types, length in product(product((OPEN, CLOSE), repeat=5), range(1, 6)):
+        handler = Handler(store, "", is_batch=is_batch, has_stable_ids=has_stable_ids)
+        singly = [[each] for each in events_of(types)]
+        await handler.deliver(singly[:length] + singly)
+        assert await handler.pending() == pending_after(events_of(types)), (types, length)
+
+
+@pytest.mark.parametrize(
+    ("outputs", "nets"), [("", False), (OPEN, False), (CLOSE, False), (OPEN + CLOSE + NOTE, True)]
+)
+async def test_a_repeated_change_leaves_the_timer_of_another_writer(store, outputs, nets):
+    for events, first, second in scenarios():
+        handler = Handler(store, outputs, nets)
+        await handler.deliver(first)
+        other = Timer("t", timedelta(1), NewEvent.json("Due", 99))
+        await store.append(handler.stream, [], timers=[other])
+        await handler.deliver(second)
+        expected = pending_after(events[first[-1][-1].position :], [99])
+        assert await handler.pending() == expected, describe(first, second)
+
+
+@pytest.mark.parametrize(("outputs", "nets"), [("", False), (OPEN, False), (CLOSE, False), ("", True)])
+async def test_a_fired_timer_is_not_set_again_and_rejects_only_later_cancellations(store, outputs, nets):
+    for events, first, second in scenarios():
+        handler = Handler(store, outputs, nets)
+        await handler.deliver(first)
+        if (fired := await handler.fire()) is None:
+            continue
+        await handler.deliver(second)
+        assert await handler.pending() == pending_after(events[fired:]), describe(first, second)
+        later = "".join(each.type for each in events[fired:]).partition(OPEN)[0]
+        closing = {fired + at for at, type_ in enumerate(later, 1) if type_ == CLOSE}
+        if nets:  # a batch omits the timers that it would cancel again
+            assert all(position > fired for position in handler.too_late), describe(first, second)
+        else:
+            assert handler.too_late == closing, describe(first, second)
+
+
+async def test_a_task_that_outlives_its_call_is_another_writer(store):
+    handler, events, go = Handler(store, ""), events_of(CLOSE + CLOSE + OPEN), asyncio.Event()
+
+    async def close_later():
+        await go.wait()
+        await handler.handle(events[:1])
+
+    with HandlerCall("g", 0, events[:1]):
+        task = asyncio.create_task(close_later())
+    await handler.deliver([events[1:]])
+    go.set()
+    await task
+    assert await handler.pending() == []
