@@ -3,26 +3,41 @@
 An import that stops midway may be impossible to complete: a stored event dates its partition, and a
 correction can change the derived ids of stored events. A pipe can be read only once, and is checked while
 it is stored, unless it is sorted.
+
+If a stream lacks a row, but has or had events that could be that row under another id (`repeats`), a second
+pass over the input collects that stream's rows in a temporary file.
 """
 
 from __future__ import annotations
 
 import asyncio
+import pickle
 import struct
+import tempfile
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 from allsource.cli.event_fields import Fields, fields_of
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.completeness import Completeness
+from allsource.cli.transfer.deletions import COPY_KEY_BYTES, copy_key
 from allsource.cli.transfer.destination import CALL_S, Destination, Head, at_line
-from allsource.cli.transfer.events import EventReader
+from allsource.cli.transfer.events import NO_ID, EventReader
 from allsource.cli.transfer.lines import Stored, header_in, section_end_in
+from allsource.cli.transfer.repeats import (
+    Other,
+    OtherReading,
+    Row,
+    content_of,
+    first_stored,
+    is_derived,
+    shifted_ids,
+)
 from allsource.cli.transfer.timers import check_timer_line
-from allsource.client import AccessDenied, Event, InvalidRequest, NewEvent
+from allsource.client import AccessDenied, InvalidRequest
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.errors import Rejected
 from allsource.storage.model.events import event_too_large
@@ -37,17 +52,29 @@ _OTHER_OPTIONS = (
     "But if you imported this input with other options before, repeat those: ids depend on them"
 )
 _LATE_EVENT = (
-    "stream {stream!r} lacks this event, but has later ones from an import, and --sort could store those"
-    " twice. If none of this input is imported yet, pass --new-times in place of --sort. Otherwise move"
-    " this event into a file of its own, repeat the import, and then import that file with --new-times and"
-    f" without --sort. {_OTHER_OPTIONS}"
+    "stream {stream!r} lacks this event, but has later ones of this input, which would now get other ids"
+    " and be stored twice. Move this event into a file of its own, repeat the import, and then import that"
+    f" file with --new-times and without --sort. {_OTHER_OPTIONS}"
 )
 _CHANGED_IDS = (
-    "stream {stream!r} has this event under another id, so --sort would store it twice. Since the earlier"
-    " import, the input has gained, lost or changed an earlier event of the stream. Put those events back"
-    " as they were, repeat the import, and then import the added ones from a file of their own, with"
-    f" --new-times and without --sort. {_OTHER_OPTIONS}"
+    "stream {stream!r} has or had this event under another id, so the import would store it again. If you"
+    " have added or dropped --sort or another option since the earlier import, repeat the earlier options."
+    " Otherwise the input has gained, lost or changed an earlier event of the stream: remove the imported"
+    " events of the stream from the input, and import the rest with --new-times and without --sort. If this"
+    " is another event that only looks the same, give it an id, or other data"
 )
+_MAY_BE_DELETED = (
+    "stream {stream!r} has lost events of this input, and this can be one of them if the input has gained"
+    " an earlier event since. Remove the stream's events from the input, and import those that are new from"
+    " a file of their own, with --new-times and without --sort"
+)
+_OTHER_READING = (
+    "stream {stream!r} has this event from an import with another --type, --time or --time-format, so these"
+    " options would store it twice. Repeat the earlier options, with --new-times if the cluster cannot take"
+    " the times. To replace the imported events, delete their streams first"
+)
+_SAMPLES = 100
+"""Options apply to all rows, so the first rows of this many streams show whether they have changed."""
 _DOUBTFUL = struct.Struct("<16s4q")
 
 
@@ -65,19 +92,19 @@ class _Doubtful(NamedTuple):
         return Place(self.line, self.item)
 
 
-class _Others(NamedTuple):
-    """The times of a stream's newest events with derived ids that the input lacks."""
+class _Search(NamedTuple):
+    """What a stream has of its doubtful events."""
 
-    by_content: dict[int, int]
-    erased_us: int
+    missing: list[_Doubtful]
+    others: list[Other]
+    """Those that are erased, or have the content of a missing event."""
+    may_be_lost: bool
+    """Whether the first missing events may be deleted ones."""
 
-    def may_hold(self, event: _Doubtful) -> bool:
-        """Whether one of them can be this event. It has kept its time, or got a later one."""
-        return self.by_content.get(event.content, -1) >= event.time_us or self.erased_us >= event.time_us
-
-
-def _content_of(event: Event | NewEvent) -> int:
-    return hash((event.type, event.data, event.metadata))
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the stream may have or have had a missing event under another id."""
+        return any(is_derived(each.id) for each in self.missing) and bool(self.may_be_lost or self.others)
 
 
 class TimeDecreases(InvalidRequest):
@@ -104,11 +131,6 @@ def advice(*, can_sort: bool) -> str:
     )
 
 
-def _is_derived(event_id: bytes) -> bool:
-    """Whether the id may depend on the earlier events of its stream in the input."""
-    return event_id[6] >> 4 == 8
-
-
 async def newest_times(destination: Destination) -> list[int]:
     """The time of each partition's newest event; 0 if it has none that the user may read."""
 
@@ -123,23 +145,41 @@ async def newest_times(destination: Destination) -> list[int]:
     return await asyncio.gather(*map(newest, range(destination.partitions)))
 
 
+async def is_unused(destination: Destination) -> bool:
+    """Whether the cluster is known never to have had an event."""
+
+    async def has_none(partition: int) -> bool:
+        with suppress(AccessDenied):
+            page = await destination.retrying(
+                destination.client.read_partition, partition, backward=True, limit=1, timeout_s=CALL_S
+            )
+            return not page.last_position
+        return False
+
+    return all(await asyncio.gather(*map(has_none, range(destination.partitions))))
+
+
 class InputCheck:
     """Takes all records with `add`, and then gives its verdict in `end`. Both raise `InvalidRequest`.
-    `newest` are the cluster's `newest_times`, or empty if the events get new times."""
+    `newest` are the cluster's `newest_times`, or empty if the events get new times. `new_reader` returns a
+    reader for each pass."""
 
     def __init__(
         self,
-        reader: EventReader,
+        new_reader: Callable[[], EventReader],
         newest: list[int],
         event_bytes_max: int,
         *,
+        is_unused: bool,
         is_partial: bool,
         is_sorted: bool,
     ) -> None:
         self.is_done = False
         """Whether the rest needs no check. An export with new times is checked while it is put in order."""
-        self._reader = reader
+        self._new_reader = new_reader
+        self._reader = new_reader()
         self._newest = newest
+        self._may_be_imported = not is_unused
         self._bytes_max = event_bytes_max
         self._latest_us = time.time_ns() // 1000 + CLOCK_TOLERANCE_US
         self._is_partial = is_partial
@@ -154,7 +194,12 @@ class InputCheck:
         """Whether an event is older than the newest of its partition."""
         self._doubtful: dict[str, bytearray] = {}
         """By stream, the events that may be a fault unless an earlier run has stored them: their partition
-        has reached their time, or sorting may have changed their ids."""
+        has reached their time, or their ids may have changed."""
+        self._samples: dict[str, OtherReading] = {}
+        self._suspects: dict[str, list[int]] = {}
+        """By stream, the offsets of its rows in the temporary file."""
+        self._overtaken: Rejected | None = None
+        """The error for a time that the cluster cannot take. Its advice presumes unchanged ids."""
         self._decrease: Rejected | None = None
 
     @property
@@ -195,23 +240,28 @@ class InputCheck:
             reader.read_deletion(record, fields)
             completeness.deletion()
         else:
-            self._add_event(reader.read(record, fields, in_export=self._in_export))
+            if (item := reader.read(record, fields, in_export=self._in_export)) is not None:
+                self._add_event(item)
+                self._sample(item, record, fields)
             completeness.event()
 
-    def _add_event(self, item: Stored | None) -> None:
-        if item is None:
-            return
+    def _add_event(self, item: Stored) -> None:
         if (size := len(item.event.data) + len(item.event.metadata)) > self._bytes_max:
             raise event_too_large(self._bytes_max, size)
         if is_reserved(item.stream):  # that name may change, and so its partition
             return
         if self._newest:
             self._add_time(item)
-        elif self._is_sorted and _is_derived(item.event.id):
+        elif self._may_be_imported and (derivation := self._reader.derivation) and derivation.is_dated:
             self._doubt(item)
 
+    def _sample(self, item: Stored, record: Record, fields: Fields) -> None:
+        if len(self._samples) < _SAMPLES and item.stream not in self._samples and not self._in_export:
+            text = self._reader.derivation.text if self._reader.derivation else b""
+            self._samples[item.stream] = OtherReading(item, record, fields, text)
+
     def _doubt(self, item: Stored) -> None:
-        packed = _DOUBTFUL.pack(item.event.id, _content_of(item.event), item.timestamp_us, *item.place)
+        packed = _DOUBTFUL.pack(item.event.id, content_of(item.event), item.timestamp_us, *item.place)
         self._doubtful.setdefault(item.stream, bytearray()).extend(packed)
 
     def _add_time(self, item: Stored) -> None:
@@ -229,70 +279,142 @@ class InputCheck:
             self._doubt(item)
         self._last[partition] = item
 
-    async def end(self, destination: Destination) -> None:
-        """The input has ended."""
+    async def end(self, destination: Destination, again: Iterable[Iterable[Record]]) -> None:
+        """The input has ended. `again` yields it once more, if that is needed."""
         try:
             self._completeness.end()
         except InvalidRequest as error:
             raise InvalidRequest(f"line {self._last_line}: {error.message}") from None
+        if self._may_be_imported:
+            await for_each(self._samples.values(), partial(_check_options, destination))
         if self._decrease is not None:
             raise self._decrease
         await for_each(self._doubtful, partial(self._check_stream, destination))
+        if self._suspects:
+            with tempfile.TemporaryFile() as file:
+                await self._collect(again, file)
+                await for_each(self._suspects, partial(self._check_ids, destination, file))
+        if self._overtaken is not None:
+            raise self._overtaken
+
+    async def _search(self, destination: Destination, stream: str) -> _Search:
+        """If the stream is deleted forever, or the user cannot read it, the cluster decides later."""
+        doubtful = list(map(_Doubtful._make, _DOUBTFUL.iter_unpack(self._doubtful[stream])))
+        with suppress(AccessDenied):
+            if (head := await destination.head(stream)) is not None:
+                return await _search(destination, stream, head, doubtful)
+        return _Search([], [], False)
 
     async def _check_stream(self, destination: Destination, stream: str) -> None:
-        """Check the first doubtful event that the stream lacks. If the stream may have lost that event, or
-        the user cannot read it, the cluster decides later."""
-        doubtful = list(map(_Doubtful._make, _DOUBTFUL.iter_unpack(self._doubtful[stream])))
-        try:
-            if (head := await destination.head(stream)) is None:
-                return
-            found, others = await _search(destination, stream, head, doubtful)
-        except AccessDenied:
-            return
-        has_lost = head.first_version > 1
-        start = max(found, default=0) if has_lost else 0
-        missing = [doubtful[index] for index in range(start, len(doubtful)) if index not in found]
-        if not missing:
-            return
-        if self._is_sorted and not self._in_export:
-            _check_ids_are_unchanged(stream, missing, others, may_be_lost=has_lost and not found)
-        if self._newest and (found or not has_lost):
-            partition = partition_of(stream, len(self._newest))
+        """Check the time of the first doubtful event that the stream lacks, unless it may have lost it."""
+        search = await self._search(destination, stream)
+        if search.is_suspect and not self._in_export:
+            self._suspects[stream] = []
+        if self._newest and search.missing and not search.may_be_lost:
+            partition, first = partition_of(stream, len(self._newest)), search.missing[0]
             try:
-                time_of_append(partition, missing[0].time_us, self._newest[partition], self._latest_us)
+                time_of_append(partition, first.time_us, self._newest[partition], self._latest_us)
             except InvalidRequest as error:
-                raise at_line(missing[0].place, error) from None
+                self._overtaken = self._overtaken or at_line(first.place, error)
+
+    async def _collect(self, batches: Iterable[Iterable[Record]], file: IO[bytes]) -> None:
+        """Write the rows of the suspect streams to the file."""
+        reader = self._new_reader()
+        for records in batches:
+            for record in records:
+                fields = fields_of(record)
+                if "allsource_export" in fields:
+                    return
+                if (
+                    ("cursor" in fields and section_end_in(record.text))
+                    or reader.is_timer(fields, in_export=False)
+                    or reader.is_deletion(fields, in_export=False)
+                ):
+                    continue
+                item = reader.read(record, fields)
+                if item is not None and reader.derivation is not None and item.stream in self._suspects:
+                    self._suspects[item.stream].append(file.tell())
+                    pickle.dump(Row(item, reader.derivation), file)
+            await asyncio.sleep(0)  # for signals and the client's connections
+
+    async def _check_ids(self, destination: Destination, file: IO[bytes], stream: str) -> None:
+        """Raise `InvalidRequest` if the stream has or had a missing row under another id."""
+        search = await self._search(destination, stream)
+        missing, rows = {each.id for each in search.missing}, []
+        for offset in self._suspects[stream]:
+            file.seek(offset)
+            if (row := pickle.load(file)).item.event.id in missing:
+                rows.append(row)
+        again = first_stored(rows, search.others, is_sorted=self._is_sorted)
+        if again is not None and (search.may_be_lost or again is rows[0] or not self._is_sorted):
+            raise _refusal(again.item, _CHANGED_IDS)
+        if again is not None:
+            raise _refusal(rows[0].item, _LATE_EVENT)
+        if search.may_be_lost:
+            with suppress(AccessDenied):  # the append reports that with its line
+                await _check_deleted(destination, rows, is_sorted=self._is_sorted)
 
 
-def _check_ids_are_unchanged(
-    stream: str, missing: list[_Doubtful], others: _Others, *, may_be_lost: bool
-) -> None:
-    """Raise `InvalidRequest` if the stream may have one of the `missing` events under another derived id.
-    With `may_be_lost`, the first of them may be deleted ones and not late ones, so none is called late."""
-    again = next((each for each in missing if _is_derived(each.id) and others.may_hold(each)), None)
-    if again is None:
+def _refusal(item: Stored, message: str) -> Rejected:
+    return at_line(item.place, InvalidRequest(message.format(stream=item.stream)))
+
+
+async def _check_options(destination: Destination, sample: OtherReading) -> None:
+    """Raise `InvalidRequest` if the stream has the row only as other options have read it."""
+    item = sample.item
+    with suppress(AccessDenied):
+        if is_reserved(item.stream) or (head := await destination.head(item.stream)) is None:
+            return
+        copy = copy_key(item.stream, item.event.id)
+        async with aclosing(destination.events(item.stream, head.first_version, head.version)) as events:
+            async for event in events:
+                if event.id == item.event.id or event.id.startswith(copy):
+                    return
+                sample.add(event, has_lost=head.first_version > 1)
+    if sample.is_found:
+        raise _refusal(item, _OTHER_READING)
+
+
+async def _check_deleted(destination: Destination, rows: list[Row], *, is_sorted: bool) -> None:
+    """Raise `InvalidRequest` if the stream has lost one of these rows, and the import would not skip it.
+
+    Of a deleted append, the cluster remembers the first id, the number of events and the time. If a late
+    row was sorted in among those events, the last of them follows that number of rows, and is not newer."""
+    start, last = 0, None
+    while start < len(rows) and (part := await destination.part_from(rows[start].item)) is not None:
+        start, last = start + part.last + 1 - part.first, part
+    if not (rest := rows[start:]):
         return
-    if may_be_lost or again is missing[0]:
-        raise at_line(again.place, InvalidRequest(_CHANGED_IDS.format(stream=stream)))
-    raise at_line(missing[0].place, InvalidRequest(_LATE_EVENT.format(stream=stream)))
+    numbers = {event_id: number for number, event_id in shifted_ids(rest)}
+    for row in rows[:start]:  # an equal row has that id by right
+        numbers.pop(row.item.event.id, None)
+    ids = list(numbers)
+    if (known := await destination.first_known(rest[0].item.stream, ids)) is not None:
+        raise _refusal(rest[numbers[ids[known]]].item, _CHANGED_IDS)
+    if is_sorted and last and last.first < last.last and rest[0].item.timestamp_us <= last.timestamp_us:
+        raise _refusal(rest[0].item, _MAY_BE_DELETED)
 
 
-async def _search(
-    destination: Destination, stream: str, head: Head, doubtful: list[_Doubtful]
-) -> tuple[set[int], _Others]:
-    """The indexes of the events whose ids the stream has. If one is missing, also the stream's other events
-    that could be among them."""
+async def _search(destination: Destination, stream: str, head: Head, doubtful: list[_Doubtful]) -> _Search:
     wanted = {each.id: index for index, each in enumerate(doubtful)}
     found: set[int] = set()
-    by_content, erased_us = {each.content: -1 for each in doubtful}, -1
+    others: list[Other] = []
+    has_lost = head.first_version > 1
+    previous = None if has_lost else NO_ID
+    copied = {copy_key(stream, each): index for each, index in wanted.items()} if has_lost else {}
+    contents = {None, *(each.content for each in doubtful)}
     async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
         async for event in events:
-            if event.id in wanted:
-                found.add(wanted[event.id])
-            elif _is_derived(event.id) and event.erased:
-                erased_us = event.timestamp_us
-            elif _is_derived(event.id) and (content := _content_of(event)) in by_content:
-                by_content[content] = event.timestamp_us
+            content = None if event.erased else content_of(event)
+            if (index := wanted.get(event.id, copied.get(event.id[:COPY_KEY_BYTES]))) is not None:
+                found.add(index)
+            elif is_derived(event.id) and content in contents:
+                others.append(Other(event.id, previous, content, event.timestamp_us))
+            if is_derived(event.id):
+                previous = event.id
             if len(found) == len(doubtful):
                 break
-    return found, _Others(by_content, erased_us)
+    start = max(found, default=0) if has_lost else 0
+    missing = [doubtful[index] for index in range(start, len(doubtful)) if index not in found]
+    contents = {None, *(each.content for each in missing)}
+    return _Search(missing, [each for each in others if each.content in contents], has_lost and not found)

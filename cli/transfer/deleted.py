@@ -15,21 +15,12 @@ from typing import NamedTuple
 
 from allsource.cli.output import note
 from allsource.cli.transfer.deletions import COPY_KEY_BYTES, Removal, copy_key
-from allsource.cli.transfer.destination import CALL_S, Destination, StreamMismatch, at_line
+from allsource.cli.transfer.destination import Destination, StreamMismatch, at_line
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.records import read_records
-from allsource.client import (
-    AccessDenied,
-    Event,
-    EventIdConflict,
-    InvalidRequest,
-    NewEvent,
-    StreamDeleted,
-    WrongExpectedVersion,
-)
+from allsource.client import AccessDenied, Event, NewEvent
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletions import INTACT, DeletionState
-from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.recent import Recent
 
 IDS_MAX = 1_000_000
@@ -207,26 +198,9 @@ class DeletedEvents:
         return count > 0
 
     async def _deleted_from(self, incoming: Stored, state: DeletionState) -> int:
-        """Ask by an append that cannot succeed whether this event began a deleted append. Returns how many
-        events of the stream that append has lost."""
-        destination = self._destination
-        try:
-            done = await destination.retrying(
-                destination.client.append,
-                incoming.stream,
-                incoming.event,
-                NEVER_MET,
-                labels=incoming.labels,
-                timeout_s=CALL_S,
-            )
-            _, first, last = done.streams[0]
-        except EventIdConflict as conflict:
-            if "last_version" not in conflict.details:
-                return 0
-            first, last = conflict.details["stored"][0][1], conflict.details["last_version"]
-        except (WrongExpectedVersion, StreamDeleted, InvalidRequest, AccessDenied):
-            return 0  # the real append reports an error with its line
-        return max(0, min(last + 1, state.first_version) - first)
+        """If this event began a deleted append, how many events of the stream that append has lost."""
+        part = await self._destination.part_from(incoming)
+        return 0 if part is None else max(0, min(part.last + 1, state.first_version) - part.first)
 
     def _copy_or_skip(self, incoming: Stored, state: DeletionState) -> Stored | None:
         if self._undelete and not state.forever:

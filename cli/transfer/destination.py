@@ -3,27 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import NamedTuple, ParamSpec, TypeVar
 
 import msgspec
 
 from allsource.cli.output import note
 from allsource.cli.records import Place
+from allsource.cli.transfer.lines import Stored
 from allsource.client import (
+    AccessDenied,
     Client,
     Event,
+    EventIdConflict,
     InvalidRequest,
+    NewEvent,
     NotFound,
     OutcomeUnknown,
     StreamDeleted,
     Unavailable,
+    WrongExpectedVersion,
 )
 from allsource.storage.model.answers import removals_of
 from allsource.storage.model.append import deletion_request
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.errors import Rejected
 from allsource.storage.model.events import new_event_id
+from allsource.storage.model.expected import NEVER_MET
 
 CALL_S = 30.0
 """The client's timeout. A slow disk needs several seconds for 32 concurrent large appends."""
@@ -57,6 +63,14 @@ class Head(NamedTuple):
     @property
     def has_events(self) -> bool:
         return self.first_version <= self.version
+
+
+class StoredPart(NamedTuple):
+    """The versions and the time of the events that one append has added to a stream."""
+
+    first: int
+    last: int
+    timestamp_us: int
 
 
 class Destination:
@@ -97,6 +111,46 @@ class Destination:
             for event in page:
                 if event.version <= last:
                     yield event
+
+    async def part_from(self, item: Stored) -> StoredPart | None:
+        """Ask by an append that cannot succeed whether this event began an append, even a deleted one."""
+        try:
+            done = await self.retrying(
+                self.client.append, item.stream, item.event, NEVER_MET, labels=item.labels, timeout_s=CALL_S
+            )
+        except EventIdConflict as conflict:
+            details = conflict.details
+            if "last_version" not in details:
+                return None
+            return StoredPart(details["stored"][0][1], details["last_version"], details["timestamp_us"])
+        except (WrongExpectedVersion, StreamDeleted, InvalidRequest, AccessDenied):
+            return None  # the real append reports an error with its line
+        return StoredPart(done.streams[0].first_version, done.streams[0].last_version, done.timestamp_us)
+
+    async def first_known(self, stream: str, ids: Sequence[bytes]) -> int | None:
+        """The index of the first of these distinct ids that began an append, even a deleted one."""
+        for start in range(0, len(ids), _PAGE):
+            end = min(start + _PAGE, len(ids))
+            if await self._knows_one(stream, ids[start:end]):
+                while (middle := (start + end) // 2) > start:
+                    is_before = await self._knows_one(stream, ids[start:middle])
+                    start, end = (start, middle) if is_before else (middle, end)
+                return start
+        return None
+
+    async def _knows_one(self, stream: str, ids: Sequence[bytes]) -> bool:
+        parts = [(stream, [NewEvent("?", b"0", id=event_id)], NEVER_MET) for event_id in ids]
+        try:
+            await self.retrying(self.client.append_many, parts, timeout_s=CALL_S)
+        except EventIdConflict:
+            return True
+        except (WrongExpectedVersion, StreamDeleted):
+            return False
+        except InvalidRequest:  # the cluster's limits are lower
+            if not (half := len(ids) // 2):
+                return False
+            return await self._knows_one(stream, ids[:half]) or await self._knows_one(stream, ids[half:])
+        return True
 
     async def remove(self, command: Deletion, head: Head, timestamp_us: int) -> None:
         """Run a command on a stream that is still at this head, or raise `WrongExpectedVersion`."""

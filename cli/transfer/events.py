@@ -15,6 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b
 from itertools import count, repeat
+from typing import NamedTuple
 
 import msgspec
 
@@ -40,11 +41,12 @@ from allsource.storage.model.partition import check_stream_id
 
 REMEMBERED_IDS = 100_000
 """A repeated id is recognized at least this many events after its first use."""
+NO_ID = bytes(16)
+"""What precedes the first derived id of a stream."""
 
 _REQUIRED = ("stream", "type", "data")
 _ORIGIN = ("version", "partition", "position", "tag", "tag_number", "timestamp")
 _KEYS = dict.fromkeys(("stream", *EVENT_KEYS, "labels", *_ORIGIN, "erased"))
-_NO_ID = bytes(16)
 _NOT_STORED = {
     "timestamp": "events get the time of the import without --keep-times",
     "partition": "the stream's name determines the partition",
@@ -64,6 +66,31 @@ _Seen = dict[tuple[str, int, bytes], tuple[int, Place]]
 """By stream, version and id: a hash of the event's content, and its place."""
 
 
+class Derivation(NamedTuple):
+    """What an id was derived from."""
+
+    previous: bytes
+    text: bytes
+    is_dated: bool
+    """Whether the text has a time, so that an equal row of another input is the same event."""
+
+
+def text_for_id(fields: Fields) -> bytes:
+    """What an event contributes to its derived id."""
+    keys = ("stream", "type", "data", "metadata", "version", "timestamp")
+    text = b"".join([_canonical(fields.get(key, b"null")) + b"\n" for key in keys])
+    if "labels" in fields and (labels := _labels(fields)):
+        text += json.dumps(sorted(labels)).encode()
+    return text
+
+
+def derived_id(previous: bytes, text: bytes) -> bytes:
+    """A UUID of version 8. This derivation must never change, or a repeated import adds events."""
+    raw = bytearray(blake2b(previous + text, digest_size=16).digest())
+    raw[6], raw[8] = raw[6] & 0x0F | 0x80, raw[8] & 0x3F | 0x80
+    return bytes(raw)
+
+
 class EventReader:
     """Reads the events of one input, in order. `repeated` counts the events that it listed again.
     `warn` is called once for each way in which the input may not mean what is stored. With
@@ -79,6 +106,8 @@ class EventReader:
         dates_exports: bool = False,
     ) -> None:
         self.repeated = 0
+        self.derivation: Derivation | None = None
+        """That of the event that was read last; None if it has its own id."""
         self._warn = warn
         self._names = names
         self._keep_times = keep_times
@@ -96,6 +125,7 @@ class EventReader:
 
     def read(self, record: Record, fields: Fields, *, in_export: bool = False) -> Stored | None:
         """The event; None if it repeats an earlier one with its id. Raises `InvalidRequest`."""
+        self.derivation = None
         if self._names is not None and not in_export:
             given, fields = fields, self._names.renamed(record, fields)
             is_unlabelled = "labels" in given and "data" in given and "labels" not in fields
@@ -217,15 +247,9 @@ class EventReader:
             )
 
     def _derived_id(self, stream: str, fields: Fields) -> bytes:
-        """A UUID of version 8. This derivation must never change, or a repeated import adds events."""
-        digest = blake2b(self._last_ids.get(stream, _NO_ID), digest_size=16)
-        for key in ("stream", "type", "data", "metadata", "version", "timestamp"):
-            digest.update(_canonical(fields.get(key, b"null")) + b"\n")
-        if "labels" in fields and (labels := _labels(fields)):
-            digest.update(json.dumps(sorted(labels)).encode())
-        raw = bytearray(digest.digest())
-        raw[6], raw[8] = raw[6] & 0x0F | 0x80, raw[8] & 0x3F | 0x80
-        self._last_ids[stream] = id_ = bytes(raw)
+        previous, text = self._last_ids.get(stream, NO_ID), text_for_id(fields)
+        self.derivation = Derivation(previous, text, fields.get("timestamp", b"null") != b"null")
+        self._last_ids[stream] = id_ = derived_id(previous, text)
         return id_
 
     def _once(self, parsed: Stored, content: int) -> Stored | None:

@@ -137,6 +137,11 @@ def suggest_options(fields: Fields, given: Mapping[str, str]) -> str:
     )
 
 
+def scalar_values(fields: Fields) -> list[bytes]:
+    """The strings and numbers that an option can name."""
+    return [_value_at(fields, path) for path in _scalar_paths(fields, depth=3)]
+
+
 def _scalar_paths(fields: Fields, depth: int) -> Iterator[str]:
     """The paths of the strings and numbers, the outer ones first."""
     yield from (key for key, raw in fields.items() if raw[:1] == b'"' or raw[:1].isdigit())

@@ -26,7 +26,7 @@ import codecs
 import os
 import stat
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
@@ -43,7 +43,14 @@ from allsource.cli.output import note, say
 from allsource.cli.records import Record, Splitter, text_bytes_max
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.causes import CausalOrder
-from allsource.cli.transfer.checking import OUT_OF_ORDER, InputCheck, TimeDecreases, advice, newest_times
+from allsource.cli.transfer.checking import (
+    OUT_OF_ORDER,
+    InputCheck,
+    TimeDecreases,
+    advice,
+    is_unused,
+    newest_times,
+)
 from allsource.cli.transfer.completeness import Completeness, LinesMissing
 from allsource.cli.transfer.csv_rows import as_json
 from allsource.cli.transfer.deletions import InputStreams, Removal
@@ -336,26 +343,31 @@ class Import:
             return self._check.can_sort
         return not any(await newest_times(await _destination(client)))
 
-    async def _check_first(self, client: Client, batches: Iterable[Iterable[Record]]) -> None:
+    async def _check_first(self, client: Client, batches: Callable[[], Iterable[Iterable[Record]]]) -> None:
         """Read the whole input without storing it."""
         destination = await _destination(client)
         is_sorted = self._sorted is not None
-        reader = EventReader(names=self._names, keep_times=self._keep_times or is_sorted)
-        newest = await newest_times(destination) if self._keep_times else []
-        bytes_max = (await limits_of(client)).event_bytes_max
-        self._check = InputCheck(reader, newest, bytes_max, is_partial=self._partial, is_sorted=is_sorted)
+        self._check = InputCheck(
+            lambda: EventReader(names=self._names, keep_times=self._keep_times or is_sorted),
+            await newest_times(destination) if self._keep_times else [],
+            (await limits_of(client)).event_bytes_max,
+            is_unused=await is_unused(destination),
+            is_partial=self._partial,
+            is_sorted=is_sorted,
+        )
         progress = ProgressLine("checked", "records")
         try:
-            for batch in batches:
+            for batch in batches():
                 progress.passed(self._check.add(batch), None)
                 if self._check.is_done:
                     break
                 await asyncio.sleep(0)  # for signals and the client's connections
         finally:
             progress.end()
-        await self._check.end(destination)
+        await self._check.end(destination, batches())
 
-    def _batches(self, file: BufferedReader, bytes_max: int) -> Iterator[Iterable[Record]]:
+    def _batches(self, file: BufferedReader, start: int, bytes_max: int) -> Iterator[Iterable[Record]]:
+        file.seek(start)
         splitter = Splitter(bytes_max)
         texts = as_json(text_of(file, self._encoding), self._columns, bytes_max, lambda _: None)
         try:
@@ -376,7 +388,7 @@ class Import:
         bytes_max = text_bytes_max(await limits_of(client))
         if self._sorted is None and stat.S_ISREG(status.st_mode):
             start = file.tell()
-            await self._check_first(client, self._batches(file, bytes_max))
+            await self._check_first(client, lambda: self._batches(file, start, bytes_max))
             file.seek(start)
         splitter = Splitter(bytes_max)
         source = ReadAhead(as_json(text_of(file, self._encoding), self._columns, bytes_max, _warn), notify)
@@ -388,7 +400,7 @@ class Import:
                 await self._wait_for(readable)
         await self._receive(client, splitter.feed(b"", last=True))
         if self._sorted is not None:
-            await self._check_first(client, self._sorted.batches())
+            await self._check_first(client, self._sorted.batches)
             for records in self._sorted.batches():
                 await self._take(client, records)
         if not self._partial:

@@ -1,0 +1,160 @@
+"""Recognizes the rows of an input that an earlier import has stored under other ids. Pure.
+
+A derived id is a hash of its row and of the id before it (`events`). So an id changes with the order of the
+rows, and with the options that read them. The hash also proves which row a stored event came from, even an
+erased one: that row gives the event's id again, after the id that preceded it then.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import chain, product, starmap
+from typing import NamedTuple, TypeVar
+
+from allsource.cli.event_fields import EVENT_KEYS, Fields, id_in
+from allsource.cli.records import Record
+from allsource.cli.transfer.deletions import COPY_KEY_BYTES, copy_key
+from allsource.cli.transfer.events import NO_ID, Derivation, derived_id, text_for_id
+from allsource.cli.transfer.foreign import scalar_values
+from allsource.cli.transfer.lines import Stored
+from allsource.client import Event, InvalidRequest, NewEvent
+from allsource.storage.model.times import as_datetime
+
+_TRIED = 4
+"""Of many rows and events with equal content, this many at each end are compared with all of the others."""
+_NOT_NAMED = {*EVENT_KEYS, "version"} - {"type"}
+_Item = TypeVar("_Item")
+
+
+def is_derived(event_id: bytes) -> bool:
+    """Whether the id may depend on the earlier events of its stream in an input."""
+    return event_id[6] >> 4 == 8
+
+
+def content_of(event: Event | NewEvent) -> int:
+    return hash((event.type, event.data, event.metadata))
+
+
+class Row(NamedTuple):
+    """An event of the input, and what its id was derived from."""
+
+    item: Stored
+    derivation: Derivation
+
+
+class Other(NamedTuple):
+    """A stored event with a derived id that the input lacks."""
+
+    id: bytes
+    previous: bytes | None
+    """The derived id before it in its stream; None if that may be deleted."""
+    content: int | None
+    """None if it is erased."""
+    time_us: int
+
+
+def first_stored(rows: Sequence[Row], others: Sequence[Other], *, is_sorted: bool) -> Row | None:
+    """The first of a stream's missing rows that is among its other events, perhaps as an undeleted copy."""
+    keys = {other.id[:COPY_KEY_BYTES] for other in others}
+    numbers = {
+        number
+        for number, each in shifted_ids(rows)
+        if each[:COPY_KEY_BYTES] in keys or copy_key(rows[number].item.stream, each) in keys
+    }
+    alike: dict[int | None, list[int]] = {None: list(range(len(rows)))}
+    for number, row in enumerate(rows):
+        alike.setdefault(content_of(row.item.event), []).append(number)
+    stored: dict[int | None, list[Other]] = {}
+    for other in others:
+        stored.setdefault(other.content, []).append(other)
+    for content in stored.keys() & alike.keys():
+        some, events = alike[content], stored[content]
+        for number, other in chain(product(_ends(some), events), product(some, _ends(events))):
+            if _is_row(other, rows[number], may_guess=is_sorted, is_alone=len(others) == 1):
+                numbers.add(number)
+    return rows[min(numbers)] if numbers else None
+
+
+def shifted_ids(rows: Sequence[Row]) -> Iterator[tuple[int, bytes]]:
+    """The index of each missing row, with the ids that it had if it began its stream in an earlier input,
+    or followed the last row that is not missing."""
+    for previous in {NO_ID, *(row.derivation.previous for row in rows[:1])}:
+        for number, row in enumerate(rows):
+            if previous != row.derivation.previous:
+                yield number, derived_id(previous, row.derivation.text)
+
+
+def _ends(items: list[_Item]) -> list[_Item]:
+    return items if len(items) <= 2 * _TRIED else items[:_TRIED] + items[-_TRIED:]
+
+
+def _is_row(other: Other, row: Row, *, may_guess: bool, is_alone: bool) -> bool:
+    """Whether an event that is erased, or has the row's content, came from this row. If its id cannot tell,
+    and no other event's can, any time that the row can have got is taken for evidence."""
+    if other.previous is not None and derived_id(other.previous, row.derivation.text) == other.id:
+        return True
+    if other.previous is None and is_alone:
+        return may_guess and other.time_us >= row.item.timestamp_us
+    return may_guess and other.content is not None and other.time_us == row.item.timestamp_us
+
+
+class OtherReading:
+    """Looks for one row among the events of its stream, as other options would have read it. `given` are
+    the row's own fields, and `text` is what its id was derived from, or empty."""
+
+    def __init__(self, item: Stored, record: Record, given: Fields, text: bytes) -> None:
+        self.item = item
+        self._whole = record.text
+        self._given = given
+        self._text = text
+        self._ids = bytearray(NO_ID)
+        """`NO_ID` and the derived ids in the stream."""
+        self._is_unwrapped = False
+        self._wrapped: set[bytes] = set()
+        """The ids of the events whose data is the whole row."""
+
+    @property
+    def is_found(self) -> bool:
+        """Whether one of the events so far is the row in another reading."""
+        if self._is_unwrapped or not self._wrapped:
+            return self._is_unwrapped
+        # These options give such an id to an equal row of another input.
+        previous = (bytes(self._ids[at : at + 16]) for at in range(0, len(self._ids), 16))
+        return self._wrapped.isdisjoint(derived_id(each, self._text) for each in previous)
+
+    def add(self, event: Event, *, has_lost: bool) -> None:
+        """Take the stream's next event. With `has_lost`, deleted events precede the first."""
+        may_lack_previous = has_lost and self._ids == NO_ID
+        if event.data != self._whole:
+            self._is_unwrapped = self._is_unwrapped or self._has_data_of_row(event)
+        elif is_derived(event.id) and (not may_lack_previous or event.type != self.item.event.type):
+            self._wrapped.add(event.id)
+        if is_derived(event.id):
+            self._ids += event.id
+
+    def _has_data_of_row(self, event: Event) -> bool:
+        """Whether other options gave this event the row's `data`, and its `id` if it has one."""
+        given = self._given
+        if event.data not in (given.get("data"), self.item.event.data):
+            return False
+        if not is_derived(event.id):
+            with suppress(InvalidRequest):
+                return event.id == id_in(given)
+            return False
+        values = scalar_values(given)
+        if json.dumps(event.type, ensure_ascii=False).encode() not in values:
+            return False
+        named = {key: given[key] for key in ("data", "metadata", "version") if key in given}
+        named |= {"stream": json.dumps(event.stream).encode(), "type": json.dumps(event.type).encode()}
+        texts = {text_for_id({**named, "timestamp": time}) for time in self._times(values)} - {self._text}
+        return event.id in starmap(derived_id, product({NO_ID, bytes(self._ids[-16:])}, texts))
+
+    def _times(self, values: list[bytes]) -> Iterator[bytes]:
+        """What other options can have taken for the row's time."""
+        yield from values
+        if len(self._given.keys() - _NOT_NAMED) <= 2:
+            yield b"null"  # a field besides the stream and the type would have made the whole row the data
+        if self.item.timestamp_us:
+            yield json.dumps(as_datetime(self.item.timestamp_us).isoformat()).encode()

@@ -1,0 +1,152 @@
+"""`allsource import` stores no row twice when the order of the rows or the options have changed its id."""
+
+import pytest
+
+from tests.support.imports import cli, lines
+
+pytestmark = pytest.mark.long
+
+__all__ = ["cli"]
+
+SORTED = ("--sort", "--new-times")
+NAMED = ("--stream", "who", "--type", "what")
+
+
+def days(*numbers, alike=False):
+    return lines(
+        *[
+            {
+                "stream": "s",
+                "type": "T",
+                "data": 0 if alike else day,
+                "timestamp": f"2024-03-{day:02}T00:00Z",
+            }
+            for day in numbers
+        ]
+    )
+
+
+def remove(cli, operation, *arguments):
+    with cli.node.blocking_client() as client:
+        getattr(client, operation)("s", *arguments)
+
+
+def refused(cli, text, *options):
+    """The message of an import that must fail without a write."""
+    with cli.node.blocking_client() as client:
+        before = list(client.scan())
+        status, printed = cli.load(text, *options)
+        assert (status, list(client.scan())) == (1, before), printed
+    return printed
+
+
+@pytest.mark.parametrize("first", [SORTED, ("--sort",)], ids=["one append", "an append each"])
+@pytest.mark.parametrize("removal", [("delete",), ("truncate", 4), ("truncate", 3), ("erase",)], ids=str)
+@pytest.mark.parametrize("late", [1, 3, 5])
+def test_a_late_row_brings_no_removed_event_back(cli, first, removal, late):
+    assert cli.load(days(2, 4, 6), *first)[0] == 0
+    remove(cli, *removal)
+    for text in (days(2, 4, 6, late), days(*sorted((2, 4, 6, late)))):
+        assert "without --sort" in refused(cli, text, *SORTED, "--skip-deleted")
+    assert cli.load(days(late), "--new-times") == (0, "1 event imported\n")
+
+
+@pytest.mark.parametrize("alike", [False, True])
+def test_a_file_can_grow_after_its_stream_was_deleted(cli, alike):
+    assert cli.load(days(4, 2, alike=alike), "--sort")[0] == 0
+    remove(cli, "delete")
+    status, printed = cli.load(days(4, 2, 6, alike=alike), *SORTED, "--skip-deleted")
+    assert (status, len(cli.events())) == (0, 1), printed
+
+
+@pytest.mark.parametrize("removal", [(), ("erase", [2]), ("erase",), ("delete",), ("truncate", 2)], ids=str)
+def test_a_second_file_may_have_rows_with_the_content_of_the_first(cli, removal):
+    assert cli.load(days(1, 2, 3, alike=True), *SORTED)[0] == 0
+    if removal:
+        remove(cli, *removal)
+    assert cli.load(days(12, 11, alike=True), *SORTED) == (0, "2 events imported\n")
+    assert cli.load(days(12, 11, 13, alike=True), *SORTED) == (
+        0,
+        "1 event imported, 2 were there already\n",
+    )
+
+
+@pytest.mark.parametrize("alike", [False, True])
+@pytest.mark.parametrize("now", [range(12, 29), (*range(1, 12), *range(13, 26))], ids=["start", "middle"])
+def test_a_file_that_has_lost_rows_is_refused(cli, now, alike):
+    assert cli.load(days(*range(1, 26), alike=alike), *SORTED)[0] == 0
+    assert "under another id" in refused(cli, days(*now, alike=alike), *SORTED)
+
+
+@pytest.mark.parametrize(("first", "second"), [((), SORTED), (("--sort",), ()), (SORTED, ("--new-times",))])
+def test_sorting_cannot_be_added_or_dropped(cli, first, second):
+    text = days(1, 5, 3, alike=True)
+    assert cli.load(text, *first)[0] == 0
+    assert "options" in refused(cli, text, *second)
+    assert (cli.load(text, *first)[0], len(cli.events())) == (0, 3)
+
+
+WHOLE = {
+    "who": "s",
+    "what": "T",
+    "state": "U",
+    "at": "2024-03-01",
+    "paid": "2024-03-02",
+    "day": "04.03.2024",
+}
+WITH_DATA = {"who": "s", "what": "T", "at": "2024-03-01", "data": {"paid": "2024-03-02"}}
+DAY_FIRST = ("--time", "day", "--time-format", "%d.%m.%Y")
+
+
+@pytest.mark.parametrize(
+    ("row", "one", "other"),
+    [
+        (WHOLE, ("--time", "at"), ()),
+        (WHOLE, ("--time", "at"), ("--time", "paid")),
+        (WHOLE, (), ("--type", "state")),
+        (WHOLE, (*DAY_FIRST, "--new-times"), ()),
+        (WHOLE, DAY_FIRST, ("--time", "day", "--time-format", "%m.%d.%Y")),
+        (WITH_DATA, ("--time", "at"), ()),
+        (WITH_DATA, ("--time", "at"), ("--time", "at", "--time-format", "%Y-%m-%d")),
+        (WITH_DATA | {"id": "0193f1c2-7a00-7000-8000-000000000001"}, ("--time", "at"), ()),
+        ({"who": "s", "what": "T", "data": WITH_DATA["data"]}, ("--time", "data.paid"), ()),
+    ],
+)
+@pytest.mark.parametrize("step", [1, -1], ids=["forth", "back"])
+def test_other_options_are_refused_until_the_stream_is_deleted(cli, row, one, other, step):
+    first, second = (one, other)[::step]
+    assert cli.load(lines(row), *NAMED, *first)[0] == 0
+    assert "Repeat the earlier options" in refused(cli, lines(row), *NAMED, *second)
+    assert cli.load(lines(row), *NAMED, *first) == (0, "0 events imported, 1 was there already\n")
+    remove(cli, "delete")
+    if "id" not in row:
+        assert cli.load(lines(row), *NAMED, *second, "--new-times") == (0, "1 event imported\n")
+
+
+def test_a_row_without_a_time_may_recur_in_another_file(cli):
+    one, two = ({"who": "s", "what": what} for what in "AB")
+    assert cli.load(lines(one, two), *NAMED)[0] == 0
+    assert cli.load(lines(two, one), *NAMED) == (0, "2 events imported\n")
+
+
+def test_the_rows_of_a_file_can_be_stored_in_the_streams_of_two_fields(cli):
+    for field in ("who", "state"):
+        assert cli.load(lines(WHOLE), "--stream", field, "--type", "what") == (0, "1 event imported\n")
+
+
+def test_sorting_cannot_be_dropped_after_the_only_stream_was_deleted(cli):
+    assert cli.load(days(5, 3), *SORTED)[0] == 0
+    remove(cli, "delete")
+    assert "options" in refused(cli, days(5, 3), "--skip-deleted")
+
+
+def test_undeleted_rows_count_as_imported(cli):
+    def rows(*numbers):
+        return lines(*[WHOLE | {"at": f"2024-03-0{day}"} for day in numbers])
+
+    options = (*NAMED, "--time", "at", *SORTED)
+    assert cli.load(rows(2, 4, 6), *options)[0] == 0
+    remove(cli, "delete")
+    assert cli.load(rows(2, 4, 6), *options, "--undelete")[0] == 0
+    assert "line 4" in refused(cli, rows(2, 4, 6, 3), *options)
+    assert cli.load(rows(2, 4, 6, 7), *options) == (0, "1 event imported, 3 were there already\n")
