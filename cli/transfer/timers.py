@@ -10,7 +10,8 @@ timers that it sets, so that the cluster reports those that have fired since.
 
 A run also has a line for each stream that remembers timers, unless an earlier run has the same state. With
 it, the new cluster rejects a late cancellation, and a consumer group that handles the events again does not
-set those timers again, whether they had ended or were pending.
+set those timers again, whether they had ended or were pending. The line also ends the copy of a timer that
+was pending in an earlier export.
 """
 
 from __future__ import annotations
@@ -305,7 +306,10 @@ class InputTimers:
             if outdated := {each for each in self._earlier.get(stream, ()) if each[0] not in timers}:
                 await _cancel(client, stream, outdated)
             if stream in self._ended and not self._is_too_old:
-                await self._store_ended(destination, *self._ended[stream], keep_times=keep_times)
+                ended, place = self._ended[stream]
+                await self._store_ended(
+                    destination, self._with_cancelled(ended), place, keep_times=keep_times
+                )
             every = [timer for timer, _ in timers.values()]
             for some in [every] if len(every) > REQUESTS_MAX // 2 else [[timer] for timer in every]:
                 try:
@@ -320,6 +324,14 @@ class InputTimers:
         await for_each(sorted({*self._newest, *self._earlier, *self._ended}), store_stream)
         if self._is_too_old:
             note(_ENDED_LEFT_OUT.format("import"))
+
+    def _with_cancelled(self, ended: FiredTimers) -> FiredTimers:
+        """Only a whole export shows that a timer without a line is no longer pending."""
+        if self._partial or not self._in_export:
+            return ended
+        others = {*ended.keys, *map(key_of, self._newest.get(ended.stream, ()))}
+        names = (setting[:KEY_BYTES] for setting in ended.ended)
+        return ended._replace(cancelled=tuple(name for name in names if name not in others))
 
     async def _store_ended(
         self, destination: Destination, ended: FiredTimers, place: Place, *, keep_times: bool

@@ -44,7 +44,7 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import Natural, new_tuple, pack
 from allsource.storage.model.partition import TIMER_MARKS
-from allsource.storage.model.timer_history import HERE, Life, life_in, setting_of, settings_in
+from allsource.storage.model.timer_history import HERE, Life, life_in, lives_in, setting_of, settings_in
 from allsource.storage.model.timer_history import NOWHERE as NOWHERE
 from allsource.storage.model.timers import (
     FIRED_MAX,
@@ -114,6 +114,8 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """What handlers changed last (`timer_causes`)."""
     inherited: bytes = b""
     """The timers that were pending in the last record without a history, as rows of `_INHERITED`."""
+    originals: bytes = b""
+    """For the names that imports stored last: the name's key, and the digest of its timer in the source."""
 
 
 _FIELDS_BEFORE_HISTORY = StreamTimers.__struct_fields__.index("history")
@@ -415,23 +417,67 @@ def ended_in(timers: StreamTimers) -> tuple[bytes, ...]:
 
 
 def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
-    """The timers after an import of those that have ended elsewhere. A pending timer stays pending."""
-    omitted = {*imported.former_keys, *imported.keys}
-    pending = {key_of(timer.name) for timer in timers.pending}
-    fired = [key for key in timers.fired if key not in omitted]
-    fired += [key for key in dict.fromkeys(imported.keys) if key not in pending]
-    lives, has_fired = {}, set(fired)
+    """The timers after an import of those that have ended elsewhere. Only what no earlier import has
+    brought overrides a change that was made here. A pending timer stays pending, unless it is the copy of
+    one that has ended."""
+    sources, originals = _lives_to_import(timers, imported)
+    over = {*imported.keys, *imported.cancelled}
+    here = {life.name_key: life for life in lives_in(timers.history)}
+    copies = {key for key in sources if key in over and key in here and _is_copy(timers, here[key])}
+    names = {key_of(timer.name): timer.name for timer in timers.pending}
+    timers = _ended(timers, {names.pop(key) for key in copies & names.keys()})
+    for key in copies:  # the row keeps the copy's identity, which an export of this stream has passed on
+        if sources[key].has_fired or not here[key].has_fired:
+            sources[key] = life_in(timers.history, key)._replace(has_fired=sources[key].has_fired)
+    lives = [life for key, life in sources.items() if key not in names]
+    # A name without a row in the import changes only if nothing has happened to it here.
+    listed = {keys[:KEY_BYTES] for keys in imported.ended}
+    kept = {*names, *(key for key, life in here.items() if life.set_at != NOWHERE or not life.id_key)}
+    forgotten = set(imported.former_keys) - listed - kept
+    fired = dict.fromkeys(key for key in timers.fired if key not in forgotten)
+    for life in lives:
+        fired.pop(life.name_key, None)
+    has_fired = {life.name_key for life in lives if life.has_fired} | (set(imported.keys) - listed - kept)
+    fired |= dict.fromkeys(key for key in imported.keys if key in has_fired)
+    lives += [here[key]._replace(ended_at=HERE, has_fired=False) for key in sorted(forgotten & here.keys())]
+    timers = _with_lives(timers, lives, TIMERS_MAX)
+    remembered = set(settings_in(timers.history))
+    displaced = [_digest_of(keys) for keys in imported.ended if keys not in remembered]
+    timers = _with_former(timers, [*_digests_in(imported.earlier), *displaced], TIMERS_MAX)
+    return replace(timers, fired=tuple(fired)[-FIRED_MAX:], history_after=HERE, originals=originals)
+
+
+def _lives_to_import(timers: StreamTimers, imported: FiredTimers) -> tuple[dict[bytes, Life], bytes]:
+    """By name, the imported timers that are new to the stream or have ended since an earlier import, and
+    the new `StreamTimers.originals`."""
+    digests = _digests_in(timers.originals)
+    originals = dict(zip(digests[::2], digests[1::2], strict=True))
+    earlier, fired, cancelled = (
+        set(_digests_in(imported.earlier)),
+        set(imported.keys),
+        set(imported.cancelled),
+    )
+    lives = {}
     for keys in imported.ended:
         name, event_id, due = keys[:KEY_BYTES], keys[KEY_BYTES:-KEY_BYTES], keys[-KEY_BYTES:]
-        if name not in pending:
-            lives[name] = Life(name, event_id, due, NOWHERE, HERE, name in has_fired)
-    displaced = [_digest_of(keys) for keys in imported.ended if keys[:KEY_BYTES] in pending]
-    timers = _with_former(timers, [*_digests_in(imported.earlier), *displaced], TIMERS_MAX)
-    return replace(
-        _retiring_history(timers),
-        fired=tuple(fired[-FIRED_MAX:]),
-        history=timer_history.packed(lives.values()),
-    )
+        digest, here = _digest_of(keys), life_in(timers.history, name)
+        if originals.get(name) != digest:
+            if originals.get(name) not in earlier and digest in timers.former:
+                continue  # the export is older than one that was imported
+            originals.pop(name, None)
+            originals[name] = digest
+        elif setting_of(here) != keys and not _is_copy(timers, here):
+            continue  # the stream has changed this name since
+        elif (here.has_fired and here.set_at != NOWHERE) or not (name in fired or name in cancelled):
+            continue
+        lives[name] = Life(name, event_id, due, NOWHERE, HERE, name in fired)
+    rows = [name + digest for name, digest in originals.items()]
+    return lives, b"".join(rows[-HISTORY_MAX:])
+
+
+def _is_copy(timers: StreamTimers, life: Life) -> bool:
+    """Whether an import has set this timer."""
+    return bool(life.id_key) and _digest_of(setting_of(life)) in timers.imported
 
 
 def import_key(timer: SetTimer) -> bytes:
@@ -523,9 +569,8 @@ def _abridged(timers: StreamTimers, room: int) -> bytes:
     newest = b"".join(map(_digest_of, settings_in(timer_history.newest(timers.history, _ABRIDGED_MAX))))
     former = (timers.former + newest)[-KEY_BYTES * min(count, TIMERS_MAX) :]
     imported = timers.imported[max(0, len(timers.imported) + len(former) - KEY_BYTES * count) :]
-    return pack(
-        replace(without_history(timers), former=former, imported=imported, causes=b"", inherited=b"")
-    )
+    timers = replace(without_history(timers), causes=b"", inherited=b"", originals=b"")
+    return pack(replace(timers, former=former, imported=imported))
 
 
 def queue_from(time_us: int, log: TimerLog) -> NewAppend | Rejected:

@@ -112,8 +112,9 @@ def point_of(timestamp_us: int, partition: int, position: int) -> bytes:
 class FiredTimers(NamedTuple):
     """In an import, the keys of a stream's names whose timers have fired, and of those that have been set
     again since. `ended` identifies its last timers, and `earlier` those before. A pending one counts as
-    ended, because the import replaces it with a copy. A request with the same `number` and keys is a retry.
-    In a request that sets timers of the stream, it only says that those are imported."""
+    ended, because the import replaces it with a copy. The names among them that are neither fired nor
+    pending are `cancelled`. A request with the same `number` and keys is a retry. In a request that sets
+    timers of the stream, it only says that those are imported."""
 
     stream: str
     keys: NameKeys
@@ -121,6 +122,7 @@ class FiredTimers(NamedTuple):
     number: Natural
     ended: SettingKeys
     earlier: FormerKeys
+    cancelled: NameKeys = ()
 
 
 class Firing(NamedTuple):

@@ -216,6 +216,84 @@ def test_an_import_knows_which_timers_have_fired(start, options):
     assert not has_fired(target, "stays", "t"), "a repeated import must not undo the erasure"
 
 
+def export_anew(source):
+    source.file.unlink(missing_ok=True)
+    source.export()
+    return source.lines()
+
+
+@pytest.mark.parametrize("is_new_file", [True, False], ids=["new file", "continued"])
+def test_a_later_import_ends_the_timers_that_have_ended_in_the_source(start, is_new_file):
+    source, target = start(), start()
+    ended = ["cancelled", "fired", "moved, cancelled", "taken over"]
+    source.db.append("a", [], timers=list(map(timer, [*ended, "stays"])))
+    source.export()
+    target.load()
+    target.db.append("a", [], timers=[timer("taken over", data="own")])
+    source.db.append("a", [], timers=[timer("unrelated"), timer("moved, cancelled", 2 * NEVER)])
+    fire(source, "a", "fired")
+    source.db.append("a", [], cancel_timers=["cancelled", "moved, cancelled", "taken over"])
+    export_anew(source) if is_new_file else source.export()
+    for _ in range(2):
+        target.load()
+        assert [each[1] for each in pending(target)] == ["stays", "taken over", "unrelated"]
+    assert [name for name in ended if has_fired(target, "a", name)] == ["fired"]
+    assert target.verify() == []
+
+    source.db.append("a", [], cancel_timers=["stays"])
+    export_anew(source) if is_new_file else source.export()
+    target.load()
+    assert [each[1] for each in pending(target)] == ["unrelated"]
+
+
+def test_the_copy_of_a_copy_of_a_timer_ends_with_its_source(start):
+    first, second, third = start(), start(), start()
+    first.db.append("a", [], timers=[timer("t")])
+    for count in (1, 0):
+        for source, target in ((first, second), (second, third)):
+            export_anew(source)
+            target.load()
+            assert len(pending(target)) == count
+        first.db.append("a", [], cancel_timers=["t"])
+
+
+def test_an_older_or_filtered_export_cancels_no_timer(start):
+    source, target = start(), start()
+    source.db.append("a", [], timers=[timer("t")])
+    source.db.append("a", [], cancel_timers=["t"])
+    older = export_anew(source)
+    source.db.append("a", [], timers=[timer("t")])
+    newer = export_anew(source)
+    target.load()
+    source.write(older)
+    target.load()
+    source.write([line for line in newer if "timer" not in line])
+    target.load("--partial")
+    assert len(pending(target)) == 1
+
+
+@pytest.mark.parametrize("is_new_file", [True, False], ids=["new file", "continued"])
+@pytest.mark.parametrize("change", ["cancel", "cancel long ago", "erase"])
+def test_a_later_import_does_not_mark_a_name_as_fired_again(start, change, is_new_file):
+    source, target = start(), start()
+    fire(source, "a", "t")
+    source.export()
+    target.load()
+    target.db.append("a", [], timers=[timer("t")])
+    target.db.erase("a") if change == "erase" else target.db.append("a", [], cancel_timers=["t"])
+    if change == "cancel long ago":
+        target.db.append("a", [], timers=[timer(str(number)) for number in range(REQUESTS_MAX + 1)])
+    source.db.append("a", [], timers=[timer("other")])
+    export_anew(source) if is_new_file else source.export()
+    target.load()
+    assert not has_fired(target, "a", "t")
+
+    fire(source, "a", "t")
+    source.export()
+    target.load()
+    assert has_fired(target, "a", "t"), "that is a new timer"
+
+
 def test_a_deletion_during_an_export_forgets_the_fired_timers(start, monkeypatch):
     source, target, pending_at = start(), start(), export.pending_at
     fire(source, "a", "t")

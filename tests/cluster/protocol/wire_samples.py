@@ -175,7 +175,9 @@ REQUESTS: list[Request] = [
     AppendRequest((), partition=3, firing=Firing(7)),
     AppendRequest(
         (),
-        fired_timers=FiredTimers("order-1", (b"8 bytes!",), (b"an older",), 2, (bytes(24),), b"a digest"),
+        fired_timers=FiredTimers(
+            "order-1", (b"8 bytes!",), (b"an older",), 2, (bytes(24),), b"a digest", (b"its name",)
+        ),
     ),
     AppendRequest((), repeated_timers=(("order-1", "payment"),)),
     ReadTimers(3, at_position=9, fired_after=0),
