@@ -100,7 +100,7 @@ class Cause(NamedTuple):
     consumer: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
     first: Point
     last: Point
-    step: Annotated[int, Meta(ge=0, lt=1 << 32)]
+    step: Annotated[int, Meta(ge=0, le=(1 << 32) - 1)]
     is_partial: bool = False
 
 
