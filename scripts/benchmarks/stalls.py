@@ -21,7 +21,7 @@ from typing import Any
 import msgspec
 
 from allsource.cli.output import echo_table
-from allsource.client import Client, Condition, Mark, Match, NewEvent, StreamAppend, Timer
+from allsource.client import Client, Condition, Event, Mark, Match, NewEvent, StreamAppend, Timer
 from allsource.config.admin_key import signed_headers
 from allsource.config.schema import Limits, NodeSettings, Settings
 from allsource.node.http.groups.workers import MEMBERS_MAX
@@ -30,6 +30,8 @@ from allsource.storage.model.deletions import RANGES_MAX
 from allsource.storage.model.prefixes import PREFIXES_MAX
 from allsource.storage.model.retention import POLICIES_MAX, RetentionPolicy
 from allsource.storage.model.timers import TIMERS_MAX
+from allsource.storage.subscriptions.causes import HandlerCall
+from allsource.storage.subscriptions.outputs import batch_handler
 from allsource.storage.subscriptions.subscription import Subscription
 from scripts.benchmarks.shared import ONE_NODE, temporary
 
@@ -155,6 +157,20 @@ def timer_requests(client: Client) -> Iterator[Request]:
     yield "timers: cancel on most streams", partial(client.append_many, parts)
 
 
+def handler_requests(client: Client) -> Iterator[Request]:
+    async def handle(position: int, parts: list[StreamAppend]) -> None:
+        event = Event("in", position, 0, position, 1, bytes(16), "Noted", b"", b"", 0)
+        with batch_handler(), HandlerCall("stalls", 0, [event]):
+            await client.append_many(parts)
+
+    timers = [Timer("t", timedelta(days=1), events(1)[0])]
+    parts = [StreamAppend(stream, [], timers=timers) for stream in streams("h")]
+    yield "timers: set on most streams in a handler", partial(handle, 1, parts)
+    yield "timers: repeat that", partial(handle, 1, parts)
+    parts = [StreamAppend(stream, [], cancel_timers=["t"]) for stream in streams("h")]
+    yield "timers: cancel on most streams in a handler", partial(handle, 2, parts)
+
+
 def firing_requests(client: Client) -> Iterator[Request]:
     async def fire(parts: list[StreamAppend], tag: str) -> None:
         await client.append_many(parts)
@@ -250,6 +266,7 @@ def requests(client: Client, http: Http, limits: Limits) -> Iterator[Request]:
     yield from event_requests(client, limits)
     yield from label_requests(client)
     yield from timer_requests(client)
+    yield from handler_requests(client)
     yield from firing_requests(client)
     yield from http_requests(http, limits)
     yield from subscription_requests(client, http, limits.append_events_max)
