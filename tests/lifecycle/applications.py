@@ -74,6 +74,8 @@ class Group:
         """Further events that the cluster may take for handled, until it has seen the table."""
         self.reached: dict[bytes, tuple[int, int]] = {}
         """The places of the events that the table's positions may have passed."""
+        self.filters: dict[bytes, Filter] = {}
+        """The filter of the member that has handled each event in a batch."""
         self.is_unaccounted = False
         """Whether the table may have passed more than that: it was moved, or used with another cluster."""
         self.positions: list[int] = []
@@ -91,7 +93,12 @@ class Group:
 
     def _consumer(self, client: Client, wanted: Filter) -> Consumer:
         options = {**self.options, "table": self._table if self.has_table else None}
-        handler = self._handle_batch if "batch" in options else self._handle
+
+        async def handle_batch(events: list[Event], context: Context) -> None:
+            await self._handle_batch(events, context)
+            self.filters |= dict.fromkeys(map(key_of, events), wanted)
+
+        handler = handle_batch if "batch" in options else self._handle
         return client.consumer(
             self.name, prefix=wanted.prefix or None, types=wanted.types, retry=Backoff(1), **options
         )(self._typed() if "notices" in options else handler)

@@ -197,7 +197,7 @@ async def effects_happen_once(world: World, group: Group) -> None:
     is_true = world.model.has({key: tuple(place) for key, *place in effects})
     expect(is_true or not at_work(world, group.name), f"{group.name} runs on a table of another history")
     if is_true and "ordered" in group.options:
-        causes_come_first(world, [key for key, _, _ in effects], f"the group {group.name}")
+        causes_come_first(world, [key for key, _, _ in effects], f"the group {group.name}", group.filters)
 
 
 async def events_are_handled(world: World, group: Group) -> None:

@@ -6,26 +6,34 @@ events of earlier steps. The step `react` adds causes within a step.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from operator import attrgetter
 
-from tests.lifecycle.model import Stored, key_of
+from tests.lifecycle.model import Filter, Stored, key_of
 from tests.lifecycle.world import World, expect, require
 
 
-def causes_come_first(world: World, keys: Sequence[bytes], reader: str) -> None:
+def causes_come_first(
+    world: World, keys: Sequence[bytes], reader: str, filters: Mapping[bytes, Filter] | None = None
+) -> None:
     """No event that a reader got in this order precedes a cause. A partition that a wrong clock has dated
-    in the future voids that promise."""
+    in the future voids that promise. `filters` has the filter with which a group got each event: that
+    event did not wait for a cause outside it, which a later filter may still select."""
     if world.model.may_be_postdated:
         return
     events = [world.model.events[key] for key in keys if key in world.model.events]
     places = {event.key: number for number, event in enumerate(events)}
-    latest: Stored | None = None
-    """The effect with the highest step so far."""
+    latest: dict[Filter, Stored] = {}
+    """For each filter, the effect with the highest step so far."""
     for number, event in enumerate(events):
-        require(not latest or latest.step <= event.step, f"{reader} gets {latest} before its cause {event}")
-        require(places.get(event.cause, 0) <= number, f"{reader} gets {event} before its cause")
+        for wanted, effect in latest.items():
+            is_late = effect.step > event.step and wanted.matches(event)
+            require(not is_late, f"{reader} gets {effect} before its cause {event}")
+        wanted = Filter() if filters is None else filters[event.key]
+        is_early = places.get(event.cause, 0) > number and wanted.matches(events[places[event.cause]])
+        require(not is_early, f"{reader} gets {event} before its cause")
         if event.is_effect:
-            latest = event
+            latest[wanted] = max(latest.get(wanted, event), event, key=attrgetter("step"))
 
 
 async def ordered_scan_is_true(world: World) -> None:

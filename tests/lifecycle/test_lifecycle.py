@@ -50,3 +50,9 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
 def test_a_seed_holds(backend: str, seed: int) -> None:
     outcome = run(seed, backend=backend)
     assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
+
+
+def test_a_new_filter_may_select_causes_that_the_old_one_passed_over() -> None:
+    steps = "append_everywhere(); start_member('model', 'several'); append('log-1', 1); append_everywhere()"
+    outcome = run(0, parse(f"{steps}; replace_filter('model', 'orders')"))
+    assert not outcome.failure, outcome.report("scripts/lifecycle")
