@@ -28,7 +28,10 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from datetime import datetime, timedelta
+from operator import add
 from typing import Annotated, Any, NamedTuple, TypeVar
 from uuid import UUID
 
@@ -100,6 +103,26 @@ class EventDraft(NamedTuple):
     data: Content
     metadata: Content | None
     id: Any
+
+
+@dataclass(slots=True)
+class EventColumns(Sequence[EventDraft]):
+    """At least one decoded event, as a column for each field. Empty metadata means none."""
+
+    types: Sequence[str | None]
+    data: Sequence[bytes]
+    encodings: Sequence[int]
+    metadata: Sequence[bytes]
+    metadata_encodings: Sequence[int]
+    ids: Sequence[str | None]
+
+    def __len__(self) -> int:
+        return len(self.data)
+
+    def __getitem__(self, at: int) -> EventDraft:  # type: ignore[override]  # no slices
+        data = Content(self.data[at], self.encodings[at])
+        metadata = Content(self.metadata[at], self.metadata_encodings[at]) if self.metadata[at] else None
+        return EventDraft(self.types[at], data, metadata, self.ids[at])
 
 
 class TimerDraft(NamedTuple):
@@ -280,7 +303,7 @@ def _check_count(count: int, limits: Limits) -> None:
 def _append(stream: str, draft: StreamDraft, where: str, limits: Limits) -> StreamAppend:
     _check_count(len(draft.events), limits)
     bytes_max = limits.event_bytes_max
-    events: Any = [_event(event, f"{where}events[{i}]", bytes_max) for i, event in enumerate(draft.events)]
+    events: Any = _events(draft.events, where, bytes_max)
     if len({event[0] for event in events}) != len(events):
         raise InvalidRequest(f"{where}events: {SAME_ID}")
     if not (draft.labels or draft.timers or draft.cancel_timers):
@@ -338,6 +361,36 @@ def condition_of(draft: ConditionDraft, where: str) -> Condition:
         query.append(_at(f"{where}query[{i}].types", Match, labels, item.get("types", ())))
     after, history = _number(draft.after, f"{where}after"), _number(draft.history, f"{where}history")
     return Condition(query, after, history=history)
+
+
+def _events(drafts: Sequence[EventDraft], where: str, bytes_max: int) -> list[PackedEvent]:
+    """Columns are checked as a whole. If that fails, the check of each event finds the first error."""
+    if type(drafts) is EventColumns:
+        with suppress(InvalidRequest, ValueError):
+            for type_ in set(drafts.types):
+                check_event_type(type_)
+            if max(map(add, map(len, drafts.data), map(len, drafts.metadata))) <= bytes_max:
+                columns: Any = (drafts.types, drafts.data, drafts.metadata, drafts.encodings)
+                return list(zip(_event_ids(drafts.ids), *columns, strict=True))
+    return [_event(event, f"{where}events[{i}]", bytes_max) for i, event in enumerate(drafts)]
+
+
+def _event_ids(values: Sequence[str | None]) -> list[bytes]:
+    """`_event_id` of each value. Raises `ValueError` unless each is None or has the `UUID_FORM`."""
+    given = [value for value in values if value is not None]
+    text = "".join(given)
+    raw = bytes.fromhex(text.replace("-", ""))  # it skips white space, which leaves too few bytes
+    if (
+        set(map(len, given)) - {36}
+        or len(raw) != 16 * len(given)
+        or text[8::36] + text[13::36] + text[18::36] + text[23::36] != "----" * len(given)
+    ):
+        raise ValueError("not a UUID")
+    ids = [raw[at : at + 16] for at in range(0, len(raw), 16)]
+    if len(ids) == len(values):
+        return ids
+    each = iter(ids)
+    return [new_event_id() if value is None else next(each) for value in values]
 
 
 def _event(draft: EventDraft, where: str, bytes_max: int) -> PackedEvent:

@@ -1,8 +1,15 @@
-"""The shapes of JSON bodies, and their decoding into drafts. `appends` has the grammar."""
+"""The shapes of JSON bodies, and their decoding into drafts. `appends` has the grammar.
+
+A body is decoded once. If it has no duplicate key and only usual events, its events become columns, which
+are converted without a Python call for each. Any other body is scanned in the order of its text, and only
+that way reports errors.
+"""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Annotated, Any
 
 import msgspec
@@ -16,6 +23,7 @@ from allsource.node.http.appends import (
     AppendDraft,
     ConditionDraft,
     Content,
+    EventColumns,
     EventDraft,
     StreamDraft,
     TimerDraft,
@@ -27,7 +35,7 @@ from allsource.node.http.appends import (
 )
 from allsource.storage.model.append import MARKS_MAX
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX
+from allsource.storage.model.events import BINARY, EVENT_TYPE_BYTES_MAX, JSON
 from allsource.storage.model.labels import MATCHES_MAX, Query
 from allsource.storage.model.timers import TIMERS_MAX
 
@@ -36,6 +44,10 @@ _SHORT = 1024
 escape."""
 
 _strings = msgspec.json.Decoder(list[str]).decode
+_optional_strings = msgspec.json.Decoder(list[str | None]).decode
+_encode = msgspec.json.Encoder().encode
+_NULL = Raw(b"null")
+_ENCODINGS = {None: JSON, "json": JSON, "base64": BINARY}
 
 
 def _raw_value_schema(text: str, schema: schemas.Schema | None = None) -> msgspec.Meta:
@@ -226,14 +238,28 @@ class Append(msgspec.Struct, forbid_unknown_fields=True, gc=False):
 
 def one_stream(body: bytes, events_max: int) -> AppendDraft:
     """The body of an append to one stream."""
-    fields = rawjson.decode(body, AppendToStream, events_max)
-    fail_if = _condition(fields.pop("fail_if"), "fail_if.") if "fail_if" in fields else None
-    return AppendDraft([_stream(fields, "")], fail_if=fail_if)
+    return _draft(rawjson.Decoded(body, AppendToStream, events_max), _one_stream)
 
 
 def several_streams(body: bytes, events_max: int) -> AppendDraft:
     """The body of an append to several streams."""
-    fields = _parsed(rawjson.decode(body, Append, events_max + PARTS_MAX + MARKS_MAX), "")
+    return _draft(rawjson.Decoded(body, Append, events_max + PARTS_MAX + MARKS_MAX), _several_streams)
+
+
+def _draft(decoded: rawjson.Decoded, draft_of: Callable[[dict[str, Any]], AppendDraft]) -> AppendDraft:
+    if decoded.is_exact():
+        with suppress(_Unusual, InvalidRequest, msgspec.DecodeError):
+            return draft_of(_fields_of(decoded.struct))
+    return draft_of(decoded.fields())
+
+
+def _one_stream(fields: dict[str, Any]) -> AppendDraft:
+    fail_if = _condition(fields.pop("fail_if"), "fail_if.") if "fail_if" in fields else None
+    return AppendDraft([_stream(fields, "")], fail_if=fail_if)
+
+
+def _several_streams(fields: dict[str, Any]) -> AppendDraft:
+    fields = _parsed(fields, "")
     fields["streams"] = _streams(fields.get("streams", []))
     fields["marks"] = [_parsed(mark, f"marks[{i}].") for i, mark in enumerate(fields.get("marks", ()))]
     if "fail_if" in fields:
@@ -273,7 +299,7 @@ def _streams(parts: list[dict[str, Any]]) -> list[StreamDraft]:
 
 def _stream(fields: dict[str, Any], where: str) -> StreamDraft:
     for key, read in (("events", _event), ("timers", _timer)):
-        if key in fields:
+        if type(fields.get(key)) is list:
             fields[key] = [read(item, f"{where}{key}[{i}].") for i, item in enumerate(fields[key])]
     return StreamDraft(**_parsed(fields, where))
 
@@ -340,3 +366,58 @@ def _names(raw: bytes, where: str, most: int) -> list[str]:
     if len(names) > most:
         raise too_many(where, most, len(names))
     return names
+
+
+# -- events as columns
+
+
+class _Unusual(Exception):
+    """The events must be converted one by one."""
+
+
+def _fields_of(struct: msgspec.Struct) -> dict[str, Any]:
+    """As `rawjson.decode` returns them, but in the order of the struct, and with `events` as columns."""
+    fields: dict[str, Any] = {}
+    for name in struct.__struct_fields__:
+        value = getattr(struct, name)
+        if type(value) is Raw:
+            fields[name] = bytes(value)
+        elif type(value) is list:
+            fields[name] = _columns(value) if name == "events" and value else list(map(_fields_of, value))
+        elif value is not UNSET:
+            fields[name] = _fields_of(value)
+    return fields
+
+
+def _columns(events: list[NewEvent]) -> EventColumns:
+    types, values, ids, others, encodings, other_encodings = zip(
+        *map(msgspec.structs.astuple, events), strict=True
+    )
+    data, data_encodings = _contents(list(map(bytes, values)), encodings)
+    metadata = [b"" if raw is UNSET or raw == _NULL else bytes(raw) for raw in others]
+    metadata, metadata_encodings = _contents(metadata, other_encodings)
+    return EventColumns(_texts(types), data, data_encodings, metadata, metadata_encodings, _texts(ids))
+
+
+def _texts(column: Sequence[Raw | UnsetType]) -> list[str | None]:
+    """The short strings of a column, with None for null and for a missing key."""
+    if column[0] is UNSET and column.count(UNSET) == len(column):
+        return [None] * len(column)
+    raws = [_NULL if raw is UNSET else raw for raw in column]
+    if max(map(len, raws)) > _SHORT:
+        raise _Unusual
+    return _optional_strings(_encode(raws))
+
+
+def _contents(values: list[bytes], names: Sequence[Raw | UnsetType]) -> tuple[list[bytes], list[int]]:
+    """The bytes to store for JSON values, and their encodings, which the body gives as `names`."""
+    try:
+        encodings = list(map(_ENCODINGS.__getitem__, _texts(names)))
+    except KeyError:
+        raise _Unusual from None
+    if any(map(rawjson.may_be_deep, [raw for raw in values if len(raw) > rawjson.DEPTH_HEADROOM])):
+        raise _Unusual
+    if BINARY in encodings:
+        pairs = zip(values, encodings, strict=True)
+        values = [base64_content(raw, "").raw if encoding == BINARY else raw for raw, encoding in pairs]
+    return values, encodings

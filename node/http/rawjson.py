@@ -12,6 +12,7 @@ This module adds two things that msgspec lacks:
   §4). `_Walk` scans the text a second time alongside the structs and expects each value at a known offset.
   Two complete JSON values that start at the same offset and end before a comma or bracket are identical. So
   the walk either stays in step and sees every key, or finds that a later value replaced an earlier one.
+  `Decoded.is_exact` proves more cheaply that there is no duplicate, but cannot locate one.
 * **Lone surrogates** (`"\\ud800"`) are legal in JSON strings (§8.2), but msgspec rejects them. A rejected
   text with such escapes is decoded again with each replaced by `\\u0061`, which has the same length. The
   stored bytes come from the original text.
@@ -27,7 +28,7 @@ import re
 import threading
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -65,8 +66,6 @@ _PLACE = re.compile(r"^(.*) - at `\$\.?(.*)`$", re.DOTALL)
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
 _members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _encode = msgspec.json.Encoder().encode
-
-_T = TypeVar("_T", bound=msgspec.Struct)
 
 
 class _ItemBudget(threading.local):
@@ -159,12 +158,33 @@ def members(text: bytes) -> dict[str, bytes]:
     return written
 
 
-def decode(text: bytes, shape: type[_T], items_max: int) -> dict[str, Any]:
+def decode(text: bytes, shape: type[msgspec.Struct], items_max: int) -> dict[str, Any]:
     """Decode an object by `shape`: structs become dictionaries, lists stay lists, and each `Raw` becomes
     bytes. Raises `InvalidRequest` with the location, or `TooLarge` for more than `items_max` `Item`s."""
-    text = in_utf8(text)
-    struct, plain = _shaped(text, shape, items_max)
-    return _Walk(text, plain).tree(struct)
+    return Decoded(text, shape, items_max).fields()
+
+
+class Decoded:
+    """The first half of `decode`: the structs, before the search for duplicate keys."""
+
+    def __init__(self, text: bytes, shape: type[msgspec.Struct], items_max: int) -> None:
+        self._text = in_utf8(text)
+        self.struct, self._plain = _shaped(self._text, shape, items_max)
+
+    def is_exact(self) -> bool:
+        """Whether the structs hold every member of the text as written.
+
+        Each value is `Raw`, so encoding the structs reproduces the text without its white space, the
+        escapes of its keys, and the members that were dropped. Of those, only a member has a colon.
+        """
+        if self._plain is not self._text:
+            return False
+        again = _encode(self.struct)
+        return len(again) == len(self._text) or again.count(b":") == self._text.count(b":")
+
+    def fields(self) -> dict[str, Any]:
+        """The result of `decode`."""
+        return _Walk(self._text, self._plain).tree(self.struct)
 
 
 def decode_each(text: bytes, shape: type[Item], items_max: int) -> Iterator[dict[str, Any]]:
@@ -205,9 +225,14 @@ def check_json(text: bytes) -> None:
 def check_depth(value: bytes) -> None:
     """Raise `RecursionError` if a value that is JSON leaves less than `DEPTH_HEADROOM` levels, or is deeper
     than `json_text.DEPTH_MAX`."""
-    if value.count(b"[") + value.count(b"{") > DEPTH_HEADROOM:
+    if may_be_deep(value):
         _decode(b"[" * DEPTH_HEADROOM + value + b"]" * DEPTH_HEADROOM, _skip)
         limit_depth(value)
+
+
+def may_be_deep(value: bytes) -> bool:
+    """Whether a value has so many brackets that `check_depth` must measure it."""
+    return value.count(b"[") + value.count(b"{") > DEPTH_HEADROOM
 
 
 @lru_cache(maxsize=8)
