@@ -400,6 +400,7 @@ class Parts:
                 partial_readiness=participation.waits_for_in_part,
                 stop_readiness=participation.view.stop_waits_for,
                 answered=self._instruments.http_answered,
+                batched=self._instruments.http_batched,
                 activity=lambda: member.activity if (member := self._member()) else None,
             ),
             access=Access(

@@ -32,6 +32,7 @@ Requests::
 Routes::
 
     writes               appends, truncation, deletion and erasure
+    batches              many independent appends in one request
     reads                streams, partitions, tags, marks and cluster status
     log                  all partitions in one order
     timers               pending timers

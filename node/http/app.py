@@ -20,6 +20,7 @@ from allsource.node.bootstrap.partial_founding import PartialFounding
 from allsource.node.checkpoints import Checkpoints, ScavengeControl
 from allsource.node.http.about import ApiRoutes, NodeRoutes
 from allsource.node.http.backups import BackupRoutes, BackupSource
+from allsource.node.http.batches import BatchRoutes
 from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import CheckpointRoutes
 from allsource.node.http.clock import add_clock_header
@@ -100,6 +101,8 @@ class Health(NamedTuple):
     """Is called with the status of each response."""
     activity: Callable[[], ActivityRecorder | None] = lambda: None
     """Returns the recent history of the cluster, or None until the node has joined."""
+    batched: Callable[[int], None] = lambda status: None
+    """Is called with the status of each append of a batch."""
 
 
 @dataclass(frozen=True)
@@ -185,6 +188,7 @@ def make_app(
         callers.users.on_change.append(workers.end_revoked)
     routes: list[object] = [
         WriteRoutes(*shared),
+        BatchRoutes(*shared, health.batched),
         ReadRoutes(*shared),
         IdRoutes(*shared),
         LabelRoutes(*shared),

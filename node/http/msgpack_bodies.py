@@ -57,6 +57,17 @@ def several_streams(body: bytes, events_max: int, value_bytes_max: int = 0) -> A
     return AppendDraft(**reader.whole(lambda: reader.fields(known, "")))
 
 
+def batch(body: bytes, appends_max: int) -> list[dict[str, Any]]:
+    """The items of a batch of appends, with each `stream` decoded and each `append` as written."""
+    reader = _BodyReader(body, 0)
+    keys: dict[str, _Read] = {"stream": reader.scalar, "append": reader.raw}
+
+    def appends(where: str) -> list[Any]:
+        return reader.items(lambda place: reader.fields(keys, place, *keys), where, appends_max)
+
+    return list(reader.whole(lambda: reader.fields({"appends": appends}, "", "appends"))["appends"])
+
+
 _Read = Callable[[str], Any]
 
 
@@ -111,6 +122,12 @@ class _BodyReader:
         if self._next_is(0x80, 0x9F, 0xDC, 0xDF):
             raise InvalidRequest(f"{where}: must not be a list or a map")
         return self._unpacker.unpack()
+
+    def raw(self, where: str) -> bytes:
+        """Any value, not unpacked."""
+        start = self._unpacker.tell()
+        self._unpacker.skip()
+        return self._body[start : self._unpacker.tell()]
 
     def value(self, where: str) -> Any:
         """Any value. It is measured first, because unpacking allocates for every element."""

@@ -106,6 +106,8 @@ class Operation:
     """Whether the body may also be CloudEvents."""
     delivers_events: bool = False
     """Whether the response has events, but is not a page."""
+    takes_clock: bool = False
+    """Whether the route appends, but reports `TimestampAhead` within a successful response."""
     is_signed: bool = False
     """Whether the request must be signed with the cluster secret."""
     requires_body: bool = True
@@ -136,7 +138,7 @@ class Operation:
     def has_clock(self) -> bool:
         """Whether the route appends or reads events, and so takes and returns the caller's clock."""
         has_page = any(returns.is_page for returns in self.responses.values())
-        return TimestampAhead in self.errors or has_page or self.delivers_events
+        return TimestampAhead in self.errors or has_page or self.delivers_events or self.takes_clock
 
     @cached_property
     def query_parameters(self) -> Mapping[str, Parameter]:

@@ -69,6 +69,10 @@ class Instruments:
         """Count an HTTP response."""
         self._metrics.count(names.HTTP_ANSWERS, label=str(status))
 
+    def http_batched(self, status: int) -> None:
+        """Count an append of an HTTP batch by the status of its outcome."""
+        self._metrics.count(names.HTTP_BATCHED_APPENDS, label=str(status))
+
     def read_took(self, took_us: int, is_system: bool = False) -> None:
         """Record the latency of a read served by this node."""
         self._metrics.record_query(took_us * 1e-6)

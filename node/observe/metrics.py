@@ -54,6 +54,7 @@ SUSPICIONS = "suspicions"
 LEADERSHIP_CHANGES = "leadership_changes"
 """Label `gained` or `lost`."""
 HTTP_ANSWERS = "http_answers"
+HTTP_BATCHED_APPENDS = "http_batched_appends"
 """Label: the status."""
 
 # Histograms

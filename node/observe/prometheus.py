@@ -118,6 +118,11 @@ METRICS: Mapping[str, Gauge | Counter | Latency] = {
     names.HTTP_ANSWERS: Counter(
         "HTTP responses, by status code.", ("status",), ("200", "201", "400", "404", "409", "503", "504")
     ),
+    names.HTTP_BATCHED_APPENDS: Counter(
+        "Appends in HTTP batches, by the status code of their outcome.",
+        ("status",),
+        ("200", "201", "400", "409", "503", "504"),
+    ),
     names.UNKNOWN_OUTCOMES: Counter(
         "Appends that ended with an unknown outcome: they may or may not have been committed."
     ),

@@ -24,6 +24,8 @@ from allsource.cli.output import echo_table
 from allsource.client import Client, Condition, Event, Mark, Match, NewEvent, StreamAppend, Timer
 from allsource.config.admin_key import signed_headers
 from allsource.config.schema import Limits, NodeSettings, Settings
+from allsource.node.http.batches import APPENDS_MAX
+from allsource.node.http.bodies import body_bytes_max
 from allsource.node.http.groups.workers import MEMBERS_MAX
 from allsource.storage.model.append import MARKS_MAX, STREAMS_MAX
 from allsource.storage.model.deletions import RANGES_MAX
@@ -261,6 +263,32 @@ def http_requests(http: Http, limits: Limits) -> Iterator[Request]:
     yield "HTTP metrics", call("/metrics")
 
 
+def batch_requests(http: Http, limits: Limits) -> Iterator[Request]:
+    def batch(streams: list[str], append: Any, status: int = 201) -> Callable[[], Awaitable[object]]:
+        body = {"appends": [{"stream": stream, "append": append} for stream in streams]}
+        send = http.call("POST", "/v1/append/batch?timeout=60s", body)
+
+        async def checked() -> None:
+            for outcome in msgspec.json.decode(await send())["outcomes"]:
+                if outcome["status"] != status:
+                    raise RuntimeError(f"an append of a batch got {outcome}")
+
+        return checked
+
+    most, small = names("batch", APPENDS_MAX), {"type": "T", "data": 0}
+    size = body_bytes_max(limits) // APPENDS_MAX - 200
+    timers = [{"name": f"t{n}", "delay_ms": 10**9, "event": small} for n in range(50)]
+    yield "HTTP batch: most appends", batch(most, {"events": [small]})
+    yield "HTTP batch: all to one stream", batch(most[:1] * APPENDS_MAX, {"events": [small]})
+    yield "HTTP batch: all conflict", batch(most, {"events": [small], "expected_version": 0}, 409)
+    yield "HTTP batch: all invalid", batch(most, {}, 400)
+    yield "HTTP batch: most bytes", batch(most, {"events": [{"type": "T", "data": "x" * size}]})
+    yield "HTTP batch: 200 events in each", batch(most[:100], {"events": [small] * 200})
+    yield "HTTP batch: 500 events in each", batch(most[:50], {"events": [small] * 500})
+    yield "HTTP batch: most events in each", batch(most[:3], {"events": [small] * limits.append_events_max})
+    yield "HTTP batch: 50 timers in each", batch(most[:100], {"timers": timers})
+
+
 def requests(client: Client, http: Http, limits: Limits) -> Iterator[Request]:
     """Later requests read what earlier ones have stored."""
     yield from event_requests(client, limits)
@@ -272,6 +300,7 @@ def requests(client: Client, http: Http, limits: Limits) -> Iterator[Request]:
     yield from subscription_requests(client, http, limits.append_events_max)
     yield from group_requests(client, http)
     yield from administration_requests(client, http)
+    yield from batch_requests(http, limits)
 
 
 def longest_wait_ms(node: NodeSettings, pid: int, is_done: threading.Event) -> float:

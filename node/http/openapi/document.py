@@ -21,6 +21,7 @@ from allsource.config.admin_key import SIGNATURE_HEADER
 from allsource.config.schema import Limits
 from allsource.config.version import VERSION
 from allsource.node.http import json_bodies
+from allsource.node.http.batches import AppendError
 from allsource.node.http.bodies import JSON, MSGPACK, body_bytes_max
 from allsource.node.http.callers import Unauthorized
 from allsource.node.http.clock import CLOCK_HEADER
@@ -207,6 +208,13 @@ def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[
         }
     if skip := schemas.get(Skip.__name__):
         skip["properties"]["partition"]["maximum"] = partitions - 1
+    if error := schemas.get(AppendError.__name__):
+        error |= {"properties": {**error["properties"], **_CONFLICT}, "additionalProperties": True}
+    return _with_raw_contents(schemas)
+
+
+def _with_raw_contents(schemas: dict[str, Any]) -> dict[str, Any]:
+    """Give the data and metadata of events their Go type."""
     for name, schema in schemas.items():
         if contents := schema.get("properties", {}).keys() & {"data", "metadata"}:
             raw = {key: schema["properties"][key] | _RAW_IN_GO for key in contents}

@@ -213,6 +213,10 @@ def _several(*streams: str, marks: str = "") -> dict[str, Any]:
     }
 
 
+def _batch(stream: str, **options: Any) -> dict[str, Any]:
+    return {"appends": [{"stream": stream, "append": {**_EVENTS, **options}}]}
+
+
 def _policy(prefix: str) -> dict[str, Any]:
     return {"policies": [{"prefix": prefix, "max_age": "30d"}]}
 
@@ -225,6 +229,14 @@ ROUTES = [
     Route("POST /v1/append", "/v1/append", APPEND_ORDERS, _several("order-{order-7}")),
     Route("POST /v1/append", "/v1/append", APPEND_ALL, _several("order-{order-7}", "x-{order-7}")),
     Route("POST /v1/append", "/v1/append", frozenset({"worker"}), _several("order-2", marks="billing")),
+    Route("POST /v1/append/batch", "/v1/append/batch", APPEND_ORDERS, _batch("order-1")),
+    Route("POST /v1/append/batch", "/v1/append/batch", APPEND_ALL, _batch("invoice-1")),
+    Route(
+        "POST /v1/append/batch",
+        "/v1/append/batch",
+        READ_ORDERS & APPEND_ORDERS,
+        _batch("order-{order-7}", fail_if={"query": []}),
+    ),
     Route("DELETE /v1/streams/{stream}", "/v1/streams/order-8", DELETE_ORDERS),
     Route("DELETE /v1/streams/{stream}", "/v1/streams/-?id=invoice-8&forever=true", DELETE_ALL),
     Route(

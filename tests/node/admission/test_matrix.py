@@ -173,6 +173,9 @@ async def status(http: TestClient[Any, Any], row: Route, headers: dict[str, str]
         body = await answer.json()
         assert body["error"] == ("unauthorized" if answer.status == 401 else "access_denied")
         assert (answer.headers.get("WWW-Authenticate") == "Bearer") == (answer.status == 401)
+    if answer.ok and row.route == "POST /v1/append/batch":
+        (outcome,) = (await answer.json())["outcomes"]
+        return int(outcome["status"])
     answer.close()
     return answer.status
 

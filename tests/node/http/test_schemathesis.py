@@ -8,6 +8,7 @@ cannot express (`UNTOLD`).
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
 from collections import Counter
@@ -103,6 +104,8 @@ class ResponseChecker:
         """Whether schemathesis reports a failure for correct behaviour."""
         if isinstance(fault, ServerError):
             return status in (503, 504)  # documented, retryable statuses
+        if isinstance(fault, AcceptedNegativeData) and text.startswith('{"outcomes":'):
+            return any(one["status"] in (400, 413) for one in json.loads(text)["outcomes"])
         if isinstance(fault, AcceptedNegativeData):
             return status == 413  # rejected because it exceeds a size limit
         return isinstance(fault, RejectedPositiveData) and self._untold.search(text) is not None
