@@ -22,6 +22,7 @@ from integration.chromium import launch_options
 from integration.harness import CLIENT_SECRET, DEADLINE_S, PATIENCE_S, Clusters
 from scripts.benchmarks.shared import add_users
 from tests.client.consuming.members import until_state
+from tests.releases.builds import FORMAT_4, build_of
 from tests.support.toolchains import node
 from tests.support.typescript import new_project
 
@@ -142,6 +143,21 @@ async def test_appends_a_subscription_and_a_mixed_group_outlast_a_node_and_a_wor
     assert (shares.keys(), shares["victim"]) == ({"python", "survivor", "victim"}, 500)
     last_of_victim = max(index for index, line in enumerate(lines) if line[0] == "victim")
     assert interrupted in handled[last_of_victim + 1 :]
+
+
+async def test_concurrent_appends_share_requests_except_at_a_node_of_release_0_4(
+    project: Path, clusters: Clusters
+) -> None:
+    cluster = await clusters.adopt(clusters.config(3))
+    build_of(FORMAT_4).put_into(cluster, "n1", "n3")
+    await cluster.start_all()
+    urls = [cluster.url(node_id) for node_id in cluster.ids]
+    async with started(project / "batches.js", urls=urls) as writer:
+        report = await output_of(writer)
+    async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=DEADLINE_S) as client:
+        stored = sorted([(e.stream, e.version, e.json()) async for e in client.scan(prefix="order-")])
+    assert sorted(map(tuple, report["acknowledged"])) == stored
+    assert [set(statuses) for statuses in report["batches"]] == [{404}, {200}, {404}] * 2
 
 
 async def test_a_page_of_another_origin_appends_and_follows_through_a_failover(

@@ -106,6 +106,26 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/append/batch": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Make many independent appends, each to one stream
+         * @description The batch is not atomic. Each append gets the outcome that `appendToStream` would have given it. Appends to one stream are decided in the order of the list.
+         */
+        post: operations["appendBatch"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/partitions/{partition}/marks/{name}": {
         parameters: {
             query?: never;
@@ -398,6 +418,61 @@ export interface components {
             fail_if?: components["schemas"]["Condition"];
         };
         /**
+         * AppendBatch
+         * @description Appends that succeed or fail independently.
+         */
+        AppendBatch: {
+            appends: components["schemas"]["BatchedAppend"][];
+        };
+        /**
+         * AppendError
+         * @description Why an append of a batch has failed. Some codes add fields, such as `expected` and `actual`.
+         */
+        AppendError: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /** @description The error code, for programs. */
+            error: string;
+            /** @description What happened, and what to do. */
+            message: string;
+            stream?: string;
+            tag?: string;
+            /** @description The version or tag number in the request. */
+            expected?: ("any" | "no_stream" | "exists") | number;
+            /**
+             * Format: int64
+             * @description The stream's version or the tag's newest number; 0 for none.
+             */
+            actual?: number;
+        } & {
+            [key: string]: unknown;
+        };
+        /**
+         * AppendOutcome
+         * @description The response that an append would have got alone. It has either `result` or `error`.
+         */
+        AppendOutcome: {
+            error?: components["schemas"]["AppendError"];
+            result?: components["schemas"]["AppendedToStream"];
+            /**
+             * Format: int64
+             * @description With 503: the seconds to wait.
+             */
+            retry_after?: number;
+            /**
+             * Format: int64
+             * @description The HTTP status of that response.
+             */
+            status: number;
+        };
+        /**
+         * AppendOutcomes
+         * @description One outcome for each append, in the order of the request.
+         */
+        AppendOutcomes: {
+            outcomes: components["schemas"]["AppendOutcome"][];
+        };
+        /**
          * AppendToStream
          * @description An atomic append to the stream in the path. It needs an event, unless it sets or cancels timers.
          */
@@ -473,6 +548,18 @@ export interface components {
             stream: string;
             /** @description An opaque consistency token. A read with it sees this append on any node. */
             token: string;
+        };
+        /**
+         * BatchedAppend
+         * @description An atomic append to one stream.
+         */
+        BatchedAppend: {
+            /**
+             * Format: name
+             * @description 1 to 128 bytes of UTF-8.
+             */
+            stream: string;
+            append: components["schemas"]["AppendToStream"];
         };
         /**
          * Condition
@@ -1789,6 +1876,75 @@ export interface operations {
                      *     }
                      */
                     "application/json": components["schemas"]["Removed"];
+                };
+            };
+        };
+    };
+    appendBatch: {
+        parameters: {
+            query?: {
+                /** @description Whether an append waits for the outcome of the previous one to its stream. The default is true. */
+                ordered?: boolean;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+                /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
+                "X-Allsource-Clock"?: string | unknown | unknown;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                /**
+                 * @example {
+                 *       "appends": [
+                 *         {
+                 *           "stream": "order-1",
+                 *           "append": {
+                 *             "expected_version": "no_stream",
+                 *             "events": [
+                 *               {
+                 *                 "id": "0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c",
+                 *                 "type": "OrderPlaced",
+                 *                 "data": {
+                 *                   "total": 42
+                 *                 }
+                 *               }
+                 *             ]
+                 *           }
+                 *         },
+                 *         {
+                 *           "stream": "order-2",
+                 *           "append": {
+                 *             "expected_version": 3,
+                 *             "events": [
+                 *               {
+                 *                 "type": "Paid",
+                 *                 "data": {}
+                 *               }
+                 *             ]
+                 *           }
+                 *         }
+                 *       ]
+                 *     }
+                 */
+                "application/json": components["schemas"]["AppendBatch"];
+            };
+        };
+        responses: {
+            /** @description Each append has an outcome, which may be an error. */
+            200: {
+                headers: {
+                    /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
+                    "X-Allsource-Clock"?: number;
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["AppendOutcomes"];
                 };
             };
         };

@@ -1,5 +1,6 @@
 /** Sends requests to the node in use, and retries them on the others until the deadline. */
 
+import { type Attempt, Batcher, type BatchRequest, type BatchResponse } from "./batches.js";
 import { Clock, isTooFarAhead } from "./clock.js";
 import { type CallOptions, invalid, OutcomeUnknownError, RejectedError, UnavailableError } from "./errors.js";
 import { rejectUnknown } from "./events.js";
@@ -39,6 +40,8 @@ export interface ClientOptions {
   attemptTimeoutMs?: number | undefined;
   /** The most reads and writes in flight. Further ones wait, within their timeout. The default is 64. */
   maxConcurrency?: number | undefined;
+  /** Whether concurrent calls of `append` may share a request. The default is true. */
+  batchAppends?: boolean | undefined;
   /** Replaces the global `fetch`, for example with `nodeFetch` from `allsource/node`. */
   fetch?: Fetch | undefined;
   /** Is told of each failure from which the client tries to recover. */
@@ -52,6 +55,8 @@ export interface Write {
   hasEvents: boolean;
   /** Whether a second attempt is harmless if the first has committed. */
   isRepeatable: boolean;
+  /** The stream of an append that can be sent in a batch. */
+  stream?: string;
 }
 
 interface Request {
@@ -80,6 +85,10 @@ const SETTLES_BATCH = /\/members\/[^/]+\/(ack|retry|park)\?/;
 const NODE_TIMEOUT_MAX_MS = 60_000;
 /** The node gets this share of an attempt's time, so that its reason arrives before the client gives up. */
 const NODE_SHARE = 0.8;
+/** Concurrent calls have no order, so their appends to one stream can share a commit. */
+const BATCH = prepare("POST /v1/append/batch", {
+  query: { ordered: false },
+} satisfies Params<"POST /v1/append/batch">);
 
 export class Transport {
   readonly clock = new Clock();
@@ -88,6 +97,7 @@ export class Transport {
   readonly #timeoutMs: number;
   readonly #attemptTimeoutMs: number;
   readonly #permits: Semaphore;
+  readonly #batcher: Batcher | undefined;
   #url: string;
 
   constructor(options: ClientOptions) {
@@ -98,6 +108,7 @@ export class Transport {
       timeoutMs,
       attemptTimeoutMs,
       maxConcurrency,
+      batchAppends,
       fetch,
       onRetry,
       ...others
@@ -110,6 +121,7 @@ export class Transport {
     this.#timeoutMs = positive("timeoutMs", timeoutMs ?? 15_000);
     this.#attemptTimeoutMs = positive("attemptTimeoutMs", attemptTimeoutMs ?? 3000);
     this.#permits = new Semaphore(positive("maxConcurrency", maxConcurrency ?? 64));
+    this.#batcher = (batchAppends ?? true) ? new Batcher((batch) => this.#postBatch(batch)) : undefined;
   }
 
   get url(): string {
@@ -198,7 +210,7 @@ export class Transport {
       const round = Math.floor(attempt / this.#urls.length);
       const limitMs = Math.min(holdMs + firstLimitMs * 2 ** round, deadline - performance.now());
       const { asked } = this.clock;
-      const outcome = await this.#attempt(url, request, limitMs, signal, read);
+      const outcome = await this.#attempt(url, request, limitMs, signal, read, attempt === 0);
       if ("value" in outcome) return outcome;
 
       const { error, definite, remedy, waitMs } = this.#learnTime(request, outcome, asked);
@@ -234,22 +246,34 @@ export class Transport {
     limitMs: number,
     signal: AbortSignal | undefined,
     read: Read<T>,
+    mayShare = false,
   ): Promise<Success<T> | Failure> {
     const end = performance.now() + limitMs;
-    const headers = await this.#headers(request, limitMs, signal);
+    const isDated = request.write !== undefined || SETTLES_BATCH.test(request.target);
+    const after = isDated ? this.clock.seen : 0;
+    const authorization = await this.#authorization(limitMs, signal);
+    const alone = () => this.#exchange(url, request, { authorization, after, limitMs, end, signal }, read);
+    const { body, write: { stream } = {} } = request;
+    if (!mayShare || !this.#batcher || stream === undefined || body === null) return alone();
+    const attempt = { url, stream, body, authorization, after, limitMs, end, signal };
+    return this.#batcher.send(attempt, alone) as Promise<Success<T> | Failure>;
+  }
+
+  async #exchange<T>(url: string, request: Request, terms: Terms, read: Read<T>) {
+    const { authorization, after, limitMs, end, signal } = terms;
+    const { method, target, body } = request;
+    const headers = this.#headers(body, authorization, after);
     const controller = new AbortController();
     const exchange = async (): Promise<Success<T> | Failure> => {
-      const { method, target, body } = request;
-      const timeout = Math.ceil(Math.min(Math.max(limitMs * NODE_SHARE, 1), NODE_TIMEOUT_MAX_MS));
       const init = { method, headers, body, signal: controller.signal, redirect: "error" } as const;
-      const full = target.startsWith("/v1/") ? `${target}timeout=${timeout}` : target.slice(0, -1);
-      const response = await (this.#options.fetch ?? fetch)(url + full, init);
-      const { status } = response;
-      if (status < 200 || status > 299) {
-        return failureOfResponse(url, status, response.headers.get("retry-after"), await response.text());
-      }
-      this.clock.advance(Number(response.headers.get(CLOCK_HEADER)));
-      return { value: await read(response), status, url };
+      const response = await this.#fetch(url, target, end - performance.now(), init);
+      if (isSuccess(response)) return { value: await read(response), status: response.status, url };
+      return failureOfResponse(
+        url,
+        response.status,
+        response.headers.get("retry-after"),
+        await response.text(),
+      );
     };
     try {
       const outcome = await within(end - performance.now(), signal, exchange());
@@ -261,22 +285,59 @@ export class Transport {
     }
   }
 
-  async #headers(request: Request, limitMs: number, signal: AbortSignal | undefined) {
-    const { token, foundingId } = this.#options;
+  async #postBatch({
+    url,
+    body,
+    authorization,
+    after,
+    limitMs,
+    signal,
+  }: BatchRequest): Promise<BatchResponse> {
+    const headers = this.#headers(body, authorization, after);
+    const init = { method: BATCH.method, headers, body, signal, redirect: "error" } as const;
+    const response = await this.#fetch(url, BATCH.target, limitMs, init);
+    return {
+      status: response.status,
+      retryAfter: response.headers.get("retry-after"),
+      text: await response.text(),
+    };
+  }
+
+  async #fetch(url: string, target: string, limitMs: number, init: FetchInit): Promise<FetchResponse> {
+    const timeout = Math.ceil(Math.min(Math.max(limitMs * NODE_SHARE, 1), NODE_TIMEOUT_MAX_MS));
+    const full = target.startsWith("/v1/") ? `${target}timeout=${timeout}` : target.slice(0, -1);
+    const response = await (this.#options.fetch ?? fetch)(url + full, init);
+    if (isSuccess(response)) this.clock.advance(Number(response.headers.get(CLOCK_HEADER)));
+    return response;
+  }
+
+  #headers(body: string | null, authorization: string | undefined, after: number) {
+    const { foundingId } = this.#options;
     const headers: Record<string, string> = {};
-    if (request.body !== null) headers["content-type"] = "application/json";
-    const isDated = request.write !== undefined || SETTLES_BATCH.test(request.target);
-    if (isDated && this.clock.seen) headers[CLOCK_HEADER] = String(this.clock.seen);
-    if (foundingId !== undefined) headers["x-allsource-founding-id"] = headerValue("foundingId", foundingId);
-    if (token !== undefined) {
-      const get = async () => headerValue("the token", typeof token === "function" ? await token() : token);
-      const value = await (typeof token === "function" ? within(limitMs, signal, get()) : get());
-      signal?.throwIfAborted();
-      if (!value) throw new UnavailableError("unavailable", "the token function did not return in time");
-      headers.authorization = `Bearer ${value}`;
-    }
+    if (body !== null) headers["content-type"] = "application/json";
+    if (after) headers[CLOCK_HEADER] = String(after);
+    if (foundingId !== undefined) headers["x-allsource-founding-id"] = foundingId.trim();
+    if (authorization !== undefined) headers.authorization = authorization;
     return headers;
   }
+
+  /** Also checks the other header that the options supply, so that a bad one is no network failure. */
+  async #authorization(limitMs: number, signal: AbortSignal | undefined): Promise<string | undefined> {
+    const { token, foundingId } = this.#options;
+    if (foundingId !== undefined) headerValue("foundingId", foundingId);
+    if (token === undefined) return undefined;
+    const get = async () => headerValue("the token", typeof token === "function" ? await token() : token);
+    const value = await (typeof token === "function" ? within(limitMs, signal, get()) : get());
+    signal?.throwIfAborted();
+    if (!value) throw new UnavailableError("unavailable", "the token function did not return in time");
+    return `Bearer ${value}`;
+  }
+}
+
+type Terms = Omit<Attempt, "url" | "stream" | "body">;
+
+function isSuccess({ status }: FetchResponse): boolean {
+  return status >= 200 && status <= 299;
 }
 
 type Read<T> = (response: FetchResponse) => Promise<T>;

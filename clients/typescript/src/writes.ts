@@ -95,7 +95,7 @@ export async function append(
   return transport.write(
     "POST /v1/streams/{stream}/events",
     { path: { stream }, body: { ...part, fail_if: failIf } },
-    writeOf([part]),
+    { ...writeOf([part]), stream: String(stream) },
     { signal, timeoutMs },
     (result, duplicate) => ({ ...appendedStream(result), ...committed(result, duplicate) }),
   );

@@ -46,6 +46,23 @@ for (const [name, fetch] of Object.entries({ "the global fetch": undefined, node
       assert.equal(info.currentVersion, 1);
     });
 
+    test("concurrent appends keep their own results and errors", async () => {
+      const [name, taken] = [newEventId(), newEventId()];
+      const streams = ["", "é/?#%", '"\\', "{a}"].map((end) => name + end);
+      const [, , ...results] = await Promise.all([
+        failure(client.append(taken, EVENT, { expectedVersion: 5 }), WrongExpectedVersionError),
+        failure(client.append("", EVENT), InvalidRequestError),
+        ...streams.map((stream) => client.append(stream, { type: "T", data: 2n ** 64n }, { labels: [name] })),
+      ]);
+      assert.deepEqual(
+        results.map(({ stream }) => stream),
+        streams,
+      );
+      assert.deepEqual(dataOf(await client.find(name).toArray()), Array(4).fill(2n ** 64n));
+      const race = Array.from({ length: 20 }, () => client.append(taken, EVENT, { expectedVersion: 0 }));
+      assert.equal((await Promise.allSettled(race)).filter(({ status }) => status === "fulfilled").length, 1);
+    });
+
     test("data comes back unchanged from reads and subscriptions", async () => {
       const stream = newEventId();
       const values = [

@@ -186,7 +186,7 @@ test("calls beyond maxConcurrency wait, and share one listener on their signal",
     active--;
     return appended(request);
   };
-  const { client } = scripted([slow], { maxConcurrency: 3 });
+  const { client } = scripted([slow], { maxConcurrency: 3, batchAppends: false });
   const { signal } = new AbortController();
   await Promise.all(Array.from({ length: 50 }, () => client.append("s", EVENT, { signal })));
   assert.deepEqual([peak, getEventListeners(signal, "abort").length], [3, 1]);

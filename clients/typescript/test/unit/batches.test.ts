@@ -1,0 +1,243 @@
+/** Concurrent appends share requests, and each call still behaves as if it were alone. */
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import {
+  type Client,
+  InvalidRequestError,
+  OutcomeUnknownError,
+  RejectedError,
+  UnauthorizedError,
+  WrongExpectedVersionError,
+} from "../../src/index.js";
+import {
+  APPENDED,
+  appended,
+  EVENT,
+  failure,
+  hang,
+  ok,
+  type Reply,
+  refusal,
+  reset,
+  type Sent,
+  scripted,
+} from "../fake.js";
+
+const BATCH = "/v1/append/batch";
+const CLOCK = "x-allsource-clock";
+
+const stored = (stream: string, status = 201) => ({ status, result: { ...APPENDED, stream } });
+const rejected = (status: number, error: string, details = {}) => ({
+  status,
+  error: { error, message: error, definite: status !== 504, ...details },
+});
+
+/** The streams of a request. */
+function streamsOf({ path, json }: Sent): string[] {
+  return path === BATCH
+    ? json.appends.map(({ stream }: { stream: string }) => stream)
+    : [path.split("/")[3] ?? ""];
+}
+
+const node: Reply = (request) =>
+  (request.path === BATCH ? ok({ outcomes: streamsOf(request).map((s) => stored(s)) }) : appended)(request);
+const shapes = (sent: Sent[]) => sent.map((request) => streamsOf(request).join(""));
+const appendAll = (client: Client, streams: Iterable<string>) =>
+  Promise.all([...streams].map((stream) => client.append(stream, EVENT)));
+const tick = () => new Promise(setImmediate);
+
+test("a lone append waits for no timer, also beside one that hangs", async (context) => {
+  context.mock.timers.enable({ apis: ["setTimeout"] });
+  const { client, sent } = scripted([hang, node]);
+  void client.append("a", EVENT);
+  await tick();
+  for (const stream of "bcdefg") await client.append(stream, EVENT);
+  assert.deepEqual(shapes(sent), [..."abcdefg"]);
+});
+
+test("appends collect while many requests are in flight, but do not wait for them", async (context) => {
+  context.mock.timers.enable({ apis: ["setTimeout"] });
+  const { client, sent } = scripted([hang]);
+  for (const stream of "abcdefg") {
+    void client.append(stream, EVENT);
+    await tick();
+  }
+  context.mock.timers.tick(1);
+  await tick();
+  assert.deepEqual(shapes(sent), [..."abcd", "efg"]);
+});
+
+test("each call gets its own outcome, and is retried alone with the same ids", async () => {
+  const outcomes = [
+    stored("a"),
+    stored("b", 200),
+    rejected(409, "wrong_expected_version", { expected: 0, actual: 1 }),
+    rejected(400, "invalid"),
+    rejected(504, "outcome_unknown"),
+  ];
+  const { client, sent, nodes } = scripted([ok({ outcomes }), ok(APPENDED)]);
+  const [a, b, c, , e] = await Promise.all([
+    client.append("a", EVENT),
+    client.append("b", EVENT),
+    failure(client.append("c", EVENT, { expectedVersion: 0 }), WrongExpectedVersionError),
+    failure(client.append("d", EVENT), InvalidRequestError),
+    client.append("e", EVENT),
+  ]);
+  assert.deepEqual([a.stream, a.duplicate, b.stream, b.duplicate], ["a", false, "b", true]);
+  assert.deepEqual([c.details.actual, e.duplicate], [1, false]);
+  assert.deepEqual([shapes(sent), nodes()], [["abcde", "e"], "ab"]);
+  assert.deepEqual(sent[1]?.json, sent[0]?.json.appends[4].append);
+});
+
+test("an append over a rate limit waits at its node", async () => {
+  const outcomes = [stored("a"), rejected(503, "overloaded", { retry_after_ms: 1 })];
+  const { client, nodes } = scripted([ok({ outcomes }), node]);
+  await appendAll(client, "ab");
+  assert.equal(nodes(), "aa");
+});
+
+test("after a lost or garbled response, every append may have committed", async () => {
+  for (const lost of [reset, ok({ outcomes: [stored("a")] }), ok(null), refusal(500, "internal")]) {
+    const { client, sent } = scripted([lost, refusal(403, "access_denied")]);
+    const errors = await Promise.all(
+      [..."ab"].map((s) => failure(client.append(s, EVENT), OutcomeUnknownError)),
+    );
+    assert.deepEqual(shapes(sent).sort(), ["a", "ab", "b"]);
+    for (const [index, { eventIds }] of errors.entries()) {
+      assert.deepEqual(eventIds, [sent[0]?.json.appends[index].append.events[0].id]);
+    }
+  }
+});
+
+test("an abort ends only its call, and the last one ends the request", async () => {
+  let respond!: () => void;
+  const released = new Promise<void>((resolve) => {
+    respond = resolve;
+  });
+  const { client, sent } = scripted([(request) => released.then(() => node(request)), hang]);
+  let stop = new AbortController();
+  const aborted = failure(client.append("a", EVENT, { signal: stop.signal }), OutcomeUnknownError);
+  const other = client.append("b", EVENT);
+  await tick();
+  stop.abort();
+  await aborted;
+  assert.equal(sent[0]?.signal.aborted, false);
+  respond();
+  assert.equal((await other).stream, "b");
+
+  stop = new AbortController();
+  const calls = [..."cd"].map((s) =>
+    failure(client.append(s, EVENT, { signal: stop.signal }), OutcomeUnknownError),
+  );
+  await tick();
+  stop.abort();
+  await Promise.all(calls);
+  assert.deepEqual([shapes(sent), sent[1]?.signal.aborted], [["ab", "cd"], true]);
+});
+
+test("a call that is aborted while it collects is not sent", async (context) => {
+  context.mock.timers.enable({ apis: ["setTimeout"] });
+  const { client, sent } = scripted([hang, hang, hang, hang, node]);
+  for (const stream of "abcd") {
+    void client.append(stream, EVENT);
+    await tick();
+  }
+  const stop = new AbortController();
+  const calls = [
+    failure(client.append("e", EVENT, { signal: stop.signal }), RangeError),
+    appendAll(client, "fg"),
+  ];
+  await tick();
+  stop.abort(new RangeError());
+  context.mock.timers.tick(1);
+  await Promise.all(calls);
+  assert.deepEqual(shapes(sent), [..."abcd", "fg"]);
+});
+
+test("a call with a short timeout does not shorten that of the others", async () => {
+  const reply: Reply = (request) => (streamsOf(request).includes("a") ? hang : node)(request);
+  const { client, sent } = scripted([reply], { urls: "http://a" });
+  await Promise.all([
+    failure(client.append("a", EVENT, { timeoutMs: 50 }), OutcomeUnknownError),
+    appendAll(client, "bc"),
+  ]);
+  const batch = sent.find(({ path }) => path === BATCH);
+  assert(batch);
+  assert.deepEqual(streamsOf(batch), ["b", "c"]);
+  assert(Number(batch.query.get("timeout")) > 10_000);
+});
+
+test("a node without the route gets single appends, and the others get batches", async () => {
+  let isDown = false;
+  const retried: Error[] = [];
+  const old: Reply = (request) =>
+    (isDown ? reset : request.path === BATCH ? refusal(404, "no_such_route") : node)(request);
+  const { client, sent, nodes } = scripted([(request) => (request.node === "a" ? old : node)(request)], {
+    onRetry: (error) => retried.push(error),
+  });
+  await appendAll(client, "ab");
+  await appendAll(client, "cd");
+  assert.deepEqual([shapes(sent), nodes(), retried], [["ab", ..."abcd"], "aaaaa", []]);
+  isDown = true;
+  await client.append("e", EVENT);
+  await appendAll(client, "fg");
+  assert.deepEqual([shapes(sent).at(-1), nodes().at(-1)], ["fg", "b"]);
+});
+
+test("an upgraded node gets batches again", async (context) => {
+  const { client, sent } = scripted([refusal(404, "no_such_route"), node]);
+  await appendAll(client, "ab");
+  const later = performance.now() + 61_000;
+  context.mock.method(performance, "now", () => later);
+  await appendAll(client, "cd");
+  assert.deepEqual(shapes(sent), ["ab", "a", "b", "cd"]);
+});
+
+test("a batch that is rejected for one append's sake is sent again in parts", async () => {
+  for (const whole of [refusal(400, "invalid"), refusal(413, "too_large"), ok("a proxy's page", 413)]) {
+    const { client, sent } = scripted([whole, whole, node]);
+    await Promise.all([failure(client.append("a", EVENT), RejectedError), client.append("b", EVENT)]);
+    await appendAll(client, "cd");
+    assert.deepEqual(shapes(sent), ["ab", "a", "b", "cd"]);
+  }
+  const { client, sent } = scripted([refusal(401, "unauthorized")]);
+  await Promise.all([..."ab"].map((stream) => failure(client.append(stream, EVENT), UnauthorizedError)));
+  assert.equal(sent.length, 1);
+});
+
+test("calls with different tokens never share a request", async () => {
+  let count = 0;
+  const { client, sent } = scripted([node], { token: () => `t${count++ % 2}` });
+  await appendAll(client, "abcd");
+  assert.deepEqual(shapes(sent), ["ac", "bd"]);
+  assert.deepEqual(
+    sent.map(({ headers }) => headers.authorization),
+    ["Bearer t0", "Bearer t1"],
+  );
+});
+
+test("a batch carries the clock, and advances it", async () => {
+  const { client, sent } = scripted([ok({ outcomes: [stored("a"), stored("b")] }, 200, { [CLOCK]: "9" })]);
+  client.observe(7);
+  await appendAll(client, "ab");
+  assert.deepEqual([sent[0]?.headers[CLOCK], client.clock], ["7", 9]);
+});
+
+test("batches are bounded, and large appends go alone", async () => {
+  const { client, sent } = scripted([node], { maxConcurrency: 1000 });
+  const appendOf = (length: number) => client.append("s", { type: "T", data: "x".repeat(length) });
+  const counts = () => sent.splice(0).map((request) => streamsOf(request).length);
+  await appendAll(client, "s".repeat(300));
+  assert.deepEqual(counts(), [256, 44]);
+  await Promise.all(Array.from({ length: 20 }, () => appendOf(16_000)));
+  assert.deepEqual(counts(), [16, 4]);
+  await Promise.all([appendOf(17_000), appendOf(17_000)]);
+  assert.deepEqual(counts(), [1, 1]);
+});
+
+test("batchAppends turns batches off", async () => {
+  const { client, sent } = scripted([node], { batchAppends: false });
+  await appendAll(client, "ab");
+  assert.deepEqual(shapes(sent), ["a", "b"]);
+});
