@@ -44,6 +44,7 @@ from allsource.client import EventBatch, InvalidRequest, NewEvent, PendingTimer,
 from allsource.storage.model.deletions import SKIP_MAX, DeletionState, merged
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.json_text import all_json
+from allsource.storage.model.packing import Natural
 from allsource.storage.model.partition import check_stream_id, tag_of
 from allsource.storage.model.timers import FormerKeys, NameKeys, SettingKeys
 from allsource.storage.model.times import rfc3339
@@ -149,6 +150,7 @@ class EndedTimers(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     fired: NameKeys
     history: SettingKeys
     earlier: FormerKeys = b""
+    cleared: Natural = 0
 
 
 class EndedTimersLine(msgspec.Struct, forbid_unknown_fields=True):

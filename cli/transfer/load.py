@@ -513,7 +513,7 @@ class Import:
         )
         self._storings.append(storing)
         self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))
-        timers = InputTimers(in_export=header is not None, partial=self._partial)
+        timers = InputTimers(header, partial=self._partial)
         part = _Part(header, storing, InputStreams(keeps_all=storing.renumbers), whole, timers)
         if header is not None and self._uses_marks and other_bytes(header) == record.text + b"\n":
             part.size = len(record.text) + 1

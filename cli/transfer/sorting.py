@@ -14,7 +14,7 @@ from allsource.cli.event_fields import Fields, fields_of
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.completeness import Completeness
 from allsource.cli.transfer.events import EventReader
-from allsource.cli.transfer.lines import SectionEnd, other_bytes, section_end_in
+from allsource.cli.transfer.lines import SectionEnd, header_in, other_bytes, section_end_in
 from allsource.cli.transfer.timers import InputTimers
 from allsource.storage.model.errors import InvalidRequest
 
@@ -30,7 +30,7 @@ class SortedInput:
         self._reader = reader
         self._partial = partial
         self._completeness = Completeness()
-        self.timers = InputTimers(in_export=False, partial=partial)
+        self.timers = InputTimers(None, partial=partial)
         """They are not sorted, and are set after all events."""
         self._header: Record | None = None
         self._last: Place | None = None
@@ -56,7 +56,7 @@ class SortedInput:
         if "allsource_export" in fields:
             if self._last is not None:
                 raise InvalidRequest("--sort reads only one export, and nothing before it")
-            self._header, self.timers = record, InputTimers(in_export=True, partial=self._partial)
+            self._header, self.timers = record, InputTimers(header_in(record.text), partial=self._partial)
             self._completeness.header()
             return None
         if "cursor" in fields and (end := section_end_in(record.text)):

@@ -11,7 +11,8 @@ timers that it sets, so that the cluster reports those that have fired since.
 A run also has a line for each stream that remembers timers, unless an earlier run has the same state. With
 it, the new cluster rejects a late cancellation, and a consumer group that handles the events again does not
 set those timers again, whether they had ended or were pending. The line also ends the copy of a timer that
-was pending in an earlier export.
+was pending in an earlier export. After a deletion of the stream, the line has no names, so it says when
+that happened (`cleared`), and each copy is set with the value of its own export.
 """
 
 from __future__ import annotations
@@ -29,7 +30,14 @@ from allsource.cli.output import note
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.completeness import LinesMissing
 from allsource.cli.transfer.destination import CALL_S, Destination, at_line
-from allsource.cli.transfer.lines import EndedTimers, EndedTimersLine, SectionEnd, TimerLine
+from allsource.cli.transfer.lines import (
+    EndedTimers,
+    EndedTimersLine,
+    Header,
+    SectionEnd,
+    TimerLine,
+    founding_digest,
+)
 from allsource.client import AppendResult, Client, PendingTimer, Timer
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import AppendRequest, ReadTimers, TimersPage
@@ -123,9 +131,13 @@ def _ended_of(page: TimersPage, selection: Selection) -> list[EndedTimers]:
     }
     return [
         EndedTimers(
-            stream, fired, tuple(k for k in history if (stream, k[:KEY_BYTES]) not in omitted), earlier
+            stream,
+            fired,
+            tuple(k for k in history if (stream, k[:KEY_BYTES]) not in omitted),
+            earlier,
+            cleared,
         )
-        for stream, fired, history, earlier in page.fired
+        for stream, fired, history, earlier, cleared in page.fired
         if _has_stream(selection, stream)
     ]
 
@@ -155,18 +167,22 @@ async def without_removed(
     client: Client, found: ExportedTimers, streams: set[str], partitions: int
 ) -> ExportedTimers:
     """The timers, except what a later deletion from one of these streams has cancelled or forgotten."""
-    with_pending = streams.intersection(timer.stream for timer in found.timers)
-    ids = {timer.event.id for stream in with_pending for timer in await client.timers(stream)}
 
     async def remaining(ended: EndedTimers) -> EndedTimers:
         request = ReadTimers(partition_of(ended.stream, partitions), ended.stream, fired_after=0)
         page: TimersPage = await anext(timer_pages(client, request))
         now = {key for row in page.fired for key in row[1]}
-        return msgspec.structs.replace(ended, fired=tuple(filter(now.__contains__, ended.fired)))
+        cleared = max([ended.cleared, *(row[4] for row in page.fired)])
+        fired = tuple(filter(now.__contains__, ended.fired))
+        return msgspec.structs.replace(ended, fired=fired, cleared=cleared)
 
+    ended = [await remaining(each) if each.stream in streams else each for each in found.ended]
+    # These are read last, so that no timer is exported with the `cleared` of a deletion that removed it.
+    with_pending = streams.intersection(timer.stream for timer in found.timers)
+    ids = {timer.event.id for stream in with_pending for timer in await client.timers(stream)}
     return found._replace(
         timers=[timer for timer in found.timers if timer.stream not in streams or timer.event.id in ids],
-        ended=[await remaining(each) if each.stream in streams else each for each in found.ended],
+        ended=ended,
     )
 
 
@@ -195,15 +211,14 @@ def _ended_in(record: Record) -> EndedTimers:
 def _replacing(earlier: FiredTimers | None, ended: EndedTimers) -> FiredTimers:
     """What to import for a line, given the result for the earlier lines of its stream. The result stays the
     same while the state does, so that a continued import is a retry."""
+    new = FiredTimers(ended.stream, ended.fired, (), 0, ended.history, ended.earlier, cleared=ended.cleared)
     if earlier is None:
-        return FiredTimers(ended.stream, ended.fired, (), 0, ended.history, ended.earlier)
-    if (earlier.keys, earlier.ended, earlier.earlier) == (ended.fired, ended.history, ended.earlier):
+        return new
+    if earlier._replace(former_keys=(), number=0) == new:
         return earlier
     fired = set(ended.fired)
     former = tuple(key for key in (*earlier.former_keys, *earlier.keys) if key not in fired)
-    return FiredTimers(
-        ended.stream, ended.fired, former[-FIRED_MAX:], earlier.number + 1, ended.history, ended.earlier
-    )
+    return new._replace(former_keys=former[-FIRED_MAX:], number=earlier.number + 1)
 
 
 def _timer_in(record: Record) -> PendingTimer:
@@ -230,19 +245,34 @@ def check_timer_line(record: Record) -> None:
     (_ended_in if "ended_timers" in fields_of(record) else _timer_in)(record)
 
 
+class _Original(NamedTuple):
+    """A timer in the lines of an earlier run."""
+
+    name: str
+    likeness: bytes
+    keys: bytes
+    """The keys of its name and of its event's id, with which the history of its copy begins."""
+
+
+def _likeness(timer: PendingTimer) -> bytes:
+    """A digest of what a timer shares with its copy."""
+    return key_of(timer.name, timer.due_us, timer.event[1:], timer.labels)
+
+
 class InputTimers:
     """Collects the timer lines of one export, or of other input, and sets the timers at its end."""
 
-    def __init__(self, *, in_export: bool, partial: bool) -> None:
+    def __init__(self, header: Header | None, *, partial: bool) -> None:
         self.set_count = self.known = self.skipped = 0
         """How many timers were set, were set by an earlier import, and have a stream that is deleted
         forever."""
-        self._in_export = in_export
+        self._in_export = header is not None
+        self._source = key_of(header.cluster_id, founding_digest(header.export)) if header else b""
         self._partial = partial
         self._newest: dict[str, dict[str, tuple[PendingTimer, Place]]] = {}
         """By stream and name."""
-        self._earlier: dict[str, set[tuple[str, int]]] = {}
-        """By stream, the names and due times in the lines of earlier runs."""
+        self._earlier: dict[str, set[_Original]] = {}
+        """By stream, the timers in the lines of earlier runs."""
         self._events = 0
         """The number of events before the newest lines."""
         self._lines = 0
@@ -287,7 +317,10 @@ class InputTimers:
         if self._in_export:
             for stream, timers in self._newest.items():
                 earlier = self._earlier.setdefault(stream, set())
-                earlier.update((timer.name, timer.due_us) for timer, _ in timers.values())
+                earlier.update(
+                    _Original(timer.name, _likeness(timer), key_of(timer.name) + key_of(timer.event.id))
+                    for timer, _ in timers.values()
+                )
             self._newest = {}
 
     def end(self, events: int) -> int:
@@ -299,17 +332,17 @@ class InputTimers:
     async def store(self, client: Client, *, keep_times: bool = False) -> None:
         """Cancel the timers that an import of an earlier run has set, store the ended ones, and set the
         pending ones. With `keep_times`, the ended ones do not advance the time of their partition."""
-        destination = Destination(client, len((await client.cluster())["partitions"]) if self._ended else 0)
+        partitions = len((await client.cluster())["partitions"]) if self._ended or self._earlier else 0
+        destination = Destination(client, partitions)
 
         async def store_stream(stream: str) -> None:
             timers = self._newest.get(stream, {})
-            if outdated := {each for each in self._earlier.get(stream, ()) if each[0] not in timers}:
-                await _cancel(client, stream, outdated)
+            if outdated := {each for each in self._earlier.get(stream, ()) if each.name not in timers}:
+                await _cancel(destination, stream, outdated)
             if stream in self._ended and not self._is_too_old:
                 ended, place = self._ended[stream]
-                await self._store_ended(
-                    destination, self._with_cancelled(ended), place, keep_times=keep_times
-                )
+                ended = self._with_cancelled(ended)._replace(source=self._source)
+                await self._store_ended(destination, ended, place, keep_times=keep_times)
             every = [timer for timer, _ in timers.values()]
             for some in [every] if len(every) > REQUESTS_MAX // 2 else [[timer] for timer in every]:
                 try:
@@ -348,10 +381,13 @@ class InputTimers:
 
     async def _set(self, client: Client, stream: str, timers: list[PendingTimer]) -> None:
         names = [timer.name for timer in timers]
+        origin = FiredTimers(stream, (), (), 0, (), b"")
+        if stream in self._ended:  # or else it is unknown which deletions precede these timers
+            origin = origin._replace(source=self._source, cleared=self._ended[stream][0].cleared)
         while timers:
             new = [Timer(timer.name, timer.due, timer.event, timer.labels) for timer in timers]
             try:
-                result = await _append_imported(client, stream, new, names)
+                result = await _append_imported(client, origin, new, names)
             except TimerFired as error:
                 # A timer that is not due yet has only the name of the one that fired.
                 fired, now_us = error.details["names"], time.time_ns() // 1000
@@ -366,23 +402,40 @@ class InputTimers:
             return
 
 
-async def _append_imported(client: Client, stream: str, new: list[Timer], names: list[str]) -> AppendResult:
+async def _append_imported(
+    client: Client, origin: FiredTimers, new: list[Timer], names: list[str]
+) -> AppendResult:
     """Cancel these names and set the timers, except those that an earlier import has set."""
+    stream = origin.stream
     request = AppendRequest(
         (),
         timers=tuple(timers_of(stream, new)),
         cancelled_timers=tuple(cancellations_of(stream, names)),
-        fired_timers=FiredTimers(stream, (), (), 0, (), b""),
+        fired_timers=origin,
     )
     with suppress(UpgradeRequired):
         return await client._append_reserved(request, None)
     return await client.append(stream, [], timers=new, cancel_timers=names)
 
 
-async def _cancel(client: Client, stream: str, timers: Collection[tuple[str, int]]) -> None:
-    """Cancel the stream's pending timers that have these names and due times."""
-    while names := [
-        each.name for each in await client.timers(stream) if (each.name, each.due_us) in timers
-    ]:
+async def _cancel(destination: Destination, stream: str, originals: Collection[_Original]) -> None:
+    """Cancel the stream's pending copies of these timers."""
+    while names := await _copies_of(destination, stream, originals):
         with suppress(TimerFired):
-            await client.append(stream, [], cancel_timers=names)
+            await destination.client.append(stream, [], cancel_timers=names)
+
+
+async def _copies_of(destination: Destination, stream: str, originals: Collection[_Original]) -> list[str]:
+    """The names of the pending timers that are like these, unless the history shows another origin."""
+    client, likenesses = destination.client, {each.likeness for each in originals}
+    names = [each.name for each in await client.timers(stream) if _likeness(each) in likenesses]
+    if not names:
+        return []
+    request = ReadTimers(partition_of(stream, destination.partitions), stream, fired_after=0)
+    try:
+        page: TimersPage = await anext(timer_pages(client, request))
+    except UpgradeRequired:
+        return names
+    others = {keys[: 2 * KEY_BYTES] for row in page.fired for keys in row[2]}
+    own = {keys[:KEY_BYTES] for keys in others.difference(each.keys for each in originals)}
+    return [name for name in names if key_of(name) not in own]

@@ -269,14 +269,14 @@ class StreamsPage(NamedTuple):
 
 class TimersPage(NamedTuple):
     """Streams with their pending timers, as of the partition's position `last_position`. `next_after` is as
-    in `StreamsPage`. If asked for, `fired` has each stream's `FiredTimers.keys`, `.ended` and
-    `.earlier`, and `index` is the last log index that the page covers completely."""
+    in `StreamsPage`. If asked for, `fired` has each stream's `FiredTimers.keys`, `.ended`, `.earlier`
+    and `.cleared`, and `index` is the last log index that the page covers completely."""
 
     partition: Natural
     last_position: Natural
     streams: _Rows[tuple[str, _Rows[StoredTimer]]]
     next_after: str
-    fired: _Rows[tuple[str, NameKeys, SettingKeys, FormerKeys]] = ()
+    fired: _Rows[tuple[str, NameKeys, SettingKeys, FormerKeys, Natural]] = ()
     index: Natural = 0  # type: ignore[assignment]  # a field, not tuple.index
 
     def timers(self) -> list[PendingTimer]:

@@ -142,6 +142,7 @@ class _Asked:
             keys = self.import_keys()
             made = {name for name in self.new if keys[name] in timers.imported}
             timers = timer_records.remembering_import(timers, keys.values())
+            timers = timer_records.with_copies(timers, self.new.values(), self.imported)
             if not self.new:
                 timers = timer_records.with_imported(timers, self.imported)
         if self.repeated:

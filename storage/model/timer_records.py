@@ -71,10 +71,12 @@ _MARKS_BYTES = 200
 """An upper bound for what the marks of one record add to an entry."""
 _INHERITED = struct.Struct(f">{KEY_BYTES}s16sQ")
 """The key of a timer's name, the id of its stored event, and its due time."""
+_COPY = struct.Struct(f">16s{KEY_BYTES}sQ")
+"""The id of an imported timer's stored event, and the `source` and `cleared` of its import."""
 _OWN_IDS_MAX = 4096
 """Bounds the work of `_inherited_among`."""
 _SPARE_BYTES_MAX = 4 << 20
-_ABRIDGED_BYTES = 20
+_ABRIDGED_BYTES = 32
 """An upper bound for what the fields of an abridged record take besides its digests."""
 _ABRIDGED_MAX = 16
 """How many timers of its history such a record keeps. It bounds the work for a thousand streams."""
@@ -116,6 +118,10 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The timers that were pending in the last record without a history, as rows of `_INHERITED`."""
     originals: bytes = b""
     """For the names that imports stored last: the name's key, and the digest of its timer in the source."""
+    cleared: int = 0
+    """The revision at which a deletion last removed all timers. An import of it ends their copies."""
+    copies: bytes = b""
+    """Where the imported timers come from, as rows of `_COPY`. Some may no longer be pending."""
 
 
 _FIELDS_BEFORE_HISTORY = StreamTimers.__struct_fields__.index("history")
@@ -393,16 +399,20 @@ def after_deletion(timers: StreamTimers, command: Deletion) -> StreamTimers:
     """The timers that remain after a deletion of their stream's events."""
     if command.cancels_timers and (timers.pending or timers.fired or timers.history):
         causes = timer_causes.without_displaced(timers.causes)
-        return _with_pending(replace(_retiring_history(timers), fired=(), causes=causes), ())
+        return _cleared(replace(_retiring_history(timers), fired=(), causes=causes))
     if labels := set(command.timer_labels):
         return _ended(timers, {each.name for each in timers.pending if labels.issubset(each.labels)})
     return timers
 
 
+def _cleared(timers: StreamTimers) -> StreamTimers:
+    return _with_pending(replace(timers, cleared=timers.revision + 1, copies=b""), ())
+
+
 def remembers_timers(timers: StreamTimers) -> bool:
     """Whether the record identifies a timer, or a timer may have fired or been cancelled."""
     has_gap = timers.history_after != NOWHERE and timers.revision > 1
-    return has_gap or bool(timers.fired or timers.history or timers.former)
+    return has_gap or bool(timers.pending or timers.fired or timers.history or timers.former)
 
 
 def ended_in(timers: StreamTimers) -> tuple[bytes, ...]:
@@ -420,6 +430,7 @@ def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
     """The timers after an import of those that have ended elsewhere. Only what no earlier import has
     brought overrides a change that was made here. A pending timer stays pending, unless it is the copy of
     one that has ended."""
+    timers = _without_deleted_copies(timers, imported)
     sources, originals = _lives_to_import(timers, imported)
     over = {*imported.keys, *imported.cancelled}
     here = {life.name_key: life for life in lives_in(timers.history)}
@@ -433,7 +444,7 @@ def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
     # A name without a row in the import changes only if nothing has happened to it here.
     listed = {keys[:KEY_BYTES] for keys in imported.ended}
     kept = {*names, *(key for key, life in here.items() if life.set_at != NOWHERE or not life.id_key)}
-    forgotten = set(imported.former_keys) - listed - kept
+    forgotten = {*imported.former_keys, *(_no_longer_fired(timers, imported) & here.keys())} - listed - kept
     fired = dict.fromkeys(key for key in timers.fired if key not in forgotten)
     for life in lives:
         fired.pop(life.name_key, None)
@@ -447,11 +458,47 @@ def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
     return replace(timers, fired=tuple(fired)[-FIRED_MAX:], history_after=HERE, originals=originals)
 
 
+def with_copies(timers: StreamTimers, new: Iterable[SetTimer], imported: FiredTimers) -> StreamTimers:
+    """The timers with the origin of those that an import is about to set."""
+    if not imported.source:
+        return timers
+    pending = {timer.event[0] for timer in timers.pending}
+    rows = [row for row in _COPY.iter_unpack(timers.copies) if row[0] in pending]
+    for timer in new:
+        own_id = _own_id(unpack_chunks(timer.chunks)[0][0], timer, timers.revision)
+        rows.append((own_id, imported.source, imported.cleared))
+    return replace(timers, copies=b"".join([_COPY.pack(*row) for row in rows]))
+
+
+def _without_deleted_copies(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
+    """The timers without the copies of those that a deletion has removed in the source. The source keeps no
+    names of them, and the history here may not have them all."""
+    ids = {
+        own_id
+        for own_id, source, cleared in _COPY.iter_unpack(timers.copies)
+        if source == imported.source and cleared < imported.cleared
+    }
+    if not (names := {timer.name for timer in timers.pending if timer.event[0] in ids}):
+        return timers
+    timers = _ended(timers, names)
+    return timers if timers.pending else _cleared(timers)
+
+
+def _no_longer_fired(timers: StreamTimers, imported: FiredTimers) -> set[bytes]:
+    """The fired names whose imported timer the source has forgotten in a deletion."""
+    earlier, originals = set(_digests_in(imported.earlier if imported.cleared else b"")), _originals(timers)
+    return {key for key in timers.fired if originals.get(key) in earlier} - set(imported.keys)
+
+
+def _originals(timers: StreamTimers) -> dict[bytes, bytes]:
+    digests = _digests_in(timers.originals)
+    return dict(zip(digests[::2], digests[1::2], strict=True))
+
+
 def _lives_to_import(timers: StreamTimers, imported: FiredTimers) -> tuple[dict[bytes, Life], bytes]:
     """By name, the imported timers that are new to the stream or have ended since an earlier import, and
     the new `StreamTimers.originals`."""
-    digests = _digests_in(timers.originals)
-    originals = dict(zip(digests[::2], digests[1::2], strict=True))
+    originals = _originals(timers)
     earlier, fired, cancelled = (
         set(_digests_in(imported.earlier)),
         set(imported.keys),
@@ -569,7 +616,7 @@ def _abridged(timers: StreamTimers, room: int) -> bytes:
     newest = b"".join(map(_digest_of, settings_in(timer_history.newest(timers.history, _ABRIDGED_MAX))))
     former = (timers.former + newest)[-KEY_BYTES * min(count, TIMERS_MAX) :]
     imported = timers.imported[max(0, len(timers.imported) + len(former) - KEY_BYTES * count) :]
-    timers = replace(without_history(timers), causes=b"", inherited=b"", originals=b"")
+    timers = replace(without_history(timers), causes=b"", inherited=b"", originals=b"", copies=b"")
     return pack(replace(timers, former=former, imported=imported))
 
 

@@ -114,7 +114,10 @@ class FiredTimers(NamedTuple):
     again since. `ended` identifies its last timers, and `earlier` those before. A pending one counts as
     ended, because the import replaces it with a copy. The names among them that are neither fired nor
     pending are `cancelled`. A request with the same `number` and keys is a retry. In a request that sets
-    timers of the stream, it only says that those are imported."""
+    timers of the stream, it only says that those are imported.
+
+    `source` identifies the exporting cluster, and `cleared` is the stream's `StreamTimers.cleared` there. A
+    copy ends if it was imported from the same source with a lower value."""
 
     stream: str
     keys: NameKeys
@@ -123,6 +126,8 @@ class FiredTimers(NamedTuple):
     ended: SettingKeys
     earlier: FormerKeys
     cancelled: NameKeys = ()
+    source: Annotated[bytes, Meta(max_length=KEY_BYTES)] = b""
+    cleared: Natural = 0
 
 
 class Firing(NamedTuple):

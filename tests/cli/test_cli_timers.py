@@ -15,7 +15,7 @@ from allsource.cli.transfer import export
 from allsource.config.load import load_settings
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.timer_records import REQUESTS_MAX
-from allsource.storage.model.timers import TIMERS_MAX
+from allsource.storage.model.timers import HISTORY_MAX, TIMERS_MAX
 from allsource.storage.model.times import rfc3339
 from allsource.storage.subscriptions.outputs import batch_handler
 from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names, timer
@@ -246,15 +246,136 @@ def test_a_later_import_ends_the_timers_that_have_ended_in_the_source(start, is_
     assert [each[1] for each in pending(target)] == ["unrelated"]
 
 
-def test_the_copy_of_a_copy_of_a_timer_ends_with_its_source(start):
+REMOVALS = {
+    "erased": lambda db, stream: db.erase(stream),
+    "deleted": lambda db, stream: db.delete(stream),
+    "reopened": lambda db, stream: (db.delete(stream), db.append(stream, event())),
+    "forever": lambda db, stream: (db.append(stream, event()), db.delete(stream, forever=True)),
+}
+
+
+@pytest.mark.parametrize("is_new_file", [True, False], ids=["new file", "continued"])
+@pytest.mark.parametrize("options", [(), ("--partial",), ("--behind",)], ids=["plain", "partial", "behind"])
+def test_a_later_import_ends_the_timers_of_streams_that_the_source_has_removed(start, is_new_file, options):
+    source, target = start(), start(partitions=3)
+    streams = {f"{how}, {count} events": (how, count) for how in REMOVALS for count in (0, 1)}
+    if is_new_file and not options:  # the import stops at deleted events that it cannot identify
+        streams = {
+            name: (how, count) for name, (how, count) in streams.items() if how == "erased" or not count
+        }
+    for stream, (_, count) in streams.items():
+        source.db.append(stream, [event()][:count], timers=list(map(timer, ["t", "moved", "again"])))
+    source.db.append("intact", [], timers=[timer("t")])
+    older = export_anew(source)
+    target.load(*options)
+    for stream, (how, _) in streams.items():
+        source.db.append(stream, [], timers=[timer("moved", 2 * NEVER)])
+        REMOVALS[how](source.db, stream)
+        if how != "forever":
+            source.db.append(stream, [], timers=[timer("again", data="new")])
+    for _ in range(2):
+        export_anew(source) if is_new_file else source.export()
+        target.load(*options)
+        assert pending(target) == pending(source)
+    newer = source.lines()
+    source.write(older)
+    target.load("--again", "--skip-deleted", *options)
+    assert pending(target) == pending(source), "an older export changes nothing"
+
+    source.write(newer)
+    for stream in {each[0] for each in pending(source)}:
+        source.db.erase(stream)
+    export_anew(source) if is_new_file else source.export()
+    target.load(*options)
+    assert pending(target) == []
+    assert target.verify() == []
+
+
+@pytest.mark.parametrize(
+    ("exported", "imported"), [(("--type", "Due"), ()), ((), ("--sort",))], ids=["a type", "sorted"]
+)
+def test_an_imported_erasure_ends_as_many_timers_as_a_stream_can_have(start, exported, imported):
+    source, target = start(), start()
+    source.db.append("a", [], timers=[timer(str(number)) for number in range(TIMERS_MAX)])
+    for count in (TIMERS_MAX, 0):
+        source.file.unlink(missing_ok=True)
+        source.export(*exported)
+        target.load(*imported)
+        assert len(pending(target)) == count
+        source.db.erase("a")
+
+
+@pytest.mark.parametrize("is_new_file", [True, False], ids=["new file", "continued"])
+def test_an_imported_erasure_spares_the_timers_that_the_cluster_has_set(start, is_new_file):
+    source, target, due = start(), start(), datetime(2300, 1, 1, tzinfo=UTC)
+    source.db.append("a", event(), timers=[timer(name, due) for name in ("before", "after", "goes")])
+    source.export()
+    target.load()
+    target.db.append("a", [], timers=[timer("before", due)])
+    source.db.erase("a")
+    export_anew(source) if is_new_file else source.export()
+    target.load()
+    assert [each[1] for each in pending(target)] == ["before"]
+    target.db.append("a", [], timers=[timer("after", due)])
+    own = pending(target)
+    target.load()
+    target.load("--again")
+    source.db.append("a", [], timers=[timer("unexported")])
+    source.db.erase("a")
+    export_anew(source) if is_new_file else source.export()
+    target.load()
+    assert pending(target) == own
+
+
+def test_an_imported_erasure_spares_the_timers_of_another_source(start):
+    first, second, target = start(), start(), start()
+    for name, source in (("first", first), ("second", second)):
+        source.db.append("a", [], timers=[timer(name)])
+        export_anew(source)
+        target.load()
+    second.db.erase("a")
+    export_anew(second)
+    target.load()
+    assert [each[1] for each in pending(target)] == ["first"]
+
+
+def test_an_erasure_during_an_export_ends_the_timers_of_an_earlier_import(start, monkeypatch):
+    source, target, pending_at = start(), start(), export.pending_at
+    source.db.append("a", event(), timers=[timer(str(number)) for number in range(HISTORY_MAX + 1)])
+    source.export()
+    target.load()
+
+    async def late(*arguments):
+        source.db.erase("a")
+        return await pending_at(*arguments)
+
+    monkeypatch.setattr(export, "pending_at", late)
+    export_anew(source)
+    target.load()
+    assert pending(target) == []
+
+
+def test_a_new_export_of_an_erased_stream_forgets_its_fired_timers(start):
+    source, target = start(), start()
+    fire(source, "a", "t")
+    for is_known in (True, False):
+        export_anew(source)
+        target.load()
+        assert has_fired(target, "a", "t") == is_known
+        source.db.erase("a")
+
+
+@pytest.mark.parametrize("is_erased", [False, True], ids=["cancelled", "erased"])
+def test_the_copy_of_a_copy_of_a_timer_ends_with_its_source(start, is_erased):
     first, second, third = start(), start(), start()
-    first.db.append("a", [], timers=[timer("t")])
-    for count in (1, 0):
+    count = HISTORY_MAX + 1 if is_erased else 1
+    first.db.append("a", [], timers=[timer(str(number)) for number in range(count)])
+    for expected in (count, 0):
         for source, target in ((first, second), (second, third)):
             export_anew(source)
             target.load()
-            assert len(pending(target)) == count
-        first.db.append("a", [], cancel_timers=["t"])
+            assert len(pending(target)) == expected
+        first.db.erase("a") if is_erased else first.db.append("a", [], cancel_timers=["0"])
 
 
 def test_an_older_or_filtered_export_cancels_no_timer(start):

@@ -118,7 +118,7 @@ class Pages(LogReader):
         if (after := request.fired_after) is None:
             return TimersPage(partition, last, pending, next_after)
         fired = [
-            (each.stream, each.fired, ended_in(each), each.former)
+            (each.stream, each.fired, ended_in(each), each.former, each.cleared)
             for each, index in streams
             if index > after and (after or remembers_timers(each))
         ]

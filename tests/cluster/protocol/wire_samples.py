@@ -176,7 +176,15 @@ REQUESTS: list[Request] = [
     AppendRequest(
         (),
         fired_timers=FiredTimers(
-            "order-1", (b"8 bytes!",), (b"an older",), 2, (bytes(24),), b"a digest", (b"its name",)
+            "order-1",
+            (b"8 bytes!",),
+            (b"an older",),
+            2,
+            (bytes(24),),
+            b"a digest",
+            (b"its name",),
+            b"a source",
+            4,
         ),
     ),
     AppendRequest((), repeated_timers=(("order-1", "payment"),)),
@@ -223,7 +231,7 @@ RESULTS: list[Result | AllsourceError] = [
     TimersPage(
         3, 9, (("order-1", (StoredTimer("payment", 5, (bytes(16), "T", b"1", b"", 0), ("a",)),)),), "a"
     ),
-    TimersPage(3, 9, (), "", (("order-1", (b"8 bytes!",), (bytes(24),), b"a digest"),), 12),
+    TimersPage(3, 9, (), "", (("order-1", (b"8 bytes!",), (bytes(24),), b"a digest", 4),), 12),
 ]
 
 
