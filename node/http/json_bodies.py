@@ -43,11 +43,18 @@ _SHORT = 1024
 """The size limit of an id, type, stream name or similar value as written. A character may be a six-byte
 escape."""
 
+USUAL_SAVING = 4
+"""A body that `usual` accepts costs no more than any other body that is this many times smaller."""
+_USUAL_ITEMS = 1024
+_USUAL_OBJECTS = 16
+"""The most items of a usual body, and the most objects other than its events."""
+
 _strings = msgspec.json.Decoder(list[str]).decode
 _optional_strings = msgspec.json.Decoder(list[str | None]).decode
 _encode = msgspec.json.Encoder().encode
 _NULL = Raw(b"null")
 _ENCODINGS = {None: JSON, "json": JSON, "base64": BINARY}
+_DraftOf = Callable[[dict[str, Any]], AppendDraft]
 
 
 def _raw_value_schema(text: str, schema: schemas.Schema | None = None) -> msgspec.Meta:
@@ -246,11 +253,21 @@ def several_streams(body: bytes, events_max: int) -> AppendDraft:
     return _draft(rawjson.Decoded(body, Append, events_max + PARTS_MAX + MARKS_MAX), _several_streams)
 
 
-def _draft(decoded: rawjson.Decoded, draft_of: Callable[[dict[str, Any]], AppendDraft]) -> AppendDraft:
-    if decoded.is_exact():
-        with suppress(_Unusual, InvalidRequest, msgspec.DecodeError):
-            return draft_of(_fields_of(decoded.struct))
-    return draft_of(decoded.fields())
+def usual(body: bytes, events_max: int, *, is_one_stream: bool) -> AppendDraft | None:
+    """The result of `one_stream` or `several_streams`, if the body is cheap to convert. None leaves the
+    body, and any error, to those."""
+    if b"\\ud" in body or b"\\uD" in body:  # lone surrogates are costly
+        return None
+    shape, draft_of = (AppendToStream, _one_stream) if is_one_stream else (Append, _several_streams)
+    try:
+        decoded = rawjson.Decoded(body, shape, min(events_max, _USUAL_ITEMS))
+    except InvalidRequest:
+        return None
+    return _from_columns(decoded, draft_of) if _objects_in(decoded.struct) <= _USUAL_OBJECTS else None
+
+
+def _draft(decoded: rawjson.Decoded, draft_of: _DraftOf) -> AppendDraft:
+    return _from_columns(decoded, draft_of) or draft_of(decoded.fields())
 
 
 def _one_stream(fields: dict[str, Any]) -> AppendDraft:
@@ -373,6 +390,22 @@ def _names(raw: bytes, where: str, most: int) -> list[str]:
 
 class _Unusual(Exception):
     """The events must be converted one by one."""
+
+
+def _from_columns(decoded: rawjson.Decoded, draft_of: _DraftOf) -> AppendDraft | None:
+    if decoded.is_exact():
+        with suppress(_Unusual, InvalidRequest, msgspec.DecodeError):
+            return draft_of(_fields_of(decoded.struct))
+    return None
+
+
+def _objects_in(value: object) -> int:
+    """How many objects a decoded value has, apart from the events that it appends."""
+    if isinstance(value, msgspec.Struct):
+        return 1 + sum(map(_objects_in, msgspec.structs.astuple(value)))
+    if type(value) is list and value and type(value[0]) is not NewEvent:
+        return sum(map(_objects_in, value))
+    return 0
 
 
 def _fields_of(struct: msgspec.Struct) -> dict[str, Any]:

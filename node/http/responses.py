@@ -10,12 +10,15 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Callable, Mapping, Sequence
+from itertools import repeat
 from typing import Any
 from uuid import UUID
 
 import msgpack
+import msgspec
 from aiohttp import web
 from aiohttp.abc import AbstractStreamWriter
+from msgspec import Raw
 
 from allsource.cluster.protocol.requests import (
     AppendedStream,
@@ -46,7 +49,7 @@ from allsource.node.http.shapes import (
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.events import BINARY, Event, NewEvent
 from allsource.storage.model.finding import matching_events, seen_up_to
-from allsource.storage.model.json_text import is_json
+from allsource.storage.model.json_text import all_json, is_json
 from allsource.storage.model.pages import Page
 from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted, tag_of
 from allsource.storage.model.times import rfc3339
@@ -66,6 +69,12 @@ _PAGE_FIELDS = {
 """The fields of each kind of page that begin its body."""
 
 _quote = json.encoder.encode_basestring
+_encode = msgspec.json.Encoder().encode
+_NULL = Raw(b"null")
+_UUID_DIGITS = [at for at in range(36) if at not in (8, 13, 18, 23)]
+"""The places of the hexadecimal digits in the text of a UUID."""
+_COLUMNS_FROM = 4
+"""The number of events from which rendering them as columns is faster."""
 
 
 class Answer(web.Response):
@@ -134,7 +143,7 @@ def events_body(form: str, fields: Mapping[str, Any], events: list[Event]) -> by
         except (ValueError, OverflowError, RecursionError):  # msgpack has no integers beyond 64 bits
             return events_body(MSGPACK, fields, events)
     head = json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
-    return b'%b,"events":[%b]}\n' % (head[:-1], b",".join(map(event_json, events)))
+    return b'%b,"events":[%b]}\n' % (head[:-1], b",".join(events_json(events)))
 
 
 def appended_to_stream(stream: str, result: AppendResult) -> AppendedToStream:
@@ -246,6 +255,56 @@ def event_json(event: Event) -> bytes:
         f'"timestamp":"{rfc3339(event.timestamp_us)}"'
     )
     return b"%b,%b%b}" % (head.encode(), payload_json(event), labels)
+
+
+class _PlainEvent(msgspec.Struct, omit_defaults=True, gc=False):
+    """The members of `event_json`, in its order, for an event whose data and metadata are JSON."""
+
+    id: str
+    stream: str
+    version: int
+    partition: int
+    position: int
+    tag: str | None = None
+    tag_number: int | None = None
+    type: str | None = None
+    timestamp: str | None = None
+    data: Raw | None = None
+    metadata: Raw | None = None
+    labels: tuple[str, ...] | None = None
+
+
+def events_json(events: Sequence[Event]) -> list[bytes]:
+    """`event_json` of each event. If all have JSON data and metadata, it needs no Python call for each."""
+    if len(events) < _COLUMNS_FROM:
+        return list(map(event_json, events))
+    streams, versions, partitions, positions, times, ids, types, data, metadata, encodings, numbers = zip(
+        *events, strict=True
+    )
+    if BINARY in encodings or not all_json((*data, *filter(None, metadata))):
+        return list(map(event_json, events))
+    tags: Any = (repeat(None), repeat(None))
+    if any(numbers):
+        names = {stream: tag_of(stream) for stream in set(streams)}
+        tags = ([names[e.stream] if e.tag_number else None for e in events], [n or None for n in numbers])
+    moments = {time_us: rfc3339(time_us) for time_us in set(times)}
+    plain = map(
+        _PlainEvent,
+        *(_uuid_texts(ids), streams, versions, partitions, positions, *tags, types),
+        map(moments.__getitem__, times),
+        map(Raw, data),
+        [Raw(raw) if raw else _NULL for raw in metadata],
+        repeat(None) if set(map(type, events)) == {Event} else [event.labels or None for event in events],
+    )
+    return list(map(_encode, plain))
+
+
+def _uuid_texts(ids: Sequence[bytes]) -> list[str]:
+    """The UUIDs as text. Each step copies one digit of all of them."""
+    digits, texts = b"".join(ids).hex().encode(), bytearray((b"-" * 36 + b" ") * len(ids))
+    for number, at in enumerate(_UUID_DIGITS):
+        texts[at::37] = digits[number::32]
+    return texts.decode().split()
 
 
 def _base64(raw: bytes) -> bytes:

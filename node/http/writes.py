@@ -20,6 +20,7 @@ from allsource.node.http.appends import AppendDraft, as_format_1_stored, request
 from allsource.node.http.bodies import (
     COMPACT_RETRIES,
     MSGPACK_VALUES,
+    Body,
     body_bytes_max,
     read_body,
     read_bytes,
@@ -33,6 +34,7 @@ from allsource.node.http.cloudevents.incoming import (
     stored_pages,
 )
 from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.listener import INLINE_BYTES
 from allsource.node.http.operations import ORDERED_APPENDS, WITH_BODY, Operation, Parameter, Returns
 from allsource.node.http.queries import ID, STREAM, TIMEOUTS, Query, stream_of
 from allsource.node.http.responses import respond
@@ -360,6 +362,8 @@ class WriteRoutes(ServiceRoutes):
             )
         elif expected is None:
             body = await read_body(request, bytes_max)
+            if asked := await self._usual_append(request, body, stream):
+                return asked
             bodies = msgpack_bodies if body.is_msgpack else json_bodies
             reader = bodies.one_stream if stream is not None else bodies.several_streams
             read, effort = lambda: reader(body.text(), events_max), len(body.data)
@@ -373,6 +377,19 @@ class WriteRoutes(ServiceRoutes):
         return await connection_context_of(request).work(
             effort, lambda: request_of(read(), limits, self.partitions, stream)
         )
+
+    async def _usual_append(
+        self, request: web.Request, body: Body, stream: str | None
+    ) -> AppendRequest | None:
+        """The append in a JSON body that is cheap enough for the event loop only if it is a usual one. The
+        listener's thread would take several times as long, because it competes for the GIL."""
+        effort = len(body.data) // json_bodies.USUAL_SAVING
+        if body.is_msgpack or not effort <= INLINE_BYTES < len(body.data):
+            return None
+        await connection_context_of(request).turn(effort)
+        limits = self.limits
+        draft = json_bodies.usual(body.text(), limits.append_events_max, is_one_stream=stream is not None)
+        return None if draft is None else request_of(draft, limits, self.partitions, stream)
 
 
 def _status(result: AppendResult) -> int:

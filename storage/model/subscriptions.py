@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import base64
 import zlib
+from binascii import b2a_base64
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice, pairwise
 from operator import attrgetter, lt
@@ -27,6 +28,7 @@ from allsource.storage.model.errors import Corrupt, InvalidRequest, TooLarge
 from allsource.storage.model.events import Event, check_event_type
 from allsource.storage.model.history import FOUNDED, HISTORY_MAX, ORIGIN, Fork, Lineage, history_at
 from allsource.storage.model.notices import Notice, is_record
+from allsource.storage.model.packing import pack
 from allsource.storage.model.pages import TYPES_MAX, PageRead, ReadPartition, ReadStream, ReadTag
 from allsource.storage.model.partition import (
     SYSTEM_PREFIX,
@@ -280,6 +282,7 @@ _HISTORY_PER_SOURCE = 2
 _FOUNDING_HISTORY = 3
 """One for all sources. It keeps the cursors of a cluster that was never restored short."""
 _KINDS = ("everything", "partition", "stream", "tag")
+_URL_SAFE = bytes.maketrans(b"+/", b"-_")
 
 
 def write_cursor(
@@ -287,15 +290,43 @@ def write_cursor(
 ) -> str:
     """Encode a cursor as text that is safe in URLs and headers. `lineages` covers the sources with forks.
     If it is None, the text names no history."""
-    version, histories = (_NO_HISTORY, []) if lineages is None else _histories(cursor, lineages)
+    version, histories = _histories(cursor, lineages)
     packed: bytes = msgpack.packb([version, *_scope(list(cursor)), *cursor.values(), *histories])
     return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
 
 
+def write_cursors(
+    cursor: Cursor, lineages: Mapping[EventSource, Lineage] | None, events: Sequence[Event]
+) -> tuple[list[str], Cursor]:
+    """The text of the cursor after each of these next events, as by `write_cursor`, and the last cursor.
+
+    The texts differ only in their numbers, unless the events reach another history. No source returns to
+    an earlier history, so comparing those of the first and the last text detects that.
+    """
+    if not events:
+        return [], cursor
+    sources, numbers = list(cursor), list(cursor.values())
+    place_of = {source.partition: at for at, source in enumerate(sources)}
+    places = [place_of.get(event.partition, 0) for event in events]  # 0 for a format-1 system stream
+    followings = [number + 1 for number in map(_NUMBER_OF[sources[0].kind], events)]
+    version, histories = _histories({**cursor, sources[places[0]]: followings[0]}, lineages)
+    fields, lines = [version, *_scope(sources), *numbers, *histories], []
+    for at, following in zip(places, followings, strict=True):
+        fields[3 + at] = numbers[at] = following
+        lines.append(b2a_base64(pack(fields)))
+    last = dict(zip(sources, numbers, strict=True))
+    if _histories(last, lineages) == (version, histories):
+        return b"".join(lines).translate(_URL_SAFE, b"=").decode().split(), last
+    earlier, middle = write_cursors(cursor, lineages, events[: len(events) // 2])
+    return earlier + write_cursors(middle, lineages, events[len(events) // 2 :])[0], last
+
+
 def _histories(
-    cursor: Mapping[EventSource, int], lineages: Mapping[EventSource, Lineage]
+    cursor: Mapping[EventSource, int], lineages: Mapping[EventSource, Lineage] | None
 ) -> tuple[float, list[int]]:
     """The version of a cursor's text, and the histories that it lists."""
+    if lineages is None:
+        return _NO_HISTORY, []
     if not lineages:
         return _IN_ORIGIN, []
     if len(cursor) > 1:

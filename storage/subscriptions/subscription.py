@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from datetime import datetime
 from types import TracebackType
 from typing import Literal, NamedTuple, Protocol, Self, TypeAlias
@@ -57,6 +57,7 @@ from allsource.storage.model.subscriptions import (
     read_cursor_and_lineages,
     size_of,
     write_cursor,
+    write_cursors,
 )
 from allsource.storage.model.times import as_microseconds
 
@@ -286,8 +287,10 @@ class Subscription:
         """The position after the last delivered event or batch."""
         if not self._cursor:
             raise InvalidRequest("this subscription is not open: use it in `async with`")
-        is_unnamed = len(self._unnamed) == len(self._cursor)
-        return write_cursor(self._cursor, None if is_unnamed else self._lineages)
+        return write_cursor(self._cursor, self._named_lineages())
+
+    def _named_lineages(self) -> dict[EventSource, Lineage] | None:
+        return None if len(self._unnamed) == len(self._cursor) else self._lineages
 
     async def __aiter__(self) -> AsyncGenerator[Event, None]:
         while delivery := await self.next_delivery():
@@ -334,6 +337,15 @@ class Subscription:
         """Record that the next event of the current delivery was delivered."""
         source = self._sources.get(event.partition) or next(iter(self._cursor))  # a format-1 system stream
         self._cursor[source] = source.number_of(event) + 1
+
+    def passed_events(self, events: Sequence[Event]) -> list[str]:
+        """Like `passed_event` for each event. Returns the `cursor` after each."""
+        if len(events) == 1:
+            self.passed_event(events[0])
+            return [self.cursor]
+        cursors, last = write_cursors(self._cursor, self._named_lineages(), events)
+        self._cursor.update(last)
+        return cursors
 
     def passed_all(self, delivery: Delivery) -> None:
         """Record that the whole delivery was delivered."""

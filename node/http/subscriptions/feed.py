@@ -26,6 +26,7 @@ from allsource.node.admission.pipeline import PortService, UserAdmission
 from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.submission import size_of
 from allsource.node.requests.context import RequestSource
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import AllsourceError, NotFound, ShuttingDown
 from allsource.storage.model.events import Event
 from allsource.storage.model.notices import is_record
@@ -39,6 +40,10 @@ AHEAD_BYTES = 1 << 20
 """A subscription that has buffered this much reads no further."""
 _ORDERED_BYTES = 32 << 10
 """What an ordered subscription may buffer of each partition, if that is more."""
+PAGE_BYTES = 128 << 10
+"""The unpacked size at which a feed with `least_page` aims."""
+_UNPACKING_SAVING = 16
+"""Unpacking chunks takes as long as parsing a body that is this many times smaller."""
 POLL_S = 0.1
 """How often a blocked subscription checks whether memory was freed."""
 
@@ -68,9 +73,14 @@ class ServiceFeed(ClusterFeed):
         selection: Selection,
         *,
         is_charged: bool = True,
+        least_page: int | None = None,
     ) -> None:
         """`user_admission` admits the subscriber's reads. `selection` is what it subscribes to. Without
-        `is_charged`, the reader bounds its own memory, and does not call `sent`."""
+        `is_charged`, the reader bounds its own memory, and does not call `sent`. With `least_page`, a
+        read asks for only that many events, or for as many as are likely to fit `PAGE_BYTES`."""
+        self._least_page = least_page or NUMBER_MAX
+        self._fitting: dict[EventSource, int] = {}
+        """How many events like those of its last page fit `PAGE_BYTES`."""
         self._is_charged = is_charged
         self.partition_count = partitions
         self.is_closed = False
@@ -117,11 +127,12 @@ class ServiceFeed(ClusterFeed):
         waits: bool,
         history: int,
     ) -> Span:
+        limit = min(limit, max(self._least_page, self._fitting.get(source, 0)))
         asked = read_of(source, first, selection, limit, waits=waits, history=history)
         ask = partial(self._ask, timeout_ms=WAIT_MS, place=(source, first) if self._is_charged else None)
         began = monotonic()
         try:
-            page = await fetch(ask, asked)
+            page = await fetch(ask, asked) if waits or not self._is_full() else None
             if page is None:
                 # No long poll, because its replica may lack an erasure from the time of waiting.
                 asked = read_of(source, first, selection, limit, waits=False, history=history)
@@ -134,7 +145,10 @@ class ServiceFeed(ClusterFeed):
         assert isinstance(page, Page)
         read_at = monotonic() if asked.waits else began
         size = sum([piece.chunk.raw_size for piece in page.slices])
-        span = span_of(page, await self._context.work(size, page.events), first, selection)
+        if size:
+            self._fitting[source] = PAGE_BYTES * sum([piece.chunk.count for piece in page.slices]) // size
+        events = await self._context.work(size // _UNPACKING_SAVING, page.events)
+        span = span_of(page, events, first, selection)
         if self._is_charged and span.events:
             self._read_at.setdefault((source, span.next), read_at)
         return span
@@ -183,7 +197,7 @@ class ServiceFeed(ClusterFeed):
 
     @property
     def waits_for_memory(self) -> bool:
-        """Whether a page was discarded, and has not been read again."""
+        """Whether a read waits for space, or repeats one whose page was discarded."""
         return self._turn.locked()
 
     def forget(self) -> None:
@@ -202,8 +216,11 @@ class ServiceFeed(ClusterFeed):
         self._held += more
         self._context.hold_ahead(more)
 
+    def _is_full(self) -> bool:
+        return not self._is_ordered and self._held >= AHEAD_BYTES
+
     def _has_room(self) -> bool:
-        return (self._is_ordered or self._held < AHEAD_BYTES) and self._context.has_room_ahead()
+        return not self._is_full() and self._context.has_room_ahead()
 
     async def _wait_for_capacity(self) -> None:
         """Wait until another page may be buffered."""

@@ -18,7 +18,6 @@ from allsource.node.http.connection_context import ConnectionContext, connection
 from allsource.node.http.errors import error_body
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
 from allsource.node.http.queries import NOT_TYPES, PARTITION, PREFIXES, TYPES, Query
-from allsource.node.http.submission import EVENT_ENVELOPE_BYTES
 from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
 from allsource.node.http.subscriptions.transports import (
     EVENT_STREAM,
@@ -29,13 +28,17 @@ from allsource.node.http.subscriptions.transports import (
 )
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded
 from allsource.storage.model.events import Event
-from allsource.storage.model.subscriptions import Delivery, Selection, selection_of
+from allsource.storage.model.subscriptions import Delivery, Selection, selection_of, size_of
 from allsource.storage.model.times import TIME_FORMS, read_time
 from allsource.storage.subscriptions.ordered import subscription_of
 from allsource.storage.subscriptions.subscription import Start, Subscription
 
 PAGE_EVENTS = 100
-"""Events read and rendered at a time."""
+PAGE_EVENTS_MAX = 1000
+"""Events read at a time. Pages of small events grow, because each read has a fixed cost, and unpacks whole
+chunks."""
+RENDER_EVENTS = 256
+"""The most events that are rendered at a time."""
 HEARTBEAT_S = 15.0
 """How often an idle subscription sends its cursor, because proxies close silent connections."""
 UNWANTED_S = 2.0
@@ -131,13 +134,15 @@ class Subscriptions:
         user_admission = UserAdmission(self._admission, self._service, caller.user)
         self._admission.check(caller.user, read_of(first, 1, selection, PAGE_EVENTS))
         after = request.headers.get("Last-Event-ID") or query.text("after")
-        feed = ServiceFeed(self._service, self._partitions, context, user_admission, selection)
+        feed = ServiceFeed(
+            self._service, self._partitions, context, user_admission, selection, least_page=PAGE_EVENTS
+        )
         events = subscription_of(
             feed,
             selection,
             after=after,
             start="beginning" if after else start_of(query.text("from") or "start", "query parameter"),
-            page=PAGE_EVENTS,
+            page=PAGE_EVENTS if selection.ordered else PAGE_EVENTS_MAX,
             on_deleted="skip" if query.choice("on_deleted", "skip", "raise") else "raise",
             prefetch_bytes=feed.prefetch_bytes,
         )
@@ -280,26 +285,18 @@ async def _send_events(
                 granted = await transport.granted()
         except TimeoutError:
             return False
-        some = delivery.events[at : at + min(granted, PAGE_EVENTS)]
+        some = delivery.events[at : at + min(granted, RENDER_EVENTS)]
         if transport.granted_at and not await feed.are_current(some, transport.granted_at):
             return False
-        batch = [(event, _cursor_after(events, event)) for event in some]
-        await transport.send_events(
-            await context.work(_effort(some), partial(transport.text_of, batch)), len(some)
-        )
+        render = partial(transport.text_of, some, events.passed_events(some))
+        await transport.send_events(await context.work(_effort(some), render), len(some))
         at += len(some)
     return True
 
 
-def _cursor_after(events: Subscription, event: Event) -> str:
-    """Advance the cursor past an event and return it."""
-    events.passed_event(event)
-    return events.cursor
-
-
 def _effort(events: Sequence[Event]) -> int:
     """The cost of rendering these events, as the number of body bytes that take as long to parse."""
-    return sum([len(event.data) // 2 + EVENT_ENVELOPE_BYTES // 4 for event in events])
+    return size_of(events) // 10
 
 
 # -- query parameters

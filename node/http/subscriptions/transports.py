@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
+from collections import deque
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from time import monotonic
@@ -20,7 +21,7 @@ from typing import Any, Protocol
 
 from aiohttp import WSMsgType, web
 
-from allsource.node.http.responses import event_json
+from allsource.node.http.responses import events_json
 from allsource.node.http.timeouts import Timeouts
 from allsource.storage.model.events import Event
 
@@ -39,9 +40,8 @@ time to respond, because the ping may be queued after a large event."""
 GRANT_MAX = 1_000_000
 MESSAGE_BYTES_MAX = 4096
 """The size limit of a client's WebSocket message."""
-
-EventsWithCursors = Sequence[tuple[Event, str]]
-"""Events, each with the cursor after it."""
+_DEADLINE_BYTES = 8 << 10
+"""Messages share a deadline until they reach this size, because its timers cost more than a message."""
 
 
 class SubscriptionTransport(Protocol):
@@ -62,8 +62,8 @@ class SubscriptionTransport(Protocol):
         """Wait for credit, and return how many events may be sent."""
         ...
 
-    def text_of(self, batch: EventsWithCursors) -> Any:
-        """Render events. May run in another thread."""
+    def text_of(self, events: Sequence[Event], cursors: Sequence[str]) -> Any:
+        """Render events, each with the cursor after it. May run in another thread."""
         ...
 
     async def send_events(self, text: Any, count: int) -> None:
@@ -127,8 +127,13 @@ class ServerSentEvents:
     async def granted(self) -> int:
         return GRANT_MAX  # TCP backpressure blocks the next write
 
-    def text_of(self, batch: EventsWithCursors) -> bytes:
-        return b"".join([_server_sent("event", cursor, event_json(event)) for event, cursor in batch])
+    def text_of(self, events: Sequence[Event], cursors: Sequence[str]) -> bytes:
+        lines = events_json(events)
+        if b"\n" in (joined := b"".join(lines)) or b"\r" in joined:
+            lines = list(map(_one_line, lines))
+        pieces = [b"event: event\nid: ", b"", b"\ndata: ", b"", b"\n\n"] * len(lines)
+        pieces[1::5], pieces[3::5] = map(str.encode, cursors), lines
+        return b"".join(pieces)
 
     async def send_events(self, text: bytes, count: int) -> None:
         await self._write(text)
@@ -147,10 +152,13 @@ class ServerSentEvents:
 
 
 def _server_sent(kind: str, cursor: str, data: bytes) -> bytes:
-    """One server-sent event. Its data must be one line, so line breaks between JSON values become
-    spaces."""
-    line = data.replace(b"\r", b" ").replace(b"\n", b" ")
-    return b"event: %b\nid: %b\ndata: %b\n\n" % (kind.encode(), cursor.encode(), line)
+    """One server-sent event."""
+    return b"event: %b\nid: %b\ndata: %b\n\n" % (kind.encode(), cursor.encode(), _one_line(data))
+
+
+def _one_line(data: bytes) -> bytes:
+    """Server-sent data must be one line, so line breaks between JSON values become spaces."""
+    return data.replace(b"\r", b" ").replace(b"\n", b" ")
 
 
 class WebSocket:
@@ -179,17 +187,24 @@ class WebSocket:
                 raise ConnectionResetError("the client has closed the WebSocket")
         return GRANT_MAX if self._left is None else self._left
 
-    def text_of(self, batch: EventsWithCursors) -> list[str]:
+    def text_of(self, events: Sequence[Event], cursors: Sequence[str]) -> list[str]:
         return [
-            f'{{"kind":"event","cursor":"{cursor}","data":{event_json(event).decode()}}}'
-            for event, cursor in batch
+            f'{{"kind":"event","cursor":"{cursor}","data":{text.decode()}}}'
+            for text, cursor in zip(events_json(events), cursors, strict=True)
         ]
 
     async def send_events(self, text: list[str], count: int) -> None:
         if self._left is not None:
             self._left -= count
-        for message in text:
-            await self._write(message)
+        left = deque(text)
+        while left:
+            await self._reader.take(self._send_some(left))
+
+    async def _send_some(self, messages: deque[str]) -> None:
+        size = 0
+        while messages and size < _DEADLINE_BYTES:
+            size += len(messages[0])
+            await self.response.send_str(messages.popleft())
 
     async def send(self, kind: str, cursor: str, data: Any = None) -> None:
         await self._write(json.dumps({"kind": kind, "cursor": cursor, "data": data}, default=str))

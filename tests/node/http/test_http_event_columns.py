@@ -142,8 +142,12 @@ def test_both_ways_give_the_same_request_or_error(seed: int) -> None:
         body = Bodies(random).body(stream)
         way, found = outcome(body, stream, may_use_columns=True)
         assert found == outcome(body, stream, may_use_columns=False)[1], body
+        if usual := json_bodies.usual(body, LIMITS.append_events_max, is_one_stream=bool(stream)):
+            read = json_bodies.one_stream if stream else json_bodies.several_streams
+            assert usual == read(body, LIMITS.append_events_max), body
+            ways["usual"] += 1
         ways[way] += 1
-    assert {"columns", "columns, invalid", "scanned", "refused, invalid"} <= set(ways), ways
+    assert {"usual", "columns", "columns, invalid", "scanned", "refused, invalid"} <= set(ways), ways
 
 
 @pytest.mark.parametrize("key", ODD)
@@ -156,6 +160,14 @@ def test_both_ways_agree_on_each_odd_value(key: str, form: str) -> None:
         body = text.encode(errors="surrogateescape")
         found, expected = (outcome(body, "s", may_use_columns=each)[1] for each in (True, False))
         assert found == expected, value
+
+
+@pytest.mark.parametrize(("streams", "timers", "is_usual"), [(3, 1, True), (30, 0, False), (1, 30, False)])
+def test_a_body_with_many_other_objects_is_not_usual(streams: int, timers: int, is_usual: bool) -> None:
+    event = {"type": "T", "data": 1}
+    part = {"stream": "s", "events": [event] * 20, "timers": [{"name": "t", "event": event}] * timers}
+    body = json.dumps({"streams": [part] * streams}).encode()
+    assert (json_bodies.usual(body, 10_000, is_one_stream=False) is not None) is is_usual
 
 
 @pytest.mark.parametrize("layout", [{"separators": (",", ":")}, {}, {"indent": 2}, {"sort_keys": True}])

@@ -403,13 +403,40 @@ async def test_large_bodies_are_parsed_off_the_loop_and_small_ones_on_it(
     get = GET.replace(b"/events", b"/events?limit=10000")
     get = get.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
     async with open_listener(ListenerLimits(timeouts=CALM)) as listener:
-        for count, is_on_loop in ((1, True), (100, False)):
+        for count, is_on_loop in ((1, True), (300, False)):
             threads.clear()
             events = b",".join([b'{"type":"T","data":"%b"}' % (b"x" * 300)] * count)
             assert (await listener.answer(post(b'{"events":[' + events + b"]}")))[0] == 201
             status, _, body = await listener.answer(get)
             assert (status, len(json.loads(body)["events"])) == (200, count if is_on_loop else count + 1)
             assert threads == [("parse", is_on_loop), ("show", is_on_loop)]
+
+
+@pytest.mark.parametrize(
+    ("event", "count", "status", "is_on_loop"),
+    [
+        (b'{"type":"T","data":"%b"}' % (b"x" * 300), 100, 201, True),
+        (b'{"type":"","data":"%b"}' % (b"x" * 300), 100, 400, True),
+        (b'{"type":"T","data":"%b\\ud800"}' % (b"x" * 300), 100, 201, False),
+        (b'{"type":"T","data":1,"data":"%b"}' % (b"x" * 300), 100, 400, False),
+        (b'{"type":"T","data":1}', 2000, 201, False),
+    ],
+    ids=["usual", "bad type", "lone surrogate", "duplicate key", "many events"],
+)
+async def test_a_body_of_medium_size_is_parsed_on_the_loop_only_if_it_is_usual(
+    monkeypatch: pytest.MonkeyPatch, event: bytes, count: int, status: int, is_on_loop: bool
+) -> None:
+    threads, one_stream = [], json_bodies.one_stream
+
+    def watched(body: bytes, events_max: int) -> Any:
+        threads.append(threading.current_thread())
+        return one_stream(body, events_max)
+
+    monkeypatch.setattr(json_bodies, "one_stream", watched)
+    async with open_listener(ListenerLimits(timeouts=CALM)) as listener:
+        assert (await listener.answer(post(b'{"events":[%b]}' % b",".join([event] * count))))[0] == status
+    assert len(threads) == (0 if is_on_loop else 1)
+    assert threading.current_thread() not in threads
 
 
 async def test_a_connection_lost_as_its_request_arrives_logs_no_error() -> None:

@@ -327,6 +327,27 @@ async def test_no_long_poll_runs_for_a_websocket_without_credit(
         await until(lambda: long_polls.count == 8, "a read that waits for each partition")
 
 
+@pytest.mark.parametrize(("size", "grows"), [(10, True), (1350, False)])
+async def test_only_pages_of_small_events_grow(
+    http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch, size: int, grows: bool
+) -> None:
+    limits, fetch = [], feed.fetch
+
+    def watched(ask: Any, read: Any) -> Any:
+        limits.append(read.limit)
+        return fetch(ask, read)
+
+    monkeypatch.setattr(feed, "fetch", watched)
+    values = [f"{number:0{size}}" for number in range(700)]
+    await append(http, "s", *values)
+    async with http.get("/v1/subscribe?stream=s") as answer:
+        follower = Follower(answer)
+        assert await follower.events(450) == values[:450]
+    async with http.ws_connect("/v1/subscribe", params={"stream": "s", "after": follower.last_id}) as rest:
+        assert await messages(rest, 250) == values[450:]
+    assert (limits[0], max(limits)) == (100, 1000 if grows else 100)
+
+
 async def test_partitions_alternate_when_capacity_is_low(
     http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
