@@ -33,7 +33,7 @@ from scripts.benchmarks.shared import ONE_NODE, child, temporary, until_stopped
 QUERIED_STREAMS = 500
 QUERY_EVENTS = 10
 PAUSE_S = 0.001
-"""The pause between two queries."""
+"""The mean pause between two queries. A fixed one would fall into step with the appends, and hide waits."""
 TARGET_PER_S, TARGET_P99_S = 1_000_000, 500e-6
 REPOSITORIES = {
     "memory": "memory://",
@@ -62,12 +62,13 @@ async def queries(
     waits for the loop."""
     random, found = Random(1), []
     while not stopped.done():
+        pause_s = random.expovariate(1 / PAUSE_S)
         if shares_loop:
-            begun = time.monotonic() + PAUSE_S
+            begun = time.monotonic() + pause_s
             while time.monotonic() < begun:  # noqa: ASYNC110 - a timer of the loop is 1 ms late
                 await asyncio.sleep(0)
         else:
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(pause_s)
             begun = time.monotonic()
         events = await read(f"queried-{random.randrange(QUERIED_STREAMS)}")
         found.append((begun, time.monotonic() - begun))
