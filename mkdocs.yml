@@ -113,6 +113,7 @@ nav:
       - Ordered reading: internals/ordering.md
       - Deletion and scavenging: internals/deletion.md
       - Admission: internals/admission.md
+      - Kernels: internals/kernels.md
       - Compiled nodes: internals/compiled.md
       - Where the time goes: internals/performance.md
       - Testing: internals/testing.md

@@ -113,8 +113,22 @@ def _load(name: str) -> click.Command:
     return command
 
 
+def _show_version(context: click.Context, _: click.Parameter, is_asked: bool) -> None:
+    if is_asked and not context.resilient_parsing:
+        click.echo(f"allsource {VERSION}")  # scripts read it, so the rest goes to stderr
+        note(f"kernels: {importlib.import_module('allsource.storage.kernels').DESCRIPTION}")
+        context.exit()
+
+
 @click.group(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
-@click.version_option(VERSION, message="allsource %(version)s")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_show_version,
+    help="Show the version and exit.",
+)
 def cli() -> None:
     """Run and operate allsource, a partitioned event store replicated with Raft.
 

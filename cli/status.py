@@ -84,7 +84,8 @@ def status(target: Target, as_json: bool, security: bool, check: bool) -> int:
 def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[GroupState] | None) -> None:  # noqa: C901
     say(
         f"cluster {status.cluster!r} as {status.node} sees it; storage {status.storage}, durability"
-        f" {status.durability}; version {view.get('version', '0.3 or older')}"
+        f" {status.durability}; version {view.get('version', '0.3 or older')}; kernels"
+        f" {status.kernels or 'Python'}"
     )
     if status.durability != "fsync" or _in_server(status.storage):
         say(f"{status.durability}: {status.durability_means}")

@@ -46,7 +46,7 @@ def source(tmp_path: Path) -> Path:
     """A copy of the source, with uncommitted changes and without a build."""
     copy = tmp_path / "source"
     for package in PACKAGES:
-        skipped = shutil.ignore_patterns("__pycache__", "data", "built")
+        skipped = shutil.ignore_patterns("__pycache__", "data", "built", "*.so")
         shutil.copytree(ROOT / package, copy / package, ignore=skipped)
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE", ".gitignore"):
         shutil.copy(ROOT / name, copy)
@@ -121,8 +121,10 @@ def check_first_steps(installation: Installation, *, compiled: bool) -> None:
         installation.allsource("append", "order-1", '{"total": 42}', "--type", "Placed", "--timeout", "60")
         event = json.loads(installation.allsource("read", "order-1", "--json", "--timeout", "60").stdout)
         assert (event["version"], event["type"], event["data"]) == (1, "Placed", {"total": 42})
-        nodes = json.loads(installation.allsource("status", "--json", "--timeout", "60").stdout)["nodes"]
-        assert [node["compiled"] for node in nodes] == [compiled] * 3
+        status = json.loads(installation.allsource("status", "--json", "--timeout", "60").stdout)
+        assert [node["compiled"] for node in status["nodes"]] == [compiled] * 3
+        assert status["kernels"].startswith("Python" if building.missing_tool() else "C (")
+        assert status["kernels"] in installation.allsource("status", "--timeout", "60").stdout
     installation.allsource("drill", "kill-node", "--rounds", "1")
 
 
@@ -136,6 +138,15 @@ def test_from_a_wheel(source: Path, tmp_path: Path) -> None:
     else:
         wheel = wheel_of(source, tmp_path)
     check_first_steps(Installation(wheel, tmp_path), compiled=compiled)
+
+
+def test_without_a_compiler(source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(ENVIRONMENT, "CC", "no-such-compiler")
+    installation = Installation(source, tmp_path)
+    assert "without a C compiler" in installation.allsource("--version").stderr
+    with installation.launched():
+        installation.allsource("append", "order-1", "42", "--type", "Placed", "--timeout", "60")
+        assert "42" in installation.allsource("read", "order-1", "--timeout", "60").stdout
 
 
 def test_from_a_git_url(source: Path, tmp_path: Path) -> None:

@@ -51,6 +51,7 @@ from allsource.node.replica.monitors import ClockMetrics
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.retention.service import Retention
+from allsource.storage import kernels
 from allsource.storage.interface import Remote, Storage
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.printable import pluralize
@@ -190,6 +191,7 @@ class NodeStatus:
             node=self._node_id,
             pid=os.getpid(),
             version=VERSION,
+            kernels=kernels.DESCRIPTION,
             cluster=self._settings.cluster_name,
             cluster_id=self._settings.cluster_id,
             founding_id=self.founding_id(),

@@ -2,6 +2,7 @@
 
 Modules
     model/          events, partitioning and the log format, as pure code
+    kernels/        the loops over every event, in C and in Python
     interface       the `Storage` protocol that a node uses, and its guarantees
     memory          the in-memory backend
     rocksdb/        the RocksDB backend

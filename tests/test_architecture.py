@@ -72,6 +72,7 @@ MAY_IMPORT = {
         "allsource.config.compat",
         "allsource.config.text_file",
         "allsource.storage.concurrency",
+        "allsource.storage.kernels",
         "allsource.storage.subscriptions",
         "allsource.storage.model",
     ),

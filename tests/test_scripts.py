@@ -49,7 +49,7 @@ def test_the_first_call_sets_up_and_the_second_starts_at_once(checkout: Checkout
     assert checkout.calls() == []
 
 
-@pytest.mark.parametrize("changed", ["pyproject.toml", "scripts/runtime.lock"])
+@pytest.mark.parametrize("changed", ["pyproject.toml", "scripts/runtime.lock", "storage/kernels/json.c"])
 def test_what_changed_is_installed_again(checkout: Checkout, changed: str) -> None:
     checkout.launch(checkout.python())
     checkout.calls()

@@ -41,9 +41,9 @@ from msgspec import UNSET, Raw, UnsetType
 
 from allsource.cli.records import Place
 from allsource.client import EventBatch, InvalidRequest, NewEvent, PendingTimer, StoredBatch
+from allsource.storage.kernels import all_json
 from allsource.storage.model.deletions import SKIP_MAX, DeletionState, merged
 from allsource.storage.model.events import BINARY
-from allsource.storage.model.json_text import all_json
 from allsource.storage.model.packing import Natural
 from allsource.storage.model.partition import check_stream_id, tag_of
 from allsource.storage.model.timers import FormerKeys, NameKeys, SettingKeys

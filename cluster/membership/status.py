@@ -134,6 +134,7 @@ class ClusterView(Status, frozen=True, kw_only=True):
     node: str
     pid: int
     version: Annotated[str, Meta(description="The version of allsource that this node runs.")] = ""
+    kernels: Annotated[str, Meta(description="Whether this node runs the C extension, or why not.")] = ""
     cluster: str
     cluster_id: str = ""
     founding_id: str = ""

@@ -47,12 +47,12 @@ from allsource.storage.model.append import AppendRequest, compressed, may_change
 from allsource.storage.model.append_fields import wire_bytes
 from allsource.storage.model.append_results import result_of, result_of_retry
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.batches import EventBatch, pack_rows
 from allsource.storage.model.chunks import (
     CHUNK_EVENTS_MAX,
     COMPRESS_FROM,
     CheckedEvents,
     PackedEvent,
-    pack_chunks,
 )
 from allsource.storage.model.conditions import Unfinished
 from allsource.storage.model.decision import DuplicateIds, ExpectationFailed, decide
@@ -227,21 +227,22 @@ class LogRepository(EventStreamRepository):
         size, is_packed = wire_bytes(request), all(map(_chunks_of, request.parts))
         if not is_packed or size >= LARGE_APPEND_BYTES:
             storage = self._storage
-            events = [tuple(some) for some in events]  # the caller may reuse its list meanwhile
+            # The caller may reuse its list meanwhile.
+            events = [some if isinstance(some, EventBatch) else tuple(some) for some in events]
             valid = await self._order.prepare(self._validated_in_steps(request, events))
             self._still(storage)
             return await self._append_valid(*valid)
+        partition, request, checked = self._validated(request)
         if size >= COMPRESS_FROM and self._compresses:
             request = compressed(request)
-        valid = self._validated(request, events)
         if not self._order.is_clear:
             await self._order.wait()
-        return await self._append_valid(*valid)
+        return await self._append_valid(partition, request, checked)
 
     async def _validated_in_steps(
         self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]
     ) -> ValidAppend:
-        """Pack, compress and validate a large append. Other tasks, if there are any, run between the
+        """Pack, validate and compress a large append. Other tasks, if there are any, run between the
         steps. No step changes the store, so a cancellation leaves nothing behind."""
         is_shared = has_other_work(asyncio.get_running_loop())
         parts = []
@@ -250,19 +251,18 @@ class LogRepository(EventStreamRepository):
             for start in range(0, 0 if chunks else len(rows), _STEP_EVENTS):
                 if is_shared:
                     await asyncio.sleep(0)
-                chunks += pack_chunks(rows[start : start + _STEP_EVENTS], compress=False)
+                chunks += pack_rows(rows, start, min(start + _STEP_EVENTS, len(rows)), compress=False)
             parts.append(part._replace(chunks=chunks))
-        request = request._replace(parts=tuple(parts))
+        if is_shared and sum(map(len, events)) > _STEP_EVENTS:
+            await asyncio.sleep(0)
+        partition, request, checked = self._validated(request._replace(parts=tuple(parts)))
         if self._compresses and is_shared and request.data_bytes() >= LARGE_APPEND_BYTES:
             request = await in_thread(compressed, request)
         elif self._compresses:
             request = compressed(request)
         elif is_shared:
             await asyncio.sleep(0)
-        valid = self._validated(request, events)
-        if is_shared and sum(map(len, events)) > _STEP_EVENTS:
-            await asyncio.sleep(0)
-        return valid
+        return partition, request, checked
 
     async def _append_own(self, request: AppendRequest) -> AppendResult:
         await self._order.wait()

@@ -410,16 +410,16 @@ class EventStreamRepository(ABC):
     async def _append_checked(
         self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]
     ) -> AppendResult:
-        return await self._append_valid(*self._validated(request, events))
+        return await self._append_valid(*self._validated(request))
 
-    def _validated(self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]) -> ValidAppend:
+    def _validated(self, request: AppendRequest) -> ValidAppend:
         partition = partition_of_append(request, self.partition_count)
         if partition == self.partition_count:  # at most a format-1 stream, which was hashed like any name
             if len({part.stream for part in request.parts}) > 1:
                 raise InvalidRequest("these streams are in different partitions", reason="cross_partition")
             partition = partition_of_tag(request.parts[0].stream, self.partition_count)
         # An embedded store has no system streams; `append_part` has warned about a reserved name.
-        return partition, request, check_append(request, self._limits, is_system=True, events=events)
+        return partition, request, check_append(request, self._limits, is_system=True)
 
     async def _append_valid(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]

@@ -14,13 +14,11 @@ import msgspec
 
 from allsource.config import compat
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value
-from allsource.storage.model.batches import rows_of
+from allsource.storage.model.batches import pack_rows, rows_of
 from allsource.storage.model.chunks import (
     CheckedEvents,
     Chunk,
-    PackedEvent,
     check_chunks,
-    check_events,
     check_in_steps,
     compress_chunks,
     pack_chunks,
@@ -192,9 +190,8 @@ def append_part(
     rows: list[Any] | None = None,
     packed_max: int | None = None,
 ) -> AppendPart:
-    """The events for one stream, packed, from a caller's values; raises `InvalidRequest`. `rows` receives
-    the events in the form that `check_append` takes. A part of more than `packed_max` events gets no
-    chunks, and the caller must pack its `rows`."""
+    """The events for one stream, packed, from a caller's values; raises `InvalidRequest`. A part of more
+    than `packed_max` events gets no chunks. The caller must then pack what `rows` receives."""
     check_stream_id(stream)
     expected = ANY if expected_version == "any" else parse_expected(expected_version)
     if may_create_reserved(stream, expected) and not compat.tolerates("reserved_stream"):
@@ -204,7 +201,7 @@ def append_part(
         rows.append(packed)
     if packed_max is not None and len(packed) > packed_max:
         return AppendPart(stream, expected, ())
-    return new_tuple(AppendPart, (stream, expected, pack_chunks(packed, compress=compress)))
+    return new_tuple(AppendPart, (stream, expected, pack_rows(packed, 0, len(packed), compress=compress)))
 
 
 def compressed(request: AppendRequest) -> AppendRequest:
@@ -362,31 +359,20 @@ def _check_streams(parts: Sequence[AppendPart], partition: int, partition_count:
 
 
 def check_append(
-    request: AppendRequest,
-    limits: AppendLimits,
-    *,
-    is_system: bool = False,
-    events: Sequence[Sequence[PackedEvent]] | None = None,
+    request: AppendRequest, limits: AppendLimits, *, is_system: bool = False
 ) -> list[CheckedEvents]:
     """Validate a request, and return a summary of each part's events.
 
-    `is_system` allows reserved stream names. A caller that has just packed the events passes them as
-    `events`, to avoid unpacking. Raises `InvalidRequest` or `TooLarge`. `partition_of_append` checks the
-    partition.
+    `is_system` allows reserved stream names. Raises `InvalidRequest` or `TooLarge`. `partition_of_append`
+    checks the partition.
     """
     if request.labels:
         check_labels([part.stream for part in request.parts], request.labels)
     _check_outside(request, limits, is_system=is_system)
     parts, events_max, event_bytes_max = request.parts, limits.append_events_max, limits.event_bytes_max
-    if events is None:
-        checked = [
-            check_chunks(p.chunks, events_max=events_max, event_bytes_max=event_bytes_max) for p in parts
-        ]
-    else:
-        checked = [
-            check_events(some, part.chunks, events_max=events_max, event_bytes_max=event_bytes_max)
-            for some, part in zip(events, parts, strict=True)
-        ]
+    checked = [
+        check_chunks(p.chunks, events_max=events_max, event_bytes_max=event_bytes_max) for p in parts
+    ]
     if len(checked) > 1:
         _check_together(checked, events_max)
     if request.labels:

@@ -11,12 +11,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from functools import cached_property
 from hashlib import blake2b
 from itertools import chain, compress, islice, repeat
-from struct import Struct
 from typing import Any, NamedTuple, NoReturn, Self, TypeVar, overload
 from uuid import UUID
 
+from allsource.storage import kernels
+from allsource.storage.kernels.twins import ID_BYTES, split_ids
 from allsource.storage.model.arguments import describe_value
-from allsource.storage.model.chunks import PackedEvent
+from allsource.storage.model.chunks import Chunk, PackedEvent, pack_chunks, pack_columns
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import (
     BINARY,
@@ -28,7 +29,7 @@ from allsource.storage.model.events import (
     check_event_type,
     new_event_id,
 )
-from allsource.storage.model.json_text import all_json, check_json, json_of
+from allsource.storage.model.json_text import check_json, json_of
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.printable import pluralize
 
@@ -51,7 +52,6 @@ class EventBatch(Sequence[NewEvent]):
     A batch is immutable. An index gives a `NewEvent`, and a slice gives a batch with the same ids.
     """
 
-    ids: tuple[bytes, ...]
     types: tuple[str, ...]
     data: tuple[bytes, ...]
     metadata: tuple[bytes, ...]
@@ -69,20 +69,32 @@ class EventBatch(Sequence[NewEvent]):
         id: UUID | bytes | None = None,
         ids: Iterable[UUID | bytes] | None = None,
     ) -> None:
-        values = _bytes_column("data", _column("data", data), _data)
+        values = _column("data", data)
+        is_valid = encoding is JSON and kernels.all_json(values)
+        if not is_valid:
+            values = _bytes_column("data", values, _data)
         count = len(values)
         encodings = _encodings(encoding, count)
-        texts = [encoding == JSON for encoding in encodings] if BINARY in encodings else None
-        if not all_json(values if texts is None else tuple(compress(values, texts))):
-            for row in compress(range(count), texts or repeat(True)):
-                check_json(values[row], f"data[{row}]")
+        if not is_valid:
+            _check_texts(values, encodings)
         vars(self).update(
             types=_types(types, count),
             data=values,
             metadata=_metadata_column(metadata, count),
             encodings=encodings,
-            ids=_ids(id, ids, count),
+            **_ids(id, ids, count),
         )
+
+    # A batch starts with one of these two. An append needs only the second, which is one object.
+
+    @cached_property
+    def ids(self) -> tuple[bytes, ...]:
+        """The id of each event."""
+        return split_ids(self._joined_ids)
+
+    @cached_property
+    def _joined_ids(self) -> bytes:
+        return b"".join(self.ids)
 
     @staticmethod
     def json(
@@ -108,7 +120,10 @@ class EventBatch(Sequence[NewEvent]):
 
     def with_new_ids(self, id: UUID | bytes | None = None) -> EventBatch:
         """The same events with ids that are derived from `id`, by default a new one."""
-        return EventBatch._of_columns((_ids(id, None, len(self)), *self._new_columns()[1:]))
+        batch = object.__new__(EventBatch)
+        vars(batch).update({name: getattr(self, name) for name in EventBatch._COLUMNS[1:]})
+        vars(batch).update(_ids(id, None, len(self)))
+        return batch
 
     def _new_columns(self) -> tuple[tuple[Any, ...], ...]:
         return self.ids, self.types, self.data, self.metadata, self.encodings
@@ -146,8 +161,17 @@ def rows_of(events: Events) -> Sequence[PackedEvent]:
     if type(events) is NewEvent:
         return (events,)
     if type(events) is not list and isinstance(events, EventBatch) and events.data:
-        return list(zip(*events._new_columns(), strict=True))
+        return events
     return as_events(events)
+
+
+def pack_rows(rows: Sequence[PackedEvent], start: int, end: int, *, compress: bool) -> tuple[Chunk, ...]:
+    """The chunks of these `rows_of` some events, from `start` until `end`."""
+    if type(rows) is list or type(rows) is tuple or not isinstance(rows, EventBatch):
+        return pack_chunks(rows if end - start == len(rows) else rows[start:end], compress=compress)
+    columns = rows.types, rows.data, rows.metadata, rows.encodings
+    ids = rows._joined_ids[ID_BYTES * start : ID_BYTES * end]
+    return pack_columns(ids, [column[start:end] for column in columns], compress=compress)
 
 
 # -- stored events
@@ -253,34 +277,32 @@ class StoredBatch(EventBatch):
 
 # -- ids
 
-_LAST_BYTES = [bytes([byte]) for byte in range(256)]
-_split_ids = Struct("16s" * 256).unpack
+_LAST_BYTES = bytes(range(256))
 
 
-def derived_ids(first: bytes, count: int) -> tuple[bytes, ...]:
-    """The ids of a batch whose first event has the id `first`. A retry depends on this function, so its
-    results must never change.
+def derived_ids(first: bytes, count: int) -> bytes:
+    """The joined ids of a batch whose first event has the id `first`. A retry depends on this function, so
+    its results must never change.
 
     Each other id has the first 7 bytes of `first` (a UUIDv7's time and version), 62 bits of a hash of
     `first` and `row // 256`, and `row % 256`. The hash keeps the batches of consecutive ids apart. The
     shared bytes make the ids cheap to compute and to compress.
     """
-    ids: list[bytes] = []
+    blocks = []
     for start in range(0, count, 256):
         digest = blake2b(first + (start // 256).to_bytes(8), digest_size=8).digest()
         prefix = first[:7] + digest[:1] + bytes([digest[1] & 0x3F | 0x80]) + digest[2:]
-        if count - start >= 128:  # cutting one string is quicker than joining 128 pairs
-            ids += _split_ids(prefix + prefix.join(_LAST_BYTES))[: count - start]
-        else:
-            ids += [prefix + last for last in _LAST_BYTES[: count - start]]
-    if ids:
-        ids[0] = first
-    return tuple(ids)
+        blocks.append(block := bytearray(prefix + b"\0") * min(256, count - start))
+        block[ID_BYTES - 1 :: ID_BYTES] = _LAST_BYTES[: count - start]
+    if blocks:
+        blocks[0][:ID_BYTES] = first
+    return b"".join(blocks)
 
 
-def _ids(first: object, given: object, count: int) -> tuple[bytes, ...]:
+def _ids(first: object, given: object, count: int) -> dict[str, object]:
+    """The attribute of a batch that has its ids."""
     if given is None:
-        return derived_ids(new_event_id() if first is None else _id(first, "id"), count)
+        return {"_joined_ids": derived_ids(new_event_id() if first is None else _id(first, "id"), count)}
     if first is not None:
         raise InvalidRequest("give id, from which all ids are derived, or the column ids, not both")
     ids = _column("ids", given, count)
@@ -291,7 +313,7 @@ def _ids(first: object, given: object, count: int) -> tuple[bytes, ...]:
         for row, id_ in enumerate(ids):
             if rows.setdefault(id_, row) != row:
                 raise InvalidRequest(f"ids[{row}] repeats ids[{rows[id_]}]: each event needs its own id")
-    return ids
+    return {"ids": ids}
 
 
 # -- columns
@@ -333,6 +355,13 @@ def _bytes_column(
     name: str, column: tuple[Any, ...], convert: Callable[[Any, str], bytes]
 ) -> tuple[bytes, ...]:
     return column if set(map(type, column)) == {bytes} else _converted(name, column, convert)
+
+
+def _check_texts(data: tuple[bytes, ...], encodings: tuple[int, ...]) -> None:
+    is_text = [encoding == JSON for encoding in encodings]
+    if not kernels.all_json(tuple(compress(data, is_text))):
+        for row in compress(range(len(data)), is_text):
+            check_json(data[row], f"data[{row}]")
 
 
 def _metadata_column(given: object, count: int) -> tuple[bytes, ...]:

@@ -18,17 +18,16 @@ would turn 8 MiB of empty arrays into eight million objects; the typed one stops
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator, Sequence
-from itertools import chain
-from operator import itemgetter
-from typing import Annotated, NamedTuple
+from collections.abc import Generator, Iterable, Sequence
+from typing import Any, NamedTuple
 
-import msgspec
 import zstandard
 
+from allsource.storage import kernels
+from allsource.storage.kernels.twins import ID_BYTES, UNREADABLE, decode_events, split_ids
+from allsource.storage.kernels.twins import PackedEvent as PackedEvent
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.events import (
-    BINARY,
     EVENT_TYPE_BYTES_MAX,
     JSON,
     SAME_ID,
@@ -57,16 +56,9 @@ EVENT_RAW_MAX = (256 << 20) + EVENT_OVERHEAD_BYTES + EVENT_TYPE_BYTES_MAX
 """The size of a chunk that holds the largest event that any configuration allows."""
 _LEVEL = 1  # higher levels save a few per cent and take twice the time
 
-PackedEvent = tuple[
-    Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)],
-    str,
-    bytes,
-    bytes,
-    Annotated[int, msgspec.Meta(ge=JSON, le=BINARY)],
-]
-_decode_events = msgspec.msgpack.Decoder(list[PackedEvent]).decode
+_Summary = tuple[bytes, tuple[str, ...], int]
+"""The result of `kernels.summarize`."""
 _ERASED_FIELDS = pack((b"", b"", JSON))[1:]
-_UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError)
 
 
 class Chunk(NamedTuple):
@@ -117,6 +109,21 @@ def pack_chunks(events: Sequence[PackedEvent], *, compress: bool = True) -> tupl
     return tuple(_cut(events, compress))
 
 
+def pack_columns(ids: bytes, columns: Sequence[tuple[Any, ...]], *, compress: bool) -> tuple[Chunk, ...]:
+    """Like `pack_chunks`, for the joined ids and the other four fields as columns."""
+    chunks: list[Chunk] = []
+    for start in range(0, len(ids) // ID_BYTES, CHUNK_EVENTS_MAX):
+        end = start + CHUNK_EVENTS_MAX
+        types, data, metadata, encodings = [column[start:end] for column in columns]
+        raw = kernels.pack_columns(ids[ID_BYTES * start : ID_BYTES * end], types, data, metadata, encodings)
+        if len(raw) <= CHUNK_RAW_MAX or len(data) == 1:
+            chunks.append(_chunk(len(data), raw, compress))
+        else:
+            some = split_ids(ids[ID_BYTES * start : ID_BYTES * end])
+            chunks += _cut(list(zip(some, types, data, metadata, encodings, strict=True)), compress)
+    return tuple(chunks)
+
+
 def compress_chunks(chunks: Sequence[Chunk]) -> tuple[Chunk, ...]:
     """Compress plain chunks where that pays. Any thread can call it."""
     return tuple([_chunk(chunk.count, chunk.data, True) for chunk in chunks])
@@ -150,8 +157,8 @@ def _chunk(count: int, raw: bytes, compress: bool) -> Chunk:
 def unpack_chunk(chunk: Chunk) -> list[PackedEvent]:
     """Return `(id, type, data, metadata, encoding)` for each event of a stored chunk. Raises `Corrupt`."""
     try:
-        events = _decode_events(_raw(chunk))
-    except (*_UNREADABLE, _SizeMismatch, zstandard.ZstdError) as error:
+        events = decode_events(_raw(chunk))
+    except (*UNREADABLE, _SizeMismatch, zstandard.ZstdError) as error:
         raise Corrupt(f"a log entry holds unreadable events: {error}") from error
     if len(events) != chunk.count:
         raise Corrupt(f"a log entry holds {pluralize(len(events), 'event')} but declares {chunk.count}")
@@ -185,29 +192,11 @@ def decode_chunk(
 ) -> list[Event]:
     """Up to `take` events of a stored chunk, after the first `skip`. The three numbers are those of its
     first event; `first_tag_number` is 0 for a stream without a tag. Raises `Corrupt`."""
-    # The fields are listed explicitly: star-unpacking is a fifth slower, and this dominates a scan.
-    rows = unpack_chunk(chunk)[skip : skip + take]
-    ahead = first_position - first_version
-    ahead_of_tag, has_tag = first_tag_number - first_version, first_tag_number > 0
-    return [
-        new_tuple(
-            Event,
-            (
-                stream,
-                version,
-                partition,
-                version + ahead,
-                timestamp_us,
-                id_,
-                type_,
-                data,
-                metadata,
-                encoding,
-                version + ahead_of_tag if has_tag else 0,
-            ),
-        )
-        for version, (id_, type_, data, metadata, encoding) in enumerate(rows, first_version + skip)
-    ]
+    first = stream, first_version, partition, first_position, timestamp_us, first_tag_number
+    try:
+        return kernels.events_of(Event, _raw(chunk), chunk.count, skip, take, first)
+    except (*UNREADABLE, _SizeMismatch, zstandard.ZstdError) as error:
+        raise Corrupt(f"a log entry holds unreadable events: {error}") from error
 
 
 class _SizeMismatch(ValueError):
@@ -265,74 +254,53 @@ def check_chunks(chunks: Sequence[Chunk], *, events_max: int, event_bytes_max: i
     API has parsed it. Raises `InvalidRequest` or `TooLarge`.
     """
     if len(chunks) == 1:  # the common case
-        events = _checked_chunk(chunks[0], events_max, event_bytes_max)
-    else:
-        by_chunk = _checked_by_chunk(chunks, events_max, event_bytes_max)
-        events = list(chain.from_iterable(by_chunk))
-    return _checked_together(events, chunks, event_bytes_max)
+        return _checked(_checked_chunk(chunks[0], events_max, event_bytes_max), event_bytes_max)
+    _check_count(chunks, events_max)
+    summaries = [_checked_chunk(chunk, events_max, event_bytes_max) for chunk in chunks]
+    return _checked(_together(summaries), event_bytes_max)
 
 
 def check_in_steps(
     chunks: Sequence[Chunk], *, events_max: int, event_bytes_max: int
 ) -> Generator[None, None, CheckedEvents]:
     """Like `check_chunks`, but yields after each chunk."""
-    events: list[PackedEvent] = []
-    for some in _checked_by_chunk(chunks, events_max, event_bytes_max):
-        events += some
-        yield
-    return _checked_together(events, chunks, event_bytes_max)
-
-
-def check_events(
-    events: Sequence[PackedEvent], chunks: Sequence[Chunk], *, events_max: int, event_bytes_max: int
-) -> CheckedEvents:
-    """Like `check_chunks`, for a caller that has just packed `events`. Avoids unpacking them."""
-    if len(events) > events_max:
-        raise too_many_events(events_max, len(events))
-    if set(map(len, map(_id_of, events))) != {16}:
-        raise InvalidRequest("an event id must be 16 bytes; create events with NewEvent")
-    return _checked_together(events, chunks, event_bytes_max)
-
-
-def _checked_together(
-    events: Sequence[PackedEvent], chunks: Sequence[Chunk], event_bytes_max: int
-) -> CheckedEvents:
-    """Run the per-event checks. They avoid Python loops, which would double the cost of a large append."""
-    raw_size = 0
+    _check_count(chunks, events_max)
+    summaries: list[_Summary] = []
     for chunk in chunks:
-        raw_size += chunk.raw_size
-    if raw_size > event_bytes_max:  # else no event can be larger
-        size = max([len(data) + len(metadata) for _, _, data, metadata, _ in events])
-        if size > event_bytes_max:
-            raise event_too_large(event_bytes_max, size)
-    count = len(events)
-    if count == 1:
-        types: tuple[str, ...] = (events[0][1],)
-    else:
-        types = tuple(dict.fromkeys(map(_type_of, events)))
-        if len(set(map(_id_of, events))) != count:
-            raise InvalidRequest(SAME_ID)
-    for type_ in types:
-        check_event_type(type_)
-    return new_tuple(CheckedEvents, (count, events[0][0], types))
+        summaries.append(_checked_chunk(chunk, events_max, event_bytes_max))
+        yield
+    return _checked(_together(summaries), event_bytes_max)
 
 
-_id_of, _type_of = itemgetter(0), itemgetter(1)
-
-
-def _checked_by_chunk(
-    chunks: Sequence[Chunk], events_max: int, event_bytes_max: int
-) -> Iterator[list[PackedEvent]]:
+def _check_count(chunks: Sequence[Chunk], events_max: int) -> None:
     if not chunks:
         raise InvalidRequest("an append needs at least one event for each stream")
     claimed = sum([chunk.count for chunk in chunks])
     if claimed > events_max:
         raise too_many_events(events_max, claimed)
-    for chunk in chunks:
-        yield _checked_chunk(chunk, events_max, event_bytes_max)
 
 
-def _checked_chunk(chunk: Chunk, events_max: int, event_bytes_max: int) -> list[PackedEvent]:
+def _together(summaries: Sequence[_Summary]) -> _Summary:
+    types = dict.fromkeys([type_ for summary in summaries for type_ in summary[1]])
+    return (
+        b"".join([summary[0] for summary in summaries]),
+        tuple(types),
+        max([each[2] for each in summaries]),
+    )
+
+
+def _checked(summary: _Summary, event_bytes_max: int) -> CheckedEvents:
+    ids, types, largest = summary
+    if largest > event_bytes_max:
+        raise event_too_large(event_bytes_max, largest)
+    if len(ids) > ID_BYTES and not kernels.all_distinct(ids):
+        raise InvalidRequest(SAME_ID)
+    for type_ in types:
+        check_event_type(type_)
+    return new_tuple(CheckedEvents, (len(ids) // ID_BYTES, ids[:ID_BYTES], types))
+
+
+def _checked_chunk(chunk: Chunk, events_max: int, event_bytes_max: int) -> _Summary:
     count, raw_size, codec, data = chunk
     if count > events_max:
         raise too_many_events(events_max, count)
@@ -353,8 +321,8 @@ def _checked_chunk(chunk: Chunk, events_max: int, event_bytes_max: int) -> list[
     if array_length(raw) != count:  # check first: the decoder allocates the declared length
         raise InvalidRequest(f"a chunk does not hold the {pluralize(count, 'event')} that it declares")
     try:
-        return _decode_events(raw)
-    except _UNREADABLE as error:
+        return kernels.summarize(raw, count)
+    except UNREADABLE as error:
         raise InvalidRequest(
             "unreadable events: an event is an array [id, type, data, metadata, encoding]; the id is "
             f"16 bytes, data and metadata are bytes, the encoding is 0 or 1 ({error})"

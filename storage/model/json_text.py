@@ -11,16 +11,16 @@ import codecs
 import json
 import re
 import sys
-from collections import Counter, deque
-from collections.abc import Sequence
+from collections import Counter
 from contextlib import suppress
-from itertools import accumulate, filterfalse
+from itertools import accumulate
 from math import isfinite
 from typing import Any, NoReturn
 
 import msgspec
 
 from allsource.config import compat
+from allsource.storage import kernels
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 
@@ -143,11 +143,7 @@ def _check_keys(value: Any, what: str) -> None:
 def check_json(raw: bytes, what: str, first_line: int = 1) -> None:
     """Raise `InvalidRequest`, with the error's location, unless the bytes are one JSON value in UTF-8.
     `first_line` is the line of a file on which they begin."""
-    try:
-        if not raw.isascii():
-            raw.decode()
-        _skip(raw)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    if not kernels.is_json(raw):
         _parse(raw, what, _LENIENT, first_line)  # locates the error, and accepts escaped lone surrogates
 
 
@@ -164,16 +160,6 @@ def is_too_deep(value: bytes) -> bool:
     brackets = b"".join(marks.replace(b'""', b"").split(b'"')[::2])  # those outside strings
     steps = (2 * brackets.count(b"[", at, at + 1000) - 1000 for at in range(0, len(brackets), 1000))
     return any(depth > DEPTH_MAX for depth in accumulate(steps))
-
-
-def all_json(texts: Sequence[bytes]) -> bool:
-    """Whether all texts pass the quick test of `check_json`, which has the last word if they do not."""
-    try:
-        deque(map(bytes.decode, filterfalse(bytes.isascii, texts)), 0)
-        deque(map(_skip, texts), 0)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return False
-    return True
 
 
 def parse_json(raw: bytes, what: str) -> Any:

@@ -78,6 +78,7 @@ async def test_the_status_of_an_older_or_a_newer_node_can_be_read() -> None:
         "has_deletions",
         "has_format_4",
         "has_format_5",
+        "kernels",
         "stored_bytes",
     }
     older = {key: value for key, value in status.items() if key not in since_0_2}

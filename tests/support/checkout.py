@@ -34,13 +34,15 @@ exit 0
 
 
 class Checkout:
-    """A folder with our scripts, a pyproject.toml and nothing else."""
+    """A folder with our scripts, a pyproject.toml, the source of the C extension and nothing else."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
         self.log = root.parent / "log"
         shutil.copytree(ROOT / "scripts", root / "scripts")
         shutil.copy(ROOT / "pyproject.toml", root)
+        ignored = shutil.ignore_patterns("*.py", "*.so", "__pycache__")
+        shutil.copytree(ROOT / "storage/kernels", root / "storage/kernels", ignore=ignored)
 
     def python(self, *, new_enough: bool = True) -> Path:
         path = self.root.parent / "python"

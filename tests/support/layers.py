@@ -28,6 +28,7 @@ PURE = (
     "allsource.node.observe.histogram",
     "allsource.storage.files.descriptors",
     "allsource.storage.interface",
+    "allsource.storage.kernels",
     "allsource.storage.model",
     "allsource.storage.postgres.overlay",
     "allsource.storage.postgres.key_filter",

@@ -78,7 +78,7 @@ class Handler:
         """Fire the pending timer now. Returns its number."""
         for each in await self.store.timers(self.stream):
             request = AppendRequest((append_part(self.stream, [each.event], "any"),), firing=Firing())
-            await self.store._append_valid(*self.store._validated(request, None))
+            await self.store._append_valid(*self.store._validated(request))
             return int(each.event.data)
         return None
 

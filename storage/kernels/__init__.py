@@ -1,0 +1,51 @@
+"""The loops that touch every event, in C where that was built, and otherwise in Python.
+
+    twins.py    each function in Python; it is the reference
+    json.c      the validation of JSON text
+    chunks.c    packing, checking and decoding the events of a chunk
+    module.c    the extension module `_native`, for the stable ABI
+
+The C code handles only valid, ordinary input. For anything else it calls the twin, so both raise the same
+errors. `ALLSOURCE_KERNELS=python` selects the twins.
+"""
+
+from __future__ import annotations
+
+import os
+from importlib import import_module
+from types import ModuleType
+from typing import TYPE_CHECKING
+
+from allsource.storage.kernels import twins
+
+VARIABLE = "ALLSOURCE_KERNELS"
+
+
+def _selected() -> tuple[ModuleType, str]:
+    """The module whose functions run, and a description of it."""
+    if os.environ.get(VARIABLE, "").strip().lower() == "python":
+        return twins, f"Python, because {VARIABLE} is set"
+    try:
+        native = import_module(f"{__name__}._native")
+    except ModuleNotFoundError:
+        return twins, "Python, because allsource was installed without a C compiler or Python's headers"
+    except ImportError as error:
+        return twins, f"Python, because the C extension does not load ({error})"
+    if native.INTERFACE != twins.INTERFACE:
+        return twins, "Python, because the C extension is outdated; install allsource again"
+    return native, f"C ({native.INSTRUCTIONS})"
+
+
+_module, DESCRIPTION = _selected()
+IS_NATIVE = _module is not twins
+
+if TYPE_CHECKING:
+    from allsource.storage.kernels.twins import all_distinct as all_distinct
+    from allsource.storage.kernels.twins import all_json as all_json
+    from allsource.storage.kernels.twins import events_of as events_of
+    from allsource.storage.kernels.twins import is_json as is_json
+    from allsource.storage.kernels.twins import pack_columns as pack_columns
+    from allsource.storage.kernels.twins import summarize as summarize
+else:
+    all_distinct, all_json, events_of = _module.all_distinct, _module.all_json, _module.events_of
+    is_json, pack_columns, summarize = _module.is_json, _module.pack_columns, _module.summarize

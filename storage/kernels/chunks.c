@@ -1,0 +1,340 @@
+/* Packs and reads chunks: msgpack arrays of [id: bin 16, type: str, data: bin, metadata: bin, 0 | 1].
+ *
+ * Chunks are untrusted. Only `take_bytes` advances through one, and it checks the end. */
+
+#include "chunks.h"
+
+#include <stdbool.h>
+#include <string.h>
+
+#define ID_BYTES 16
+#define EVENTS_MAX 256 /* in a chunk */
+#define FIELDS 5       /* of a packed event */
+
+enum { FIXARRAY = 0x90, FIXSTR = 0xA0, BIN8 = 0xC4, BIN16, BIN32, STR8 = 0xD9, ARRAY16 = 0xDC };
+
+typedef struct {
+    const uint8_t *at;
+    size_t size;
+} Span;
+
+typedef struct {
+    Span id, type, data, metadata;
+    long encoding;
+} Packed;
+
+/* -- arguments */
+
+static bool span_of(PyObject *value, Span *span) {
+    char *at;
+    Py_ssize_t size;
+    if (!PyBytes_CheckExact(value) || PyBytes_AsStringAndSize(value, &at, &size) < 0) return false;
+    *span = (Span){(const uint8_t *)at, (size_t)size};
+    return true;
+}
+
+/* The value of an int from 0 to `most`, or -1. */
+static long long natural_of(PyObject *value, long long most) {
+    int overflow;
+    long long number = PyLong_CheckExact(value) ? PyLong_AsLongLongAndOverflow(value, &overflow) : -1;
+    return number >= 0 && number <= most ? number : -1;
+}
+
+static PyObject *bytes_of(Span span) {
+    return PyBytes_FromStringAndSize((const char *)span.at, (Py_ssize_t)span.size);
+}
+
+/* -- packing */
+
+static uint8_t *put_number(uint8_t *out, size_t number, int width) {
+    while (width--) *out++ = (uint8_t)(number >> 8 * width);
+    return out;
+}
+
+static uint8_t *put_bytes(uint8_t *out, Span span) { return (uint8_t *)memcpy(out, span.at, span.size) + span.size; }
+
+static int width_of(size_t size) { return size < 1 << 8 ? 1 : size < 1 << 16 ? 2 : 4; }
+
+static size_t bin_size(Span span) { return 1 + (size_t)width_of(span.size) + span.size; }
+
+static uint8_t *put_bin(uint8_t *out, Span span) {
+    int width = width_of(span.size);
+    *out = (uint8_t)(BIN8 + width / 2);
+    return put_bytes(put_number(out + 1, span.size, width), span);
+}
+
+static size_t packed_size(const Packed *event) {
+    size_t type = (event->type.size < 32 ? 1 : 2) + event->type.size;
+    return 1 + bin_size(event->id) + type + bin_size(event->data) + bin_size(event->metadata) + 1;
+}
+
+static uint8_t *put_event(uint8_t *out, const Packed *event) {
+    *out = FIXARRAY + FIELDS;
+    out = put_bin(out + 1, event->id);
+    if (event->type.size < 32) {
+        *out++ = (uint8_t)(FIXSTR + event->type.size);
+    } else {
+        *out++ = STR8;
+        *out++ = (uint8_t)event->type.size;
+    }
+    out = put_bin(put_bin(put_bytes(out, event->type), event->data), event->metadata);
+    *out = (uint8_t)event->encoding;
+    return out + 1;
+}
+
+/* Reads a row of the four columns after the ids. The spans stay valid while the columns exist. */
+static bool row_of(PyObject *const *columns, Py_ssize_t row, Packed *event) {
+    PyObject *type = PyTuple_GetItem(columns[0], row);
+    Py_ssize_t size;
+    if (!PyUnicode_CheckExact(type)) return false;
+    if ((event->type.at = (const uint8_t *)PyUnicode_AsUTF8AndSize(type, &size)) == NULL) {
+        PyErr_Clear();
+        return false;
+    }
+    event->type.size = (size_t)size;
+    event->encoding = (long)natural_of(PyTuple_GetItem(columns[3], row), 1);
+    return size < 1 << 8 && event->encoding >= 0 && span_of(PyTuple_GetItem(columns[1], row), &event->data) &&
+           span_of(PyTuple_GetItem(columns[2], row), &event->metadata);
+}
+
+PyObject *chunks_pack_columns(PyObject *const *arguments) {
+    Span ids;
+    if (!span_of(arguments[0], &ids) || ids.size % ID_BYTES || ids.size > EVENTS_MAX * ID_BYTES) return NULL;
+    Py_ssize_t count = (Py_ssize_t)(ids.size / ID_BYTES);
+    for (int column = 1; column < FIELDS; column++) {
+        if (!PyTuple_CheckExact(arguments[column]) || PyTuple_Size(arguments[column]) != count) return NULL;
+    }
+    Packed events[EVENTS_MAX];
+    uint64_t size = count < 16 ? 1 : 3;
+    for (Py_ssize_t row = 0; row < count; row++) {
+        events[row].id = (Span){ids.at + ID_BYTES * row, ID_BYTES};
+        if (!row_of(arguments + 1, row, &events[row])) return NULL;
+        if ((uint64_t)events[row].data.size + events[row].metadata.size > INT32_MAX) return NULL;
+        size += packed_size(&events[row]);
+    }
+    PyObject *chunk = size > INT32_MAX ? NULL : PyBytes_FromStringAndSize(NULL, (Py_ssize_t)size);
+    if (chunk == NULL) return NULL;
+    uint8_t *out = (uint8_t *)PyBytes_AsString(chunk);
+    *out++ = (uint8_t)(count < 16 ? FIXARRAY + count : ARRAY16);
+    if (count >= 16) out = put_number(out, (size_t)count, 2);
+    for (Py_ssize_t row = 0; row < count; row++) out = put_event(out, &events[row]);
+    return chunk;
+}
+
+/* -- reading */
+
+static inline bool take_bytes(Span *rest, size_t size, Span *taken) {
+    if (size > rest->size) return false;
+    *taken = (Span){rest->at, size};
+    *rest = (Span){rest->at + size, rest->size - size};
+    return true;
+}
+
+static inline bool take_number(Span *rest, size_t width, size_t *number) {
+    Span bytes;
+    if (!take_bytes(rest, width, &bytes)) return false;
+    *number = 0;
+    for (size_t at = 0; at < width; at++) *number = *number << 8 | bytes.at[at];
+    return true;
+}
+
+static inline bool take_bin(Span *rest, Span *value) {
+    size_t kind, size;
+    return take_number(rest, 1, &kind) && kind >= BIN8 && kind <= BIN32 &&
+           take_number(rest, (size_t)1 << (kind - BIN8), &size) && take_bytes(rest, size, value);
+}
+
+static inline bool take_type(Span *rest, Span *value) {
+    size_t kind, size;
+    if (!take_number(rest, 1, &kind)) return false;
+    if (kind >= FIXSTR && kind < FIXSTR + 32) return take_bytes(rest, kind - FIXSTR, value);
+    return kind == STR8 && take_number(rest, 1, &size) && take_bytes(rest, size, value);
+}
+
+static inline bool take_event(Span *rest, Packed *event) {
+    size_t kind, encoding;
+    if (!(take_number(rest, 1, &kind) && kind == FIXARRAY + FIELDS && take_bin(rest, &event->id) &&
+          event->id.size == ID_BYTES && take_type(rest, &event->type) && take_bin(rest, &event->data) &&
+          take_bin(rest, &event->metadata) && take_number(rest, 1, &encoding) && encoding <= 1)) {
+        return false;
+    }
+    event->encoding = (long)encoding;
+    return true;
+}
+
+/* A chunk's events and their distinct types. */
+typedef struct {
+    Py_ssize_t count, type_count;
+    Packed events[EVENTS_MAX];
+    uint8_t type_of[EVENTS_MAX];    /* for each event, the index of its type */
+    uint8_t first_with[EVENTS_MAX]; /* for each type, the first event that has it */
+    PyObject *types;                /* a tuple */
+} Chunk;
+
+static void index_type(Chunk *chunk, Py_ssize_t row) {
+    Span type = chunk->events[row].type;
+    Py_ssize_t index = 0;
+    for (; index < chunk->type_count; index++) {
+        Span known = chunk->events[chunk->first_with[index]].type;
+        if (known.size == type.size && memcmp(known.at, type.at, type.size) == 0) break;
+    }
+    if (index == chunk->type_count) chunk->first_with[chunk->type_count++] = (uint8_t)row;
+    chunk->type_of[row] = (uint8_t)index;
+}
+
+static bool decode_types(Chunk *chunk) {
+    if ((chunk->types = PyTuple_New(chunk->type_count)) == NULL) return false;
+    for (Py_ssize_t index = 0; index < chunk->type_count; index++) {
+        Span type = chunk->events[chunk->first_with[index]].type;
+        PyObject *text = PyUnicode_DecodeUTF8((const char *)type.at, (Py_ssize_t)type.size, NULL);
+        if (text == NULL || PyTuple_SetItem(chunk->types, index, text) < 0) {
+            PyErr_Clear(); /* the twin raises it again */
+            Py_DECREF(chunk->types);
+            return false;
+        }
+    }
+    return true;
+}
+
+/* On success, the caller owns `chunk->types`. */
+static bool read_chunk(PyObject *raw, PyObject *declared, Chunk *chunk) {
+    Span rest;
+    size_t count;
+    if (!span_of(raw, &rest) || !take_number(&rest, 1, &count)) return false;
+    if (count >= FIXARRAY && count < FIXARRAY + 16) {
+        count -= FIXARRAY;
+    } else if (count != ARRAY16 || !take_number(&rest, 2, &count)) {
+        return false;
+    }
+    if (count == 0 || (long long)count != natural_of(declared, EVENTS_MAX)) return false;
+    chunk->count = (Py_ssize_t)count;
+    chunk->type_count = 0;
+    for (Py_ssize_t row = 0; row < chunk->count; row++) {
+        if (!take_event(&rest, &chunk->events[row])) return false;
+        index_type(chunk, row);
+    }
+    return rest.size == 0 && decode_types(chunk);
+}
+
+PyObject *chunks_summarize(PyObject *const *arguments) {
+    Chunk chunk;
+    if (!read_chunk(arguments[0], arguments[1], &chunk)) return NULL;
+    char ids[EVENTS_MAX * ID_BYTES];
+    size_t largest = 0;
+    for (Py_ssize_t row = 0; row < chunk.count; row++) {
+        const Packed *event = &chunk.events[row];
+        memcpy(ids + ID_BYTES * row, event->id.at, ID_BYTES);
+        if (event->data.size + event->metadata.size > largest) largest = event->data.size + event->metadata.size;
+    }
+    return Py_BuildValue("y#Nn", ids, ID_BYTES * chunk.count, chunk.types, (Py_ssize_t)largest);
+}
+
+/* -- events */
+
+enum { STREAM, VERSION, PARTITION, POSITION, TIMESTAMP, ID, TYPE, DATA, METADATA, ENCODING, TAG_NUMBER, EVENT_FIELDS };
+
+typedef struct {
+    long long version, position, tag_number;
+} Numbers;
+
+static bool numbers_of(PyObject *first, Numbers *numbers) {
+    const long long most = INT64_MAX - EVENTS_MAX;
+    if (!PyTuple_CheckExact(first) || PyTuple_Size(first) != TIMESTAMP + 2) return false;
+    numbers->version = natural_of(PyTuple_GetItem(first, VERSION), most);
+    numbers->position = natural_of(PyTuple_GetItem(first, POSITION), most);
+    numbers->tag_number = natural_of(PyTuple_GetItem(first, TIMESTAMP + 1), most);
+    return numbers->version >= 0 && numbers->position >= 0 && numbers->tag_number >= 0 &&
+           PyUnicode_CheckExact(PyTuple_GetItem(first, STREAM)) &&
+           PyLong_CheckExact(PyTuple_GetItem(first, PARTITION)) && PyLong_CheckExact(PyTuple_GetItem(first, TIMESTAMP));
+}
+
+/* It takes over the reference to `value`, which is NULL after an error. */
+static inline bool set_field(PyObject *fields, int field, PyObject *value) {
+    return value != NULL && PyTuple_SetItem(fields, field, value) == 0;
+}
+
+static bool set_own_fields(PyObject *fields, const Chunk *chunk, Py_ssize_t row, Numbers first) {
+    const Packed *event = &chunk->events[row];
+    return set_field(fields, VERSION, PyLong_FromLongLong(first.version + row)) &&
+           set_field(fields, POSITION, PyLong_FromLongLong(first.position + row)) &&
+           set_field(fields, ID, bytes_of(event->id)) &&
+           set_field(fields, TYPE, Py_NewRef(PyTuple_GetItem(chunk->types, chunk->type_of[row]))) &&
+           set_field(fields, DATA, bytes_of(event->data)) && set_field(fields, METADATA, bytes_of(event->metadata)) &&
+           set_field(fields, ENCODING, PyLong_FromLong(event->encoding)) &&
+           set_field(fields, TAG_NUMBER, PyLong_FromLongLong(first.tag_number ? first.tag_number + row : 0));
+}
+
+static bool is_tuple_subclass(PyObject *kind) {
+    PyTypeObject *type = (PyTypeObject *)kind;
+    return PyType_Check(kind) && type != &PyTuple_Type && PyType_IsSubtype(type, &PyTuple_Type);
+}
+
+/* Each event is made by `tuple.__new__(kind, fields)` from one reused tuple, because the stable ABI has no
+ * other way that initializes every part of a tuple in every version of Python. */
+static bool fill_events(PyObject *events, PyObject *kind, PyObject *first, const Chunk *chunk, Py_ssize_t skip,
+                        Numbers numbers) {
+    newfunc new_tuple;
+    void *slot = PyType_GetSlot(&PyTuple_Type, Py_tp_new);
+    memcpy(&new_tuple, &slot, sizeof new_tuple);
+    PyObject *fields = PyTuple_New(EVENT_FIELDS);
+    PyObject *arguments = fields == NULL ? NULL : Py_BuildValue("(N)", fields);
+    bool is_ok = arguments != NULL;
+    for (int field = STREAM; is_ok && field <= TIMESTAMP; field++) {
+        is_ok = set_field(fields, field, Py_NewRef(PyTuple_GetItem(first, field)));
+    }
+    for (Py_ssize_t at = 0, count = PyList_Size(events); is_ok && at < count; at++) {
+        is_ok = set_own_fields(fields, chunk, skip + at, numbers);
+        PyObject *event = is_ok ? new_tuple((PyTypeObject *)kind, arguments, NULL) : NULL;
+        /* Numbers, bytes and strings cannot form a cycle. Python itself untracks only plain tuples. */
+        if (event != NULL) PyObject_GC_UnTrack(event);
+        is_ok = event != NULL && PyList_SetItem(events, at, event) == 0;
+    }
+    Py_XDECREF(arguments);
+    return is_ok;
+}
+
+PyObject *chunks_events_of(PyObject *const *arguments) {
+    PyObject *kind = arguments[0], *first = arguments[5];
+    long long skip = natural_of(arguments[3], EVENTS_MAX), take = natural_of(arguments[4], INT64_MAX);
+    Numbers numbers;
+    Chunk chunk;
+    if (skip < 0 || take < 0 || !numbers_of(first, &numbers) || !is_tuple_subclass(kind)) return NULL;
+    if (!read_chunk(arguments[1], arguments[2], &chunk)) return NULL;
+    long long left = skip < chunk.count ? chunk.count - skip : 0;
+    PyObject *events = PyList_New((Py_ssize_t)(take < left ? take : left));
+    if (events != NULL && !fill_events(events, kind, first, &chunk, (Py_ssize_t)skip, numbers)) Py_CLEAR(events);
+    Py_DECREF(chunk.types);
+    return events;
+}
+
+/* -- ids */
+
+/* A universal hash of the four words, mixed so that consecutive ids do not fill consecutive slots. */
+static inline uint32_t hash_of(const uint8_t *id, const HashKey *key) {
+    uint32_t words[4];
+    memcpy(words, id, ID_BYTES);
+    uint64_t hash = key->factors[4];
+    for (int at = 0; at < 4; at++) hash += key->factors[at] * words[at];
+    return (uint32_t)((hash ^ hash >> 32) * UINT64_C(0x9E3779B97F4A7C15) >> 32);
+}
+
+PyObject *chunks_all_distinct(PyObject *const *arguments, const HashKey *key) {
+    Span ids;
+    if (!span_of(arguments[0], &ids) || ids.size % ID_BYTES || ids.size > INT32_MAX) return NULL;
+    uint32_t count = (uint32_t)(ids.size / ID_BYTES), slot_count = 8;
+    while (slot_count < 4 * count) slot_count *= 2;
+    uint32_t *slots = PyMem_Calloc(slot_count, sizeof *slots); /* a row plus one, or zero */
+    if (slots == NULL) return PyErr_NoMemory();
+    bool is_distinct = true;
+    for (uint32_t row = 0; is_distinct && row < count; row++) {
+        const uint8_t *id = ids.at + (size_t)ID_BYTES * row;
+        uint32_t slot = hash_of(id, key) & (slot_count - 1);
+        while (slots[slot] && memcmp(ids.at + (size_t)ID_BYTES * (slots[slot] - 1), id, ID_BYTES) != 0) {
+            slot = (slot + 1) & (slot_count - 1);
+        }
+        is_distinct = slots[slot] == 0;
+        slots[slot] = row + 1;
+    }
+    PyMem_Free(slots);
+    return PyBool_FromLong(is_distinct);
+}

@@ -1,0 +1,153 @@
+"""The kernels in Python. They define what the C functions of the same names return and raise.
+
+A function that reads a chunk takes its uncompressed bytes (`storage.model.chunks`), and raises one of
+`UNREADABLE`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from functools import lru_cache
+from itertools import filterfalse
+from operator import add
+from struct import Struct
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+
+INTERFACE = 1
+"""It rises when a function is added or changed, here and in module.c, so that an older build is ignored."""
+
+ID_BYTES = 16
+PackedEvent = tuple[
+    Annotated[bytes, msgspec.Meta(min_length=ID_BYTES, max_length=ID_BYTES)],
+    str,
+    bytes,
+    bytes,
+    Annotated[int, msgspec.Meta(ge=0, le=1)],
+]
+"""The id, type, data, metadata and encoding of an event."""
+UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError)
+
+decode_events = msgspec.msgpack.Decoder(list[PackedEvent]).decode
+_encode = msgspec.msgpack.Encoder().encode
+_skip = msgspec.json.Decoder(msgspec.Raw).decode
+_new_tuple = tuple.__new__
+_Event = TypeVar("_Event", bound=tuple[Any, ...])
+
+
+def is_json(text: bytes, /) -> bool:
+    """Whether the text is one JSON value in UTF-8, without the escape of a lone surrogate."""
+    try:
+        if not text.isascii():
+            text.decode()
+        _skip(text)
+    except (*UNREADABLE, RecursionError):
+        return False
+    return True
+
+
+def all_json(texts: Sequence[object], /) -> bool:
+    """Whether each text is of the type `bytes` itself, and `is_json`."""
+    if not set(map(type, texts)) <= {bytes}:
+        return False
+    every: Any = texts
+    try:
+        deque(map(bytes.decode, filterfalse(bytes.isascii, every)), 0)
+        deque(map(_skip, every), 0)
+    except (*UNREADABLE, RecursionError):
+        return False
+    return True
+
+
+def pack_columns(
+    ids: bytes,
+    types: tuple[str, ...],
+    data: tuple[bytes, ...],
+    metadata: tuple[bytes, ...],
+    encodings: tuple[int, ...],
+    /,
+) -> bytes:
+    """The chunk of these events, whose ids are joined."""
+    return _encode(list(zip(split_ids(ids), types, data, metadata, encodings, strict=True)))
+
+
+def summarize(raw: bytes, count: int, /) -> tuple[bytes, tuple[str, ...], int]:
+    """The joined ids of a chunk's `count` events, their distinct types in order, and the most bytes that
+    one has of data and metadata."""
+    events = _decoded(raw, count)
+    if count == 1:  # the common case
+        id_, type_, its_data, its_metadata, _ = events[0]
+        return id_, (type_,), len(its_data) + len(its_metadata)
+    ids, types, data, metadata, _ = zip(*events, strict=True)
+    largest = max(map(add, map(len, data), map(len, metadata)) if any(metadata) else map(len, data))
+    return b"".join(ids), tuple(dict.fromkeys(types)), largest
+
+
+def all_distinct(ids: bytes, /) -> bool:
+    """Whether no two of these joined ids are equal."""
+    return ID_BYTES * len(set(split_ids(ids))) == len(ids)
+
+
+def events_of(
+    kind: type[_Event],
+    raw: bytes,
+    count: int,
+    skip: int,
+    take: int,
+    first: tuple[str, int, int, int, int, int],
+    /,
+) -> list[_Event]:
+    """Up to `take` of a chunk's `count` events after `skip`, as instances of `Event`. `first` has the
+    stream, version, partition, position, timestamp and tag number of the chunk's first event."""
+    stream, first_version, partition, first_position, timestamp_us, first_tag_number = first
+    rows = _decoded(raw, count)[skip : skip + take]
+    ahead = first_position - first_version
+    ahead_of_tag, has_tag = first_tag_number - first_version, first_tag_number > 0
+    # The fields are listed explicitly: star-unpacking is a fifth slower, and this dominates a scan.
+    return [
+        _new_tuple(
+            kind,
+            (
+                stream,
+                version,
+                partition,
+                version + ahead,
+                timestamp_us,
+                id_,
+                type_,
+                data,
+                metadata,
+                encoding,
+                version + ahead_of_tag if has_tag else 0,
+            ),
+        )
+        for version, (id_, type_, data, metadata, encoding) in enumerate(rows, first_version + skip)
+    ]
+
+
+def _decoded(raw: bytes, count: int) -> list[PackedEvent]:
+    events = decode_events(raw)
+    if not 0 < len(events) == count:
+        raise msgspec.DecodeError(f"a chunk has {len(events)} events but declares {count}")
+    return events
+
+
+_IDS_AT_ONCE = 256
+
+
+def split_ids(ids: bytes) -> tuple[bytes, ...]:
+    """The ids that were joined. Raises `struct.error` if the last one is incomplete."""
+    step = ID_BYTES * _IDS_AT_ONCE
+    if len(ids) <= step:
+        return _ids_struct(len(ids) // ID_BYTES).unpack(ids)
+    every: list[bytes] = []
+    for at in range(0, len(ids), step):
+        every += split_ids(ids[at : at + step])
+    return tuple(every)
+
+
+@lru_cache(maxsize=16)
+def _ids_struct(count: int) -> Struct:
+    return Struct(f"{ID_BYTES}s" * count)

@@ -1,0 +1,224 @@
+"""Compares the C kernels with their twins on seeded input, valid and damaged. It is also the fuzzer:
+
+    python -m tests.storage.kernels.comparison SECONDS [PROPERTY...]
+
+That builds the extension with AddressSanitizer and UBSan, and runs each property for so long.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib.util
+import json
+import os
+import subprocess
+import sys
+import sysconfig
+import tempfile
+import time
+from pathlib import Path
+from random import Random
+from types import ModuleType
+from unittest import mock
+
+import msgpack
+
+from allsource.storage.kernels import twins
+from allsource.storage.model.events import Event
+
+SOURCE = Path(twins.__file__).parent
+ROOT = Path(__file__).parents[3]
+WARNINGS = ("-Wall", "-Wextra", "-Wconversion", "-Wshadow", "-Wvla", "-Wcast-align", "-Werror")
+SANITIZERS = ("-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-g")
+
+CHARACTERS = 'ab /"\\\n\t\0\x1f\x7f\x80é߿ࠀ퟿\ue000￿\U00010000\U0010ffff'
+JSON_PIECES = [
+    *(bytes([byte]) for byte in b'{}[]:,"\\ \n\r\t\f\v\0-+.eE019u\x7f\x80\xbf\xc0\xc2\xff'),
+    *(b"true", b"null", b"NaN", b"-Infinity", b"1e999", b"\xef\xbb\xbf", b"[" * 70, b'{"a":' * 70),
+    *(b"\\ud800", b"\\udc00", b"\\uD83D\\uDE00", b"\\udbff\\u0041", b"\\u00g0", b"\\x"),
+    *(b"\xc1\xbf", b"\xe0\x9f\xbf", b"\xed\xa0\x80", b"\xf0\x8f\xbf\xbf", b"\xf4\x90\x80\x80", b"\xf5\x80"),
+]
+CHUNK_PIECES = [
+    *(
+        bytes([byte])
+        for byte in b"\0\1\2\x0f\x10\x11\x90\x94\x95\x96\xa0\xbf\xc0\xc3\xc4\xc5\xc6\xd9\xdc\xff"
+    ),
+    *(b"\xcc\0", b"\xda\0\1", b"\xdd\0\0\0\1", b"\xc6\xff\xff\xff\xff", b"\xc5\xff\xff", b"\xdc\1\1"),
+]
+
+
+def text(random: Random) -> str:
+    """Its lengths put special characters at each place of a vector."""
+    runs = ["x" * random.randrange(35) + random.choice(CHARACTERS) for _ in range(random.randrange(4))]
+    return "".join(runs) + "y" * random.randrange(20)
+
+
+def value(random: Random, depth: int = 0) -> object:
+    kind, size = random.randrange(8 if depth < 4 else 5), random.randrange(4)
+    if kind > 5:
+        return {text(random): value(random, depth + 1) for _ in range(size)}
+    if kind == 5:
+        return [value(random, depth + 1) for _ in range(size)]
+    number = random.uniform(-9, 9) * 10 ** random.randint(-30, 30)
+    return (text(random), text(random), random.choice((None, True, False, 0)), number, int(number))[kind]
+
+
+def json_text(random: Random) -> bytes:
+    nested = value(random)
+    for _ in range(random.choice((0, 0, 0, 0, 59))):
+        nested = random.choice(([1, nested], {"a": nested, "b": []}))
+    style = random.choice(({}, {"separators": (",", ":")}, {"indent": "\t"}, {"separators": (" ,", "\r:")}))
+    return json.dumps(nested, ensure_ascii=random.random() < 0.3, **style).encode()
+
+
+def damaged(random: Random, raw: bytes, pieces: list[bytes]) -> bytes:
+    for _ in range(random.choice((1, 1, 1, 2, 5))):
+        at = random.randint(0, random.choice((len(raw), min(len(raw), 40))))
+        piece = random.choice((b"", random.randbytes(1), *random.choices(pieces, k=4)))
+        raw = raw[:at] + piece + raw[at + random.choice((0, 0, 1, 1, len(piece), 3, len(raw))) :]
+    return raw
+
+
+def rows(random: Random) -> list[tuple]:
+    """Events whose sizes lie around the limits of msgpack's forms."""
+    count = random.choice((1, 1, 2, 3, 3, 15, 16, 17, 256))
+    types = [
+        random.choice("Té") * random.choice((0, 1, 7, 31, 32, 127)) for _ in range(random.randint(1, 9))
+    ]
+    sizes = (0, 1, 9, 255, 256) if count > 3 else (0, 1, 9, 9, 255, 256, 65535, 65536)
+
+    def blob() -> bytes:
+        return random.randbytes(random.choice(sizes))
+
+    return [
+        (random.randbytes(16), random.choice(types), blob(), blob(), random.randrange(2))
+        for _ in range(count)
+    ]
+
+
+def outcome(module: ModuleType, name: str, arguments: tuple) -> object:
+    try:
+        result = getattr(module, name)(*arguments)
+    except Exception as error:
+        return type(error), str(error)
+    return result, type(result)
+
+
+def agree(native: ModuleType, name: str, *arguments: object, is_ordinary: bool = False) -> object:
+    """Both give the same result or error. The C code must not pass ordinary input on to its twin."""
+    expected = outcome(twins, name, arguments)
+    if is_ordinary:
+        with mock.patch.object(twins, name, None):
+            actual = outcome(native, name, arguments)
+    else:
+        actual = outcome(native, name, arguments)
+    assert actual == expected, (name, arguments, actual, expected)
+    return actual[0]
+
+
+def json_is_validated_alike(native: ModuleType, random: Random) -> None:
+    valid = json_text(random)
+    assert agree(native, "is_json", valid, is_ordinary=True) is True
+    assert agree(native, "all_json", (valid, b"1"), is_ordinary=True) is True
+    for _ in range(30):
+        agree(native, "is_json", other := damaged(random, valid, JSON_PIECES))
+        agree(native, "is_json", b"".join(random.choices(JSON_PIECES, k=random.randrange(5))))
+    agree(native, "all_json", random.choice((tuple, list))([valid, other]))
+    agree(native, "all_json", (valid, random.choice(("1", bytearray(b"1"), None))))
+
+
+def chunks_are_read_alike(native: ModuleType, random: Random) -> None:
+    events = rows(random)
+    valid, count = msgpack.packb(events), len(events)
+    numbers = [random.choice((1, 300, 1 << 62)) for _ in range(4)]
+    first = "s", *numbers, random.choice((0, 7))
+    window = random.choice((0, 0, 1, count - 1, count, 256)), random.choice((0, 1, 2, 256, 1 << 40))
+    agree(native, "summarize", valid, count, is_ordinary=True)
+    for event in agree(native, "events_of", Event, valid, count, *window, first, is_ordinary=True):
+        assert (type(event), hash(event)) == (Event, hash((*event,)))
+        assert not gc.is_tracked(event)
+    for _ in range(20 if len(valid) < 2000 else 2):
+        raw = damaged(random, valid, CHUNK_PIECES)
+        declared = random.choice((count,) * 12 + (0, -1, count + 1, 1 << 70))
+        agree(native, "summarize", raw, declared)
+        agree(native, "events_of", Event, raw, declared, *window, first)
+    odd = random.choice((-1, (1 << 63) - 1, 1 << 64, None))
+    agree(native, "events_of", Event, valid, count, 0, 256, ("s", odd, 0, odd, 0, odd))
+    agree(native, "events_of", random.choice((tuple, int, None)), valid, count, 0, 256, first)
+    agree(native, "events_of", Event, valid, count, odd, odd, first)
+
+
+def columns_are_packed_alike(native: ModuleType, random: Random) -> None:
+    events = rows(random)
+    ids, *columns = zip(*events, strict=True)
+    packed = agree(native, "pack_columns", b"".join(ids), *columns, is_ordinary=True)
+    assert packed == msgpack.packb(events)
+    agree(native, "pack_columns", b"".join(ids)[: random.choice((-1, -16))], *columns)
+    at, odd = random.randrange(4), random.choice(("\ud800", "T" * 256, 2, -1, True, None, bytearray(2)))
+    columns[at] = random.choice((columns[at][1:], (*columns[at][1:], odd), list(columns[at])))
+    agree(native, "pack_columns", b"".join(ids), *columns)
+
+
+def ids_are_compared_alike(native: ModuleType, random: Random) -> None:
+    shift, base = 8 * random.randrange(14), random.getrandbits(128)
+    ids = [(base ^ number << shift).to_bytes(16) for number in range(random.choice((1, 2, 3, 256, 700)))]
+    assert agree(native, "all_distinct", b"".join(ids), is_ordinary=True) is True
+    ids.insert(random.randint(0, len(ids)), random.choice(ids))
+    assert agree(native, "all_distinct", b"".join(ids), is_ordinary=True) is False
+    agree(native, "all_distinct", b"".join(ids)[: random.randrange(18)])
+
+
+PROPERTIES = {
+    each.__name__: each
+    for each in (
+        json_is_validated_alike,
+        chunks_are_read_alike,
+        columns_are_packed_alike,
+        ids_are_compared_alike,
+    )
+}
+
+
+def build(folder: Path, *options: str) -> Path:
+    """Compile the extension with warnings as errors."""
+    target = folder / "_native.abi3.so"
+    common = ("-std=c11", "-O1", "-shared", "-fPIC", "-DPy_LIMITED_API=0x030B0000", *WARNINGS)
+    headers = ("-isystem", sysconfig.get_path("include"))
+    subprocess.run(["gcc", *common, *headers, *options, *SOURCE.glob("*.c"), "-o", target], check=True)
+    return target
+
+
+def load(path: Path) -> ModuleType:
+    spec = importlib.util.spec_from_file_location("_native", path)
+    spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
+    return module
+
+
+def run(native: ModuleType, name: str, seed: int, rounds: float, seconds: float = float("inf")) -> int:
+    print(f"{name}: seed {seed}", flush=True)
+    random, end, done = Random(seed), time.process_time() + seconds, 0
+    while done < rounds and time.process_time() < end:
+        PROPERTIES[name](native, random)
+        done += 1
+    return done
+
+
+def run_with_sanitizers(
+    folder: Path, rounds: float, seconds: float, names: list[str], *options: str
+) -> int:
+    """Returns the exit status of a process that runs these properties on an instrumented build."""
+    path = build(folder, *SANITIZERS, *options)
+    runtime = subprocess.check_output(["gcc", "-print-file-name=libasan.so"], text=True).strip()
+    # Python's allocator would hide the bounds of its objects, and Python frees little at exit.
+    variables = {"LD_PRELOAD": runtime, "PYTHONMALLOC": "malloc", "ASAN_OPTIONS": "detect_leaks=0"}
+    program = (
+        f"from math import inf; from tests.storage.kernels.comparison import *\nfor name in {names}:\n"
+        f"    print(run(load({str(path)!r}), name, Random().getrandbits(32), {rounds}, {seconds}))"
+    )
+    return subprocess.run([sys.executable, "-c", program], env=os.environ | variables, cwd=ROOT).returncode
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as work:
+        chosen = sys.argv[2:] or list(PROPERTIES)
+        sys.exit(run_with_sanitizers(Path(work), float("inf"), float(sys.argv[1]), chosen))
