@@ -40,6 +40,7 @@ from allsource.storage.model.errors import (
     Unavailable,
 )
 from allsource.storage.model.history import Lineage, unstamped
+from allsource.storage.model.timer_scan import TimerScan
 
 Reply = Callable[[Result | AllsourceError], None]
 
@@ -148,6 +149,7 @@ class RequestContext:
     - `user`: the user on whose behalf the request is forwarded, or empty.
     - `checked`: the result of validating an append's events ahead of time, if that was done.
     - `checked_to`: the tag number up to which no committed event matches an append's condition, or 0.
+    - `timer_scan`: what committed steps have found in the timer records of an append's streams, if any.
     - `in_doubt`: an earlier attempt may have put the append into a log. `out`: the current attempt may
       have. Both matter only for appends.
     """
@@ -176,6 +178,7 @@ class RequestContext:
         "source",
         "stage",
         "started_us",
+        "timer_scan",
         "user",
         "waits",
     )
@@ -210,6 +213,7 @@ class RequestContext:
         self.stage = Stage.OWNER
         self.checked: list[CheckedEvents] | None = None
         self.checked_to = 0
+        self.timer_scan: TimerScan | None = None
         self.bucket: dict[RequestContext, None] | None = None
         self.deadlines: Deadlines | None = None
         self.size = REQUEST_OVERHEAD_BYTES

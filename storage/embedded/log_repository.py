@@ -99,6 +99,7 @@ from allsource.storage.model.partition import (
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.model.timed_append import Decision, with_timers
+from allsource.storage.model.timer_scan import TimerScan
 from allsource.storage.model.timers import Firing, PendingTimer
 from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.entries import RecentEntries
@@ -274,17 +275,20 @@ class LogRepository(EventStreamRepository):
         storage = self._storage
         self._sync.check_loop()
         decision: Decision
-        if partition in self._turns.busy:
+        scan = TimerScan() if may_change_timers(request) else None
+        if is_queued := partition in self._turns.busy:
             decision, timestamp_us = Unfinished(0), 0
         else:
-            decision, timestamp_us = self._decide(partition, request, checked, 0)
+            decision, timestamp_us = self._decide(partition, request, checked, 0, scan)
         if isinstance(decision, Unfinished):
             async with self._turns.take(partition):
+                checked_to = 0
                 while isinstance(decision, Unfinished):
-                    if decision.checked_to:
+                    if not is_queued:
                         await asyncio.sleep(0)
                     self._still(storage)
-                    decision, timestamp_us = self._decide(partition, request, checked, decision.checked_to)
+                    is_queued, checked_to = False, max(checked_to, decision.checked_to)
+                    decision, timestamp_us = self._decide(partition, request, checked, checked_to, scan)
         # Callers act on every outcome, so the entry that decides the outcome must be durable first.
         match decision:
             case DuplicateIds((index, ordinal)):
@@ -305,7 +309,12 @@ class LogRepository(EventStreamRepository):
                 return await self._write(partition, decided, timestamp_us, keeps_time)
 
     def _decide(
-        self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents], checked_to: int
+        self,
+        partition: int,
+        request: AppendRequest,
+        checked: Sequence[CheckedEvents],
+        checked_to: int,
+        scan: TimerScan | None,
     ) -> tuple[Decision, int]:
         """One step of deciding an append, and the timestamp that it gets if it is new."""
         writer = self._writer
@@ -320,10 +329,10 @@ class LogRepository(EventStreamRepository):
                 timestamp_us = time_of_append(
                     partition, given_us, newest_us, self._clock_us(), request.after_us
                 )
-            if may_change_timers(request):
-                decision = with_timers(request, decision, log, timestamp_us, self._limits.append_bytes_max)
-                assert not isinstance(decision, Unfinished)
-            if isinstance(decision, NewAppend) or not writer.is_ahead(partition):
+            if scan is not None:
+                room = self._limits.append_bytes_max
+                decision = with_timers(request, decision, log, timestamp_us, room, scan)
+            if isinstance(decision, NewAppend | Unfinished) or not writer.is_ahead(partition):
                 return decision, timestamp_us
             writer.flush()  # the outcome may rest on an append whose write fails, so decide again
 

@@ -16,13 +16,10 @@ A deletion and a firing change timers too (`timer_records`).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
-from allsource.storage.model import timer_causes, timer_records
+from allsource.storage.model import timer_records
 from allsource.storage.model.append import AppendLimits, AppendPart, AppendRequest, deletion_in
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.conditions import Unfinished
@@ -32,22 +29,17 @@ from allsource.storage.model.entry import Append, NewAppend, Place
 from allsource.storage.model.errors import EventIdConflict, MarkRefused, NotFound, Rejected, StreamDeleted
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.part_labels import label_bytes
-from allsource.storage.model.timer_history import Life, life_in
-from allsource.storage.model.timer_plan import Plan
+from allsource.storage.model.timer_changes import Asked, asked_in
 from allsource.storage.model.timer_records import (
-    NOWHERE,
     Change,
-    StoredTimer,
     StreamTimers,
     key_of,
     newest,
 )
+from allsource.storage.model.timer_scan import StepEnds, TimerScan
 from allsource.storage.model.timers import (
     TIMER_BYTES_MAX,
-    Cause,
-    FiredTimers,
     Firing,
-    SetTimer,
     too_many_timer_bytes,
 )
 
@@ -58,225 +50,177 @@ TIMERS_UNCHANGED = "timers_unchanged"
 TIMER_MOVED = "timer_moved"
 """The `reason` of a conflict that repeats an append whose timer was then moved with the same event."""
 
-BATCH_OVERLAPS = "batch_overlaps"
-"""The `reason` of a conflict whose cancellation may belong to the events of an earlier, shorter batch."""
+NOTHING_OWED = "the timers need no change"
+"""The message of `NotFound` for a request whose cause `is_stored`."""
 
 _FIRED_AT_ONCE = 256
 _DIGESTS_MAX = 8192
 """Bounds the work of `_moved_back`."""
+_IDLE_BYTES = 400
+"""An upper bound for what a stream without timers takes of an append's limit, with its name and marks."""
 
 
 def with_timers(
-    request: AppendRequest, decision: Decision, log: DecisionLog, now_us: int, bytes_max: int = 0
+    request: AppendRequest,
+    decision: Decision,
+    log: DecisionLog,
+    now_us: int,
+    bytes_max: int = 0,
+    scan: TimerScan | None = None,
 ) -> Decision:
     """Complete the result of `decide` for a request that `may_change_timers`. `now_us` is the time from
     which delays count. It must not be before any timestamp of the log. `bytes_max` is `append_bytes_max`:
-    the histories of timers may take what the request leaves of it."""
+    the histories of timers may take what the request leaves of it. With a `scan`, the result is
+    `Unfinished` while there are many records left to read."""
     if (command := deletion_in(request)) is not None:
         return _deleting(request, command, decision, log)
     if request.firing is not None:
         if isinstance(decision, DuplicateIds):
             return _already_stored(request, decision, log)
         return _firing(request, request.firing, decision, log) if type(decision) is NewAppend else decision
-    key = b"" if request.parts else _key_of(request)
-    spare_bytes = max(
-        0, bytes_max - sum([part.size for part in request.parts]) - label_bytes(request.labels)
-    )
-    if key and (repeated := _repetition(request, key, log, now_us, spare_bytes)) is not None:
-        return repeated
-    if key and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
-        return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
-    if isinstance(decision, DuplicateIds):
-        return _unmade(request, decision.place, log) or decision
-    if not isinstance(decision, NewAppend):
-        return decision
-    return _changing(_asked_in(request), decision, key, log, now_us, spare_bytes)
-
-
-def _repetition(
-    request: AppendRequest, key: bytes, log: DecisionLog, now_us: int, spare_bytes: int
-) -> Decision | None:
-    """The decision for a request without events, if it repeats an earlier one."""
-    if (place := _place_of_import(request, log)) is not None:
-        return DuplicateIds(place)
-    first = timed_streams(request)[0]
-    timers, place = log.timers(first)
-    if key not in timers.requests:
-        return None
-    every = _asked_in(request, is_known=True) if request.cause is not None else {}
-    if behind := {name: each for name, each in every.items() if any(each.behind(newest(log, name)[0]))}:
-        return _changing(behind, NewAppend(Append(()), ()), b"", log, now_us, spare_bytes)
-    return _moved_back(request, first, timers.requests[::-1].index(key), log) or DuplicateIds(place)
+    used = sum([part.size for part in request.parts]) + label_bytes(request.labels)
+    changes = _Changes(request, log, scan or TimerScan(), now_us, max(0, bytes_max - used))
+    while True:
+        try:
+            return changes.decide(decision)
+        except StepEnds:
+            if scan is not None:
+                return Unfinished(0)
 
 
 @dataclass(slots=True)
-class _Asked:
-    """What a request asks for in one stream. The timers are listed by name."""
+class _Changes:
+    """The decision on a request that sets, cancels or imports timers. Its methods raise `StepEnds`."""
 
-    cause: Cause | None
-    has_events: bool
-    """A request with events has `repeated` timers only if some of its original events were stored."""
-    is_known: bool
-    """Whether the stream remembers the whole request."""
-    cancelled: list[str] = field(default_factory=list)
-    new: dict[str, SetTimer] = field(default_factory=dict)
-    repeated: dict[str, SetTimer] = field(default_factory=dict)
-    imported: FiredTimers | None = None
+    request: AppendRequest
+    log: DecisionLog
+    scan: TimerScan
+    now_us: int
+    spare_bytes: int
 
-    def is_idle(self, stream: str, log: DecisionLog) -> bool:
-        """Whether it surely changes nothing, so that the stream's record need not be decoded."""
-        if (
-            self.cause is not None and not self.has_events
-        ):  # only its row shows that a cancellation was made
-            return False
-        return not (self.new or self.imported or log.may_have_timers(stream, self.cancelled))
+    def decide(self, decision: Decision) -> Decision:
+        request = self.request
+        key = b"" if request.parts else _key_of(request)
+        if key and (repeated := self._repetition(key)) is not None:
+            return repeated
+        if key and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
+            return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
+        if isinstance(decision, DuplicateIds):
+            return self._unmade(decision.place) or decision
+        return self._changing(asked_in(request), decision, key) if type(decision) is NewAppend else decision
 
-    def import_keys(self) -> dict[str, bytes]:
-        """The digests of what an import stores: its timers by name, or else the state of the ended ones."""
-        keys = {name: timer_records.import_key(timer) for name, timer in self.new.items()}
-        return keys or {"": key_of(self.imported)}
+    def _repetition(self, key: bytes) -> Decision | None:
+        """The decision for a request without events, if it repeats an earlier one."""
+        request, log = self.request, self.log
+        if (place := _place_of_import(request, log)) is not None:
+            return DuplicateIds(place)
+        first = timed_streams(request)[0]
+        timers, place = log.timers(first)
+        is_stored = request.cause is not None and request.cause.is_stored
+        if not is_stored and key not in timers.requests:
+            return None
+        every = asked_in(request, is_known=True)
+        later = 0 if is_stored else timers.requests[::-1].index(key)
 
-    def applied(self, timers: StreamTimers, now_us: int) -> StreamTimers | Rejected:
-        made = {*self.new, *self.cancelled} if self.is_known else set()
-        if self.imported is not None:
-            keys = self.import_keys()
-            made = {name for name in self.new if keys[name] in timers.imported}
-            timers = timer_records.remembering_import(timers, keys.values())
-            timers = timer_records.with_copies(timers, self.new.values(), self.imported)
-            if not self.new:
-                timers = timer_records.with_imported(timers, self.imported)
-        if self.repeated:
-            made |= timer_records.was_set(timers, self.repeated.values(), is_repetition=self.has_events)
-        cancelled = [name for name in self.cancelled if name not in made]
-        new = [timer for name, timer in self.new.items() if name not in made]
-        if self.cause is not None:
-            if isinstance(plan := self._plan(self.cause, timers, made), Rejected):
-                return plan
-            cancelled, new = plan.cancelled, plan.new
-            timers = replace(timers, causes=timer_causes.with_rows(timers.causes, plan.rows))
-        after = timer_records.cancelled(timers, dict.fromkeys(cancelled))
-        return (
-            timer_records.with_set(after, new, now_us) if new and not isinstance(after, Rejected) else after
+        def examine(stream: str) -> tuple[bool, str]:
+            asked = every[stream]
+            if not (asked.new or asked.cause) or asked.is_idle(stream, log):
+                return False, ""
+            record = newest(log, stream)[0]
+            share = -1 if is_stored else _DIGESTS_MAX * len(asked.new) // max(1, len(request.timers))
+            return asked.is_behind(record), asked.moved_back(record, later * (stream == first), share)
+
+        found = self.scan.examine("repetition", every, log, examine)
+        if behind := {stream: every[stream] for stream, (is_behind, _) in found.items() if is_behind}:
+            return self._changing(behind, NewAppend(Append(()), ()), b"")
+        for stream, (_, moved) in found.items():
+            if moved:
+                return ExpectationFailed(_moved_back(stream, moved), log.timers(stream)[1].index)
+        return ExpectationFailed(NotFound(NOTHING_OWED), place.index) if is_stored else DuplicateIds(place)
+
+    def _changing(self, every: dict[str, Asked], decision: NewAppend, key: bytes) -> Decision:
+        log = self.log
+        changes: list[Change] = []
+        newest_index = size = 0
+        for stream, is_optional in self._streams_to_change(every, remembers=bool(key)):
+            asked = every[stream]
+            version, index = log.head(stream)
+            if version < 0 and (asked.new or asked.imported) and log.deletion(stream).forever:
+                return ExpectationFailed(StreamDeleted(stream), index)
+            before, place = newest(log, stream)
+            newest_index = max(newest_index, place.index)
+            after = asked.applied(before, self.now_us)
+            if isinstance(after, Rejected):
+                return ExpectationFailed(after, place.index)
+            if key and not changes:
+                after = timer_records.remembering(after, key)
+            size += timer_records.least_size(after) if after != before else 0
+            if is_optional and size + _IDLE_BYTES * (len(changes) + 1) > 2 * TIMER_BYTES_MAX:
+                break
+            changes.append(Change(before, after))
+            if size > 2 * TIMER_BYTES_MAX:  # the other streams may have a thousand times as much
+                return ExpectationFailed(too_many_timer_bytes(size), newest_index)
+        return _decision(timer_records.with_records(decision, changes, log, self.spare_bytes), newest_index)
+
+    def _streams_to_change(self, every: dict[str, Asked], *, remembers: bool) -> list[tuple[str, bool]]:
+        """The streams, each with whether its record is optional. The first one `remembers` the request.
+        A handler's cancellation that finds no timer only leaves a row, as long as the append has room."""
+        log = self.log
+
+        def size_if_idle(stream: str) -> int | None:
+            before = log.timer_bytes
+            return log.timer_bytes - before if every[stream].is_idle(stream, log) else None
+
+        first = list(every)[:remembers]
+        sizes = self.scan.examine("idle", list(every)[remembers:], log, size_if_idle)
+        needed = first + [stream for stream, size in sizes.items() if size is None]
+        idle = sorted([(size, stream) for stream, size in sizes.items() if size is not None])
+        leaves_rows = self.request.cause is not None and not self.request.parts
+        return [(name, False) for name in needed] + [(name, True) for _, name in idle if leaves_rows]
+
+    def _unmade(self, original: Place) -> ExpectationFailed | None:
+        """The conflict of a request whose events are stored at `original`, if that append lacked some of
+        its changes, and no later one has overridden them."""
+        log, every = self.log, asked_in(self.request)
+
+        def names_in(stream: str) -> list[str]:
+            asked = every[stream]
+            return (
+                [] if asked.is_idle(stream, log) else list(asked.unmade(newest(log, stream)[0], original))
+            )
+
+        found = self.scan.examine(original, every, log, names_in)
+        if not (unmade := sorted([stream, name] for stream, names in found.items() for name in names)):
+            return None
+        stream, name = unmade[0]
+        conflict = EventIdConflict(
+            f"the event ids of this append are already stored, by an append that did not change timer"
+            f" {name!r} of stream {stream!r}. Change the timer in an append with new events, or without"
+            " events",
+            reason=TIMERS_UNCHANGED,
+            timers=unmade,
         )
-
-    def _plan(self, cause: Cause, timers: StreamTimers, made: set[str]) -> Plan | Rejected:
-        plan = Plan(timers, cause, has_events=self.has_events)
-        cancelled = dict.fromkeys(self.cancelled)
-        for name, timer in self.new.items():
-            if name in made:
-                plan.repeat(timer)
-            elif not (
-                cause.is_partial and plan.repeat(timer)
-            ):  # it may be sent only because it is `behind`
-                plan.set(timer, cancels=name in cancelled)
-        for name in cancelled:
-            if name not in self.new and not plan.cancel(name, is_known=name in made):
-                return EventIdConflict(
-                    f"a shorter batch may have cancelled timer {name!r} of stream {timers.stream!r}. Let"
-                    " this error leave the handler, which then gets the events one at a time",
-                    stream=timers.stream,
-                    reason=BATCH_OVERLAPS,
-                )
-        return plan
-
-    def behind(self, timers: StreamTimers) -> Iterator[str]:
-        """The names that a repetition must change, or whose rows it must change, because of its cause."""
-        if self.cause is not None:
-            plan = Plan(timers, self.cause, has_events=False)
-            yield from (name for name, timer in self.new.items() if plan.repeat(timer))
-            if self.is_known:
-                names = [name for name in self.cancelled if name not in self.new]
-                yield from (name for name in names if plan.follows_own_timer(name))
-
-    def unmade(self, timers: StreamTimers, original: Place) -> Iterator[str]:
-        """The names that the append at `original` did not change like this, nor any later one."""
-        fired = set(timers.fired)
-        pending = {timer.name: timer for timer in timers.pending}
-        for name in {*self.cancelled, *self.new}:
-            key = key_of(name)
-            life = life_in(timers.history, key)
-            changed_at = life.set_at if life.has_fired else max(life.set_at, life.ended_at)
-            if changed_at == NOWHERE:
-                changed_at = timers.history_after
-            if name not in self.new:
-                is_made = name not in pending and key not in fired
-            elif name in self.repeated:  # an append before `original` may have set it
-                is_made = name not in pending or not _differs(self.new[name], pending[name], life)
-            else:
-                is_made = changed_at == original and (name in pending or life.has_fired or key in fired)
-            if changed_at <= original and not is_made:
-                yield name
-        if self.repeated:
-            yield from self.behind(timers)
+        return ExpectationFailed(conflict, original.index)
 
 
-def _differs(timer: SetTimer, pending: StoredTimer, life: Life) -> bool:
-    """Whether they differ in more than the id of the event."""
-    if timer.is_delay:
-        is_moved = life.due_key not in (b"", timer_records.life_of(timer).due_key)
-    else:
-        is_moved = timer.due_us != pending.due_us
-    return is_moved or (unpack_chunks(timer.chunks)[0][1:], timer.labels) != (
-        pending.event[1:],
-        pending.labels,
+def _moved_back(stream: str, name: str) -> EventIdConflict:
+    """The conflict of a remembered request whose timer has been moved with the same event since. The
+    request may be a late retry or a move back, and either guess could lose a change."""
+    return EventIdConflict(
+        f"timer {name!r} of stream {stream!r} was already set like this, and was then moved with the same"
+        " event. To move it back, give it an event with a new id",
+        stream=stream,
+        reason=TIMER_MOVED,
     )
-
-
-def _asked_in(request: AppendRequest, *, is_known: bool = False) -> dict[str, _Asked]:
-    """By stream, in the order of `timed_streams`."""
-    asked = {
-        stream: _Asked(request.cause, bool(request.parts), is_known) for stream in request.timer_streams()
-    }
-    repeated = set(request.repeated_timers)
-    for stream, name, _ in request.cancelled_timers:
-        asked[stream].cancelled.append(name)
-    for timer in request.timers:
-        asked[timer.stream].new[timer.name] = timer
-        if timer[:2] in repeated:
-            asked[timer.stream].repeated[timer.name] = timer
-    if request.fired_timers is not None:
-        asked[request.fired_timers.stream].imported = request.fired_timers
-    return asked
 
 
 def _place_of_import(request: AppendRequest, log: DecisionLog) -> Place | None:
     """The place of the stream's record, if the request imports only what that remembers."""
-    if request.fired_timers is None or request.marks or len(asked := _asked_in(request)) > 1:
+    if request.fired_timers is None or request.marks or len(asked := asked_in(request)) > 1:
         return None
     stream = request.fired_timers.stream
     timers, place = log.timers(stream)
     return place if all(key in timers.imported for key in asked[stream].import_keys().values()) else None
-
-
-def _changing(
-    every: dict[str, _Asked],
-    decision: NewAppend,
-    key: bytes,
-    log: DecisionLog,
-    now_us: int,
-    spare_bytes: int,
-) -> Decision:
-    changes: list[Change] = []
-    newest_index = size = 0
-    for stream, asked in every.items():
-        remembers = bool(key) and not changes
-        if not remembers and asked.is_idle(stream, log):
-            continue
-        version, index = log.head(stream)
-        if version < 0 and (asked.new or asked.imported) and log.deletion(stream).forever:
-            return ExpectationFailed(StreamDeleted(stream), index)
-        before, place = newest(log, stream)
-        newest_index = max(newest_index, place.index)
-        after = asked.applied(before, now_us)
-        if isinstance(after, Rejected):
-            return ExpectationFailed(after, place.index)
-        if remembers:
-            after = timer_records.remembering(after, key)
-        changes.append(Change(before, after))
-        size += timer_records.least_size(after) if after != before else 0
-        if size > 2 * TIMER_BYTES_MAX:  # the other streams may have a thousand times as much
-            return ExpectationFailed(too_many_timer_bytes(size), newest_index)
-    return _decision(timer_records.with_records(decision, changes, log, spare_bytes), newest_index)
 
 
 def timed_streams(request: AppendRequest) -> list[str]:
@@ -289,62 +233,16 @@ def timed_streams(request: AppendRequest) -> list[str]:
 
 
 def _key_of(request: AppendRequest) -> bytes:
-    """A caller repeats an append with the same events, here those of its timers. Only the client library
-    repeats one that has none."""
-    cancelled = [each[:2] if request.timers else each for each in request.cancelled_timers]
+    """A caller repeats an append with the same events, here those of its timers. One that has none is
+    repeated by the client library, or by a handler for the same cause."""
+    cancelled: list[object] = [each[:2] if request.timers else each for each in request.cancelled_timers]
+    if request.cause is not None and not request.timers:
+        cancelled = [request.cause[:4], *[each[:2] for each in request.cancelled_timers]]
     timers = [timer._replace(chunks=()) for timer in request.timers]
     events = [unpack_chunks(timer.chunks) for timer in request.timers]
     # The keys that 0.4 has stored must stay valid, also those of its imports.
     imported = [request.fired_timers] if request.fired_timers and not timers else []
     return key_of(timers, events, cancelled, request.marks, request.checks, *imported)
-
-
-def _moved_back(
-    request: AppendRequest, first: str, later: int, log: DecisionLog
-) -> ExpectationFailed | None:
-    """The conflict of a remembered request, if one of its timers has been moved with the same event since.
-    The request may then be a late retry or a move back, and either guess could lose a change. The stream
-    `first` remembers `later` requests after this one."""
-    records = {stream: log.timers(stream) for stream in {timer.stream for timer in request.timers}}
-    pending: dict[tuple[str, str], StoredTimer] = {
-        (stream, each.name): each for stream, (timers, _) in records.items() for each in timers.pending
-    }
-    digests = 0
-    for timer in request.timers:
-        if (now := pending.get((timer.stream, timer.name))) is None or digests > _DIGESTS_MAX:
-            continue
-        timers, place = records[timer.stream]
-        revisions = timer_records.revisions_that_moved(timers, now, timer, later * (timer.stream == first))
-        digests += len(revisions)
-        if timer_records.has_event_of(now, timer, revisions):
-            message = (
-                f"timer {timer.name!r} of stream {timer.stream!r} was already set like this, and was then"
-                " moved with the same event. To move it back, give it an event with a new id"
-            )
-            conflict = EventIdConflict(message, stream=timer.stream, reason=TIMER_MOVED)
-            return ExpectationFailed(conflict, place.index)
-    return None
-
-
-def _unmade(request: AppendRequest, original: Place, log: DecisionLog) -> ExpectationFailed | None:
-    """The conflict of a request whose events are stored at `original`, if that append lacked some of its
-    changes, and no later one has overridden them."""
-    unmade = {
-        (stream, name)
-        for stream, asked in _asked_in(request).items()
-        if not asked.is_idle(stream, log)
-        for name in asked.unmade(newest(log, stream)[0], original)
-    }
-    if not unmade:
-        return None
-    stream, name = min(unmade)
-    conflict = EventIdConflict(
-        f"the event ids of this append are already stored, by an append that did not change timer {name!r}"
-        f" of stream {stream!r}. Change the timer in an append with new events, or without events",
-        reason=TIMERS_UNCHANGED,
-        timers=[list(each) for each in sorted(unmade)],
-    )
-    return ExpectationFailed(conflict, original.index)
 
 
 def _decision(outcome: NewAppend | Rejected, index: int) -> Decision:

@@ -3,8 +3,9 @@
 A timer is recognized by the id of its event. A cancellation has no such id, and a handler that makes only
 the last change of a batch sets other timers when the batch is divided. So the client library sends the
 `Cause` of each change, and a stream's record has a row for each name and consumer with the causes of the
-last changes. A change is skipped only if that consumer has made it, or if the timer that it would cancel
-belongs to a later event and has fired.
+last changes. A cancellation is skipped if that consumer has made one for the same or later events, or if
+its timer belongs to a later event and has fired. Any other change is made. If it ends a timer that may
+belong to a later event, that timer is *displaced*, and is set again when the handler repeats it.
 
 The rows are a string of fixed-size values, oldest first, as in `timer_history`.
 """
@@ -12,7 +13,7 @@ The rows are a string of fixed-size values, oldest first, as in `timer_history`.
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from enum import Enum, auto
 from hashlib import blake2b
 from typing import NamedTuple
@@ -21,9 +22,11 @@ from allsource.storage.model.timer_history import offset_of
 from allsource.storage.model.timers import HISTORY_MAX, KEY_BYTES, POINT_BYTES, Cause
 
 _STAMP = struct.Struct(f">{POINT_BYTES}s{POINT_BYTES}sI")
-_ROW = struct.Struct(f">{KEY_BYTES}s{_STAMP.size}s{KEY_BYTES}s{_STAMP.size}s{KEY_BYTES}s?")
+_STATE = f"{KEY_BYTES + 1}s"
+_ROW = struct.Struct(f">{KEY_BYTES}s{_STAMP.size}s{KEY_BYTES}s{_STAMP.size}s{POINT_BYTES}s{_STATE}{_STATE}")
 _NEVER = bytes(_STAMP.size)
 NO_TIMER = bytes(KEY_BYTES)
+_NO_STATE = bytes(KEY_BYTES + 1)
 
 
 class Action(Enum):
@@ -42,6 +45,16 @@ class Current(NamedTuple):
     is_pending: bool
     has_fired: bool
 
+    @property
+    def exists(self) -> bool:
+        """Whether a cancellation would have an effect."""
+        return self.is_pending or self.has_fired
+
+    @property
+    def state(self) -> bytes:
+        """The digest, and a byte that says whether the timer has fired."""
+        return self.digest + bytes([self.has_fired])
+
 
 class Row(NamedTuple):
     """The last changes that one consumer made to one name. A stamp is a packed `Cause`."""
@@ -53,17 +66,23 @@ class Row(NamedTuple):
     """The digest of the timer that this change has set."""
     cancelled: bytes = _NEVER
     """The stamp of the latest cancellation, even if that found no timer."""
-    displaced: bytes = NO_TIMER
-    """The digest of a timer that gave way to a change which may precede it. It is set again in its turn."""
-    has_displaced_fired: bool = False
+    displaced_for: bytes = bytes(POINT_BYTES)
+    """The newest event of the call that had set the next one."""
+    displaced: bytes = _NO_STATE
+    """The `Current.state` of the latest timer of this consumer that was displaced."""
+    displaced_other: bytes = _NO_STATE
+    """The same for a timer that the row did not know. This consumer may have set it before an import or an
+    upgrade."""
 
     def cancellation(self, cause: Cause, current: Current, *, has_events: bool) -> Action:
         """The action for a cancellation that may be a repetition. `has_events` says that its append has new
         events, besides those that an earlier delivery has stored."""
-        if not (current.is_pending or current.has_fired) or self.is_after(cause, current):
+        if not current.exists or self.is_after(cause, current):
             return Action.MAKE
         if has_events:
             return Action.MAKE if cause.first == cause.last else Action.DIVIDE
+        if not cause.is_in_order:  # only the key of the append can show that it was made
+            return Action.MAKE
         if not _follows(cause, self.cancelled):
             return Action.SKIP if _is_covered(cause, self.cancelled) else Action.DIVIDE
         return Action.SKIP if current.has_fired and self.is_before(cause, current) else Action.MAKE
@@ -72,20 +91,31 @@ class Row(NamedTuple):
         """Whether the consumer has set the current timer, and a change with this cause follows that."""
         return current.digest == self.timer and _follows(cause, self.changed)
 
+    def may_be_after(self, cause: Cause, current: Current) -> bool:
+        """`is_after`, or the consumer has set the current timer since its last cancellation, and that may
+        have been for a later event."""
+        is_undone = cause.is_in_order and self.cancelled == _NEVER and not _precedes(cause, self.changed)
+        return self.is_after(cause, current) or (is_undone and current.digest == self.timer)
+
     def is_before(self, cause: Cause, current: Current) -> bool:
         """Whether the consumer has set the current timer, and a change with this cause may precede that."""
-        return current.digest == self.timer and _is_covered(cause, self.changed)
+        return cause.is_in_order and current.digest == self.timer and _is_covered(cause, self.changed)
 
-    def owes(self, cause: Cause, digest: bytes) -> bool:
-        """Whether this timer was displaced, and its turn has come."""
-        return digest == self.displaced and _follows(cause, self.changed)
+    def owed(self, cause: Cause, digests: Collection[bytes]) -> Current | None:
+        """The displaced timer with one of these digests, as it was then, if its turn may have come."""
+        for state in () if _precedes(cause, self.changed) else (self.displaced, self.displaced_other):
+            if state[:-1] in digests:
+                return Current(state[:-1], not state[-1], bool(state[-1]))
+        return None
 
-    def seen_again(self, cause: Cause, digest: bytes) -> Row:
-        """The row after the repetition of a timer. In a batch that is cut differently, that shows which
-        changes follow the timer."""
+    def seen_again(self, cause: Cause, digests: Collection[bytes], current: Current) -> Row:
+        """The row after the repetition of a timer. If that is the current one, this shows which changes
+        follow it: in a batch that is cut differently, or in a stream that lacks the row."""
+        if not current.exists or current.digest not in digests:
+            return self
         is_cut_again = _STAMP.unpack(self.changed)[:2] != (cause.first, cause.last)
-        if digest == self.timer and is_cut_again and not _follows(cause, self.changed):
-            return self._replace(changed=_stamp_of(cause))
+        if current.digest != self.timer or (is_cut_again and not _follows(cause, self.changed)):
+            return self._replace(changed=_stamp_of(cause), timer=current.digest)
         return self
 
     def after_change(self, cause: Cause, before: Current, digest: bytes = NO_TIMER) -> Row:
@@ -93,17 +123,24 @@ class Row(NamedTuple):
         row = self._replace(changed=_stamp_of(cause), timer=digest)
         if digest == NO_TIMER and not _is_covered(cause, self.cancelled):
             row = row._replace(cancelled=row.changed)
-        if (
-            (before.is_pending or before.has_fired)
-            and self.is_before(cause, before)
-            and digest != self.timer
-        ):
-            return row._replace(displaced=self.timer, has_displaced_fired=before.has_fired)
-        return row.settled() if digest == self.displaced != NO_TIMER else row
+        elif digest != NO_TIMER and not _follows(cause, self.cancelled):  # it must be made again
+            row = row._replace(cancelled=_NEVER)
+        if not before.exists or digest == before.digest:
+            return row
+        if before.digest != self.timer:
+            return row._replace(displaced_other=before.state)
+        if self.is_before(cause, before) and (last := _STAMP.unpack(self.changed)[1]) >= self.displaced_for:
+            return row._replace(displaced=before.state, displaced_for=last)
+        return row
 
-    def settled(self) -> Row:
-        """The row without its displaced timer."""
-        return self._replace(displaced=NO_TIMER, has_displaced_fired=False)
+    def settled(self, owed: Current | None = None) -> Row:
+        """The row without this displaced timer, by default without any."""
+        row = self
+        if owed is None or owed.state == self.displaced:
+            row = row._replace(displaced=_NO_STATE, displaced_for=bytes(POINT_BYTES))
+        if owed is None or owed.state == self.displaced_other:
+            row = row._replace(displaced_other=_NO_STATE)
+        return row
 
 
 def _stamp_of(cause: Cause) -> bytes:
@@ -114,6 +151,12 @@ def _follows(cause: Cause, stamp: bytes) -> bool:
     """Whether the handler makes this change after the other one, however the batches are cut."""
     first, last, step = _STAMP.unpack(stamp)
     return bool(cause.first > last or ((cause.first, cause.last) == (first, last) and cause.step > step))
+
+
+def _precedes(cause: Cause, stamp: bytes) -> bool:
+    """Whether the handler makes this change before the other one, however the batches are cut."""
+    first, last, step = _STAMP.unpack(stamp)
+    return bool(cause.last < first or ((cause.first, cause.last) == (first, last) and cause.step <= step))
 
 
 def _is_covered(cause: Cause, stamp: bytes) -> bool:

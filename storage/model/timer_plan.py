@@ -2,16 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from allsource.storage.model.timer_causes import Action, Current, Row, row_in
-from allsource.storage.model.timer_history import life_in
-from allsource.storage.model.timer_records import StreamTimers, digest_of, key_of, life_of
+from allsource.storage.model.timer_history import Life
+from allsource.storage.model.timer_records import (
+    StreamTimers,
+    digest_of,
+    identity_of,
+    inherited_among,
+    key_of,
+    life_of,
+)
 from allsource.storage.model.timers import Cause, SetTimer
 
 
 class Plan:
     """Collects the names to cancel, the timers to set, and the rows that record both."""
 
-    def __init__(self, timers: StreamTimers, cause: Cause, *, has_events: bool) -> None:
+    def __init__(
+        self, timers: StreamTimers, cause: Cause, new: Collection[SetTimer], *, has_events: bool
+    ) -> None:
+        """`new` has all timers that the append sets in the stream."""
+        self._inherited = set(inherited_among(timers, new))
         self._timers, self._cause, self._has_events = timers, cause, has_events
         self._pending, self._fired = {timer.name for timer in timers.pending}, set(timers.fired)
         self.cancelled: list[str] = []
@@ -20,8 +33,7 @@ class Plan:
 
     def _state(self, name: str) -> tuple[Row, Current]:
         key = key_of(name)
-        digest = digest_of(life_in(self._timers.history, key))
-        current = Current(digest, name in self._pending, key in self._fired)
+        current = Current(identity_of(self._timers, key), name in self._pending, key in self._fired)
         return row_in(self._timers.causes, self._cause, key), current
 
     def set(self, timer: SetTimer, *, cancels: bool) -> None:
@@ -35,16 +47,19 @@ class Plan:
     def repeat(self, timer: SetTimer) -> bool:
         """Take a timer that was set before. Returns whether that changes anything."""
         row, current = self._state(timer.name)
-        digest = digest_of(life_of(timer))
-        if not row.owes(self._cause, digest):
-            if (seen := row.seen_again(self._cause, digest)) != row:
+        life = life_of(timer)
+        digests = [digest_of(life)]
+        if timer.name in self._inherited:  # the history has only its name
+            digests.append(digest_of(Life(life.name_key)))
+        if (owed := row.owed(self._cause, digests)) is None:
+            if (seen := row.seen_again(self._cause, digests, current)) != row:
                 self.rows.append(seen)
             return seen != row
-        if not row.has_displaced_fired:
+        if not owed.has_fired:
             self.new.append(timer)
         elif current.is_pending and current.digest == row.timer:  # the fired timer has replaced this one
             self.cancelled.append(timer.name)
-        self.rows.append(row.after_change(self._cause, current, digest))
+        self.rows.append(row.settled(owed).after_change(self._cause, current, digests[0]))
         return True
 
     def cancel(self, name: str, *, is_known: bool) -> bool:
@@ -62,9 +77,9 @@ class Plan:
         return action is not Action.DIVIDE
 
     def follows_own_timer(self, name: str) -> bool:
-        """Whether the name has a pending timer that the consumer has set before this append."""
+        """Whether the name has a pending timer that the consumer may have set before this append."""
         row, current = self._state(name)
-        return current.is_pending and row.is_after(self._cause, current)
+        return current.is_pending and row.may_be_after(self._cause, current)
 
     @property
     def _may_repeat(self) -> bool:

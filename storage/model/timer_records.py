@@ -74,7 +74,7 @@ _INHERITED = struct.Struct(f">{KEY_BYTES}s16sQ")
 _COPY = struct.Struct(f">16s{KEY_BYTES}sQ")
 """The id of an imported timer's stored event, and the `source` and `cleared` of its import."""
 _OWN_IDS_MAX = 4096
-"""Bounds the work of `_inherited_among`."""
+"""Bounds the work of `inherited_among`."""
 _SPARE_BYTES_MAX = 4 << 20
 _ABRIDGED_BYTES = 32
 """An upper bound for what the fields of an abridged record take besides its digests."""
@@ -137,6 +137,11 @@ def listed(stream: str, timers: Iterable[StoredTimer]) -> list[PendingTimer]:
 
 class TimerLog(Protocol):
     """The part of `decision.DecisionLog` that timers need."""
+
+    @property
+    def timer_bytes(self) -> int:
+        """The bytes of all records that the next two methods have read so far."""
+        ...
 
     def timers(self, stream: str) -> tuple[StreamTimers, Place]:
         """The stream's newest timer record and its place, or an empty record at `NOWHERE`."""
@@ -247,7 +252,7 @@ def life_of(timer: SetTimer) -> Life:
 def was_set(timers: StreamTimers, candidates: Collection[SetTimer], *, is_repetition: bool) -> set[str]:
     """The names of the candidates that the stream remembers, pending or not. In a known
     repetition, a fired timer whose name the history lacks is taken for the same."""
-    fired, names = set(timers.fired if is_repetition else ()), set(_inherited_among(timers, candidates))
+    fired, names = set(timers.fired if is_repetition else ()), set(inherited_among(timers, candidates))
     for timer in candidates:
         new = life_of(timer)
         life = life_in(timers.history, new.name_key)
@@ -258,7 +263,7 @@ def was_set(timers: StreamTimers, candidates: Collection[SetTimer], *, is_repeti
     return names
 
 
-def _inherited_among(timers: StreamTimers, candidates: Collection[SetTimer]) -> Iterator[str]:
+def inherited_among(timers: StreamTimers, candidates: Collection[SetTimer]) -> Iterator[str]:
     """The names of the candidates that are `inherited`. Only the id of the stored event identifies one, and
     that depends on the revision at which it was set. A delay matches any due time."""
     rows = {key: (own_id, due_us) for key, own_id, due_us in _INHERITED.iter_unpack(timers.inherited)}
@@ -520,6 +525,14 @@ def _lives_to_import(timers: StreamTimers, imported: FiredTimers) -> tuple[dict[
         lives[name] = Life(name, event_id, due, NOWHERE, HERE, name in fired)
     rows = [name + digest for name, digest in originals.items()]
     return lives, b"".join(rows[-HISTORY_MAX:])
+
+
+def identity_of(timers: StreamTimers, name_key: bytes) -> bytes:
+    """The `digest_of` the newest timer of a name. An imported copy has that of its original."""
+    life = life_in(timers.history, name_key)
+    at = timer_history.offset_of(timers.originals, name_key, 2 * KEY_BYTES)
+    is_copy = at >= 0 and _is_copy(timers, life)
+    return timers.originals[at + KEY_BYTES : at + 2 * KEY_BYTES] if is_copy else digest_of(life)
 
 
 def _is_copy(timers: StreamTimers, life: Life) -> bool:

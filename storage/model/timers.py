@@ -95,13 +95,18 @@ class CancelTimer(NamedTuple):
 class Cause(NamedTuple):
     """The call of a handler that changes timers. `first` and `last` are the `point_of` its oldest and its
     newest event, and `step` counts its appends. `consumer` identifies the group, and the partition unless
-    the group is ordered. With `is_partial`, the append lacks events that an earlier delivery has stored."""
+    the group is ordered."""
 
     consumer: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
     first: Point
     last: Point
     step: Annotated[int, Meta(ge=0, le=(1 << 32) - 1)]
+    is_in_order: bool = True
+    """Whether the consumer has handled all earlier events. That is unknown with `concurrency`."""
     is_partial: bool = False
+    """Whether the append lacks events that an earlier delivery has stored."""
+    is_stored: bool = False
+    """Whether it only repeats the timers of an append whose events were found stored."""
 
 
 def point_of(timestamp_us: int, partition: int, position: int) -> bytes:

@@ -96,6 +96,8 @@ class _Log:
     unused_ids: set[bytes] = field(default_factory=set)
     """The ids to which `known` does not apply. Only a firing needs to tell them apart."""
     history_id: int = ORIGIN
+    timer_bytes: int = 0
+    """Always 0, because the records were read in advance."""
 
     def history(self) -> int:
         return self.history_id

@@ -21,10 +21,11 @@ from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import DELETION_MARKS, tag_of
 from allsource.storage.model.recent import Recent
+from allsource.storage.model.timer_history import NOWHERE
 from allsource.storage.model.timer_records import StreamTimers, may_hold, stream_mark, timers_in
 from allsource.storage.reading.committed import was_deleted_by
 from allsource.storage.reading.conditions import ConditionSearch
-from allsource.storage.reading.timers import DecodedRecords, record_at, timers_at
+from allsource.storage.reading.timers import DecodedRecords, record_at
 
 HEADS_MAX = 4096
 """Stream heads cached per partition, in each of two generations. The same limit applies to tags,
@@ -55,6 +56,7 @@ class LogView:
         "_timers",
         "_window_start_us",
         "partition",
+        "timer_bytes",
     )
 
     def __init__(
@@ -83,6 +85,8 @@ class LogView:
         self._timers: dict[str, tuple[bytes, Place]] = {}
         """The timer records that storage does not have yet, by their marks."""
         self._decoded = DecodedRecords(indexes, partition)
+        self.timer_bytes = 0
+        """See `timer_records.TimerLog.timer_bytes`."""
         self._is_ahead = False
         """Whether the view holds state that storage does not have yet."""
 
@@ -103,17 +107,21 @@ class LogView:
 
     def timers(self, stream: str) -> tuple[StreamTimers, Place]:
         """See `timer_records.TimerLog.timers`."""
-        unwritten = self._timers.get(stream_mark(stream)) if self._timers else None
-        if unwritten is None:
-            return timers_at(self._indexes, self.partition, stream, decoded=self._decoded)
-        return timers_in(unwritten[0]), unwritten[1]
+        found = self._timer_record(stream)
+        return (StreamTimers(stream), NOWHERE) if found is None else (timers_in(found[0]), found[1])
 
     def may_have_timers(self, stream: str, names: Sequence[str]) -> bool:
         """See `timer_records.TimerLog.may_have_timers`."""
+        found = self._timer_record(stream)
+        return found is not None and may_hold(found[0], names)
+
+    def _timer_record(self, stream: str) -> tuple[bytes, Place] | None:
         found = self._timers.get(stream_mark(stream)) if self._timers else None
         if found is None:
             found = record_at(self._indexes, self.partition, stream, decoded=self._decoded)
-        return found is not None and may_hold(found[0], names)
+        if found is not None:
+            self.timer_bytes += len(found[0])
+        return found
 
     def tag(self, tag: str) -> tuple[int, int]:
         """`(newest number, index of the entry that holds it)`, or zeros if the tag has no events."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import AppendRequest
-from allsource.storage.model.errors import EventIdConflict, UpgradeRequired
+from allsource.storage.model.errors import EventIdConflict, NotFound, UpgradeRequired
 from allsource.storage.model.events import Event
-from allsource.storage.model.timed_append import BATCH_OVERLAPS
+from allsource.storage.model.timer_changes import BATCH_OVERLAPS
 from allsource.storage.model.timer_records import key_of
 from allsource.storage.model.timers import Cause, point_of
 
@@ -18,11 +19,24 @@ Send = Callable[[AppendRequest], Awaitable[AppendResult]]
 
 class HandlerCall:
     """One call of a group's handler. It covers the appends inside its `with` block, also those of other
-    tasks. `partition` is None if the handler gets the events of all partitions in one order."""
+    tasks. `partition` is None if the handler gets the events of all partitions in one order. `is_in_order`
+    is that of `Cause`."""
 
-    __slots__ = ("_consumer", "_events", "_span", "_steps", "_token", "is_running", "must_divide")
+    __slots__ = (
+        "_consumer",
+        "_events",
+        "_is_in_order",
+        "_span",
+        "_steps",
+        "_token",
+        "is_running",
+        "must_divide",
+    )
 
-    def __init__(self, group: str, partition: int | None, events: Sequence[Event]) -> None:
+    def __init__(
+        self, group: str, partition: int | None, events: Sequence[Event], is_in_order: bool = True
+    ) -> None:
+        self._is_in_order = is_in_order
         self._consumer, self._events = (group, partition), events
         self._span: tuple[bytes, bytes, bytes] | None = None
         self._steps = 0
@@ -44,7 +58,7 @@ class HandlerCall:
             points = [point_of(each.timestamp_us, each.partition, each.position) for each in self._events]
             self._span = key_of(*self._consumer), min(points), max(points)
         self._steps += 1
-        return Cause(*self._span, self._steps)
+        return Cause(*self._span, self._steps, self._is_in_order)
 
 
 _CALL: ContextVar[HandlerCall | None] = ContextVar("allsource.handler_call", default=None)
@@ -57,18 +71,22 @@ def has_cause(request: AppendRequest) -> bool:
     return (call := _CALL.get()) is not None and call.is_running
 
 
-def with_cause(request: AppendRequest, send: Send) -> Send:
-    """`send`, which adds the cause of `request` to the appends that it becomes."""
-    if (call := _CALL.get()) is None or not has_cause(request):
-        return send
-    cause, count = call.next_cause(), _event_count(request)
+async def with_cause(
+    request: AppendRequest, send: Send, append: Callable[[Send], Awaitable[AppendResult]]
+) -> AppendResult:
+    """Run `append`, which sends a request that `has_cause` in one or more appends, and add the cause to
+    those. If events were found stored, the node has ignored their timers, so it is then told of them."""
+    call = _CALL.get()
+    assert call is not None
+    cause, count, was_stored = call.next_cause(), _event_count(request), False
 
     async def send_with_cause(some: AppendRequest) -> AppendResult:
+        nonlocal was_stored
+        is_partial = _event_count(some) < count
+        was_stored |= is_partial
         if some.timers or some.cancelled_timers:
             try:
-                return await send(
-                    some._replace(cause=cause._replace(is_partial=_event_count(some) < count))
-                )
+                return await send(some._replace(cause=cause._replace(is_partial=is_partial)))
             except EventIdConflict as conflict:
                 call.must_divide |= conflict.details.get("reason") == BATCH_OVERLAPS
                 raise
@@ -76,7 +94,11 @@ def with_cause(request: AppendRequest, send: Send) -> Send:
                 pass
         return await send(some)
 
-    return send_with_cause
+    result = await append(send_with_cause)
+    if request.timers and request.parts and (was_stored or result.duplicate):
+        with suppress(NotFound, UpgradeRequired):
+            await send(AppendRequest((), timers=request.timers, cause=cause._replace(is_stored=True)))
+    return result
 
 
 def _event_count(request: AppendRequest) -> int:

@@ -51,8 +51,12 @@ def _is_of_batch(request: AppendRequest) -> bool:
 
 def append_output(request: AppendRequest, send: Send, *, compress: bool) -> Awaitable[AppendResult]:
     """Send an append of a handler, so that a redelivery does not repeat it."""
-    send = with_cause(request, send)
-    return _append_each_once(request, send, compress=compress) if _is_of_batch(request) else send(request)
+
+    def append(send: Send) -> Awaitable[AppendResult]:
+        return _append_each_once(request, send, compress=compress) if is_of_batch else send(request)
+
+    is_of_batch = _is_of_batch(request)
+    return with_cause(request, send, append) if has_cause(request) else append(send)
 
 
 async def _append_each_once(request: AppendRequest, send: Send, *, compress: bool) -> AppendResult:

@@ -292,6 +292,18 @@ class TimerContract:
         assert (await names(api, appends[7].stream), await names(api, order)) == ([], ["new"])
         await api.append_many([StreamAppend(each.stream, [], cancel_timers=["t"]) for each in appends])
 
+    async def test_a_cancellation_reaches_streams_with_megabytes_of_timers(
+        self, api: Any, order: str
+    ) -> None:
+        streams = [f"{order}{n}" for n in range(24)]
+        for stream in streams:
+            await api.append(stream, [], timers=[timer("large", data="x" * 200_000)])
+        await api.append(streams[-2], [], timers=[timer("t")])
+        await api.append_many([StreamAppend(stream, [], cancel_timers=["t"]) for stream in streams])
+        assert await names(api, streams[-2]) == ["large"]
+        for stream in streams:
+            await api.append(stream, [], cancel_timers=["large"])
+
     async def test_merged_batches_make_only_the_missing_changes(self, api: Any, order: str) -> None:
         first, second = event(), event()
         with batch_handler():

@@ -10,9 +10,10 @@ import pytest
 from allsource.config.schema import Limits
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model import deletions
+from allsource.storage.model import deletions, timer_scan
 from allsource.storage.model.append import AppendRequest, append_part, check_append, deletion_request
-from allsource.storage.model.decision import decide
+from allsource.storage.model.conditions import Unfinished
+from allsource.storage.model.decision import DuplicateIds, decide
 from allsource.storage.model.entry import EVENTS, Append, Mark, NewAppend, make_entry
 from allsource.storage.model.errors import Overloaded
 from allsource.storage.model.events import NewEvent
@@ -20,9 +21,10 @@ from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.partition import TIMER_MARKS, partition_of
 from allsource.storage.model.scavenge import Scavenge
 from allsource.storage.model.timed_append import with_timers
-from allsource.storage.model.timer_records import stream_mark
+from allsource.storage.model.timer_records import stream_mark, timers_in
 from allsource.storage.model.timers import Firing, Timer, cancellations_of, timers_of
 from allsource.storage.model.times import as_datetime
+from allsource.storage.reading import log_view
 from allsource.storage.reading import timers as reading
 from allsource.storage.reading.log_view import LogView
 from allsource.storage.reading.timers import (
@@ -268,10 +270,42 @@ class TimerLogContract:
         del writer.pending[STREAMS[1], "t"]
         parts = (append_part(STREAMS[0], [NewEvent.json("T")], "any"),)
         request = AppendRequest(parts, cancelled_timers=tuple(cancelled))
-        with mock.patch.object(reading, "timers_in", wraps=reading.timers_in) as decode:
+        with mock.patch.object(log_view, "timers_in", wraps=timers_in) as decode:
             assert writer.write(request)
         assert decode.call_count == 1
         assert listed(storage, TimersAsOf(writer.last)) == writer.pending
+
+    @pytest.mark.parametrize("kind", ["cancellation", "retry", "retry with events"])
+    def test_large_records_are_examined_in_steps(self, storage, kind, monkeypatch):
+        monkeypatch.setattr(timer_scan, "STEP_BYTES", 1000)
+        writer, large = TimerWriter(storage), NewEvent.json("Due", "x" * 5000)
+        each = [writer.setting(stream, "t", 999, events=kind == "retry with events") for stream in STREAMS]
+        parts, timers = sum((one.parts for one in each), ()), sum((one.timers for one in each), ())
+        if kind == "cancellation":
+            cancelled = tuple(one for stream in STREAMS for one in cancellations_of(stream, ["t"]))
+            request = AppendRequest((), cancelled_timers=cancelled)
+        else:
+            request = AppendRequest(parts, timers=timers)
+            assert writer.write(request)
+        for stream in STREAMS:
+            timers = timers_of(stream, [Timer("large", as_datetime(999), large)])
+            assert writer.write(AppendRequest((), timers=tuple(timers)))
+        scan, steps, decision = timer_scan.TimerScan(), 0, Unfinished(0)
+        while isinstance(decision, Unfinished):
+            if (steps := steps + 1) == 3 and kind == "cancellation":  # this stream was examined already
+                assert writer.write(writer.setting(sorted(STREAMS)[1], "t", 999))
+            log = LogView(storage, P, lambda: 0, lambda _: ())
+            first = decide(request, check_append(request, LIMITS), log)
+            decision = with_timers(request, first, log, writer.now_us, scan=scan)
+            assert log.timer_bytes < 5500 * (2.5 if isinstance(decision, Unfinished) else 5.5)
+        if kind == "cancellation":
+            records = [timers_in(record.content) for record in decision.append.timers]
+            assert [(each.stream, len(each.pending)) for each in records] == [
+                (min(STREAMS), 1),
+                (sorted(STREAMS)[1], 1),
+            ]
+        else:
+            assert isinstance(decision, DuplicateIds)
 
     def test_an_append_that_changes_too_many_bytes_stops_early(self, storage):
         writer, large = TimerWriter(storage), NewEvent.json("Due", "x" * 200_000)
@@ -279,6 +313,6 @@ class TimerLogContract:
             timers = timers_of(stream, [Timer("large", as_datetime(999), large)])
             assert writer.write(AppendRequest((), timers=tuple(timers)))
         timers = [each for stream in STREAMS for each in writer.setting(stream, "t", 999).timers]
-        with mock.patch.object(reading, "timers_in", wraps=reading.timers_in) as decode:
+        with mock.patch.object(log_view, "timers_in", wraps=timers_in) as decode:
             assert not writer.write(AppendRequest((), timers=tuple(timers)))
         assert decode.call_count < len(STREAMS)

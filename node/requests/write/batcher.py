@@ -50,6 +50,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.partition import DELETIONS, DOT_SEGMENTS, dot_segment_refused
 from allsource.storage.model.timed_append import with_timers
+from allsource.storage.model.timer_scan import TimerScan
 from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.log_view import LogView
@@ -278,13 +279,13 @@ class Batcher:
         except Exception as error:
             self._refuse_unchecked(context, error)
             return
+        scan: TimerScan | None = None
         try:
             decision = decide(request, checked, backlog.view, True, context.checked_to)
             if may_change_timers(request):
-                now_us = self._start_of_delays(backlog, request)
-                decision = with_timers(
-                    request, decision, backlog.view, now_us, self._limits.append_bytes_max
-                )
+                scan, context.timer_scan = context.timer_scan or TimerScan(), None
+                now_us, room = self._start_of_delays(backlog, request), self._limits.append_bytes_max
+                decision = with_timers(request, decision, backlog.view, now_us, room, scan)
             if (
                 type(decision) is NewAppend
                 and context.user
@@ -322,7 +323,7 @@ class Batcher:
             # A new leader could put other events at the numbers that were examined, unless they commit.
             context.checked = checked
             if self._is_proposed(backlog, backlog.index):
-                step = _ConditionStep(self, context, decision.checked_to)
+                step = _SearchStep(self, context, max(context.checked_to, decision.checked_to), scan)
                 self._driver.read(partition, step, replica.next_index(partition) - 1)
             else:
                 self._retry(context)
@@ -524,14 +525,16 @@ class Batcher:
         else:
             self._retry(context)
 
-    def step_confirmed(self, context: RequestContext, checked_to: int, *, ok: bool) -> None:
-        """Handle the result of the read barrier for a step of a condition's search, and queue the next."""
+    def step_confirmed(
+        self, context: RequestContext, checked_to: int, scan: TimerScan | None, *, ok: bool
+    ) -> None:
+        """Handle the result of the read barrier for a step of a search, and queue the next."""
         if not ok:
             self._retry(context)
         elif 2 * self._now_us() > context.started_us + context.deadline_us:
             self._responder.refuse(context, _too_far_behind(checked_to))
         elif context.reply is not None:
-            context.checked_to = checked_to
+            context.checked_to, context.timer_scan = checked_to, scan
             self.submit(context)
 
 
@@ -566,6 +569,11 @@ def _too_late(context: RequestContext, wait_us: int) -> QueueFull:
 
 
 def _too_far_behind(checked_to: int) -> Overloaded:
+    if not checked_to:
+        return Overloaded(
+            "the timers of the append's streams were not examined in half of its timeout; nothing was"
+            " written. Split the append, or raise the timeout"
+        )
     return Overloaded(
         f"the condition was checked only up to event {checked_to} in half of the append's timeout; nothing"
         " was written. Pass the last_number of a read as its after, give each Match a label, or raise the"
@@ -574,19 +582,22 @@ def _too_far_behind(checked_to: int) -> Overloaded:
     )
 
 
-class _ConditionStep:
-    """A step of a condition's search that is waiting for its read barrier (see `reads.Barrier`)."""
+class _SearchStep:
+    """A step of a search, for a condition or in timer records, that waits for its `reads.Barrier`."""
 
-    __slots__ = ("_batcher", "_checked_to", "_context")
+    __slots__ = ("_batcher", "_checked_to", "_context", "_scan")
 
-    def __init__(self, batcher: Batcher, context: RequestContext, checked_to: int) -> None:
+    def __init__(
+        self, batcher: Batcher, context: RequestContext, checked_to: int, scan: TimerScan | None
+    ) -> None:
+        self._scan = scan
         self._batcher = batcher
         self._context = context
         self._checked_to = checked_to
 
     def confirmed(self, index: int, *, ok: bool) -> None:
         """Receive the barrier's result. `index` is not used."""
-        self._batcher.step_confirmed(self._context, self._checked_to, ok=ok)
+        self._batcher.step_confirmed(self._context, self._checked_to, self._scan, ok=ok)
 
 
 class _Rejection:

@@ -415,12 +415,13 @@ class Consumer(Generic[_H]):
     @property
     def _handle(self) -> Handle:
         """The handler, adapted to take a list of events."""
-        handler, is_ordered = self.handler, self._options.ordered
+        handler, options = self.handler, self._options
 
         def call_of(events: list[Event], context: Context) -> HandlerCall:
-            """A parked event is handled out of order, so its replay is not compared with other calls."""
-            replay = f"/{context.position}" if type(context) is ReplayContext else ""
-            return HandlerCall(context.group + replay, None if is_ordered else context.partition, events)
+            is_in_order = options.concurrency == 1 and type(context) is not ReplayContext
+            return HandlerCall(
+                context.group, None if options.ordered else context.partition, events, is_in_order
+            )
 
         async def batch(events: list[Event], context: Context) -> None:
             with batch_handler(), call_of(events, context) as call:

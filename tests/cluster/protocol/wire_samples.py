@@ -189,7 +189,7 @@ REQUESTS: list[Request] = [
     ),
     AppendRequest((), repeated_timers=(("order-1", "payment"),)),
     ReadTimers(3, at_position=9, fired_after=0),
-    AppendRequest((), cause=Cause(b"consumer", point_of(7, 1, 2), point_of(8, 1, 5), 3, True)),
+    AppendRequest((), cause=Cause(b"consumer", point_of(7, 1, 2), point_of(8, 1, 5), 3, False, True, True)),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)

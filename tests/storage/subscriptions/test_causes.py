@@ -12,6 +12,7 @@ from uuid import UUID, uuid4, uuid5
 
 import pytest
 
+from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.append import AppendRequest, append_part
 from allsource.storage.model.errors import EventIdConflict, TimerFired
 from allsource.storage.model.events import Event, NewEvent
@@ -38,11 +39,13 @@ class Handler:
         self.stream = f"order-{next(STREAMS)}"
         self.appends_left = -1
         self.too_late = set()
+        self.group, self.is_in_order = "g", True
 
     async def deliver(self, batches):
         for events in batches:
             marker = batch_handler() if self.is_batch else nullcontext()
-            with marker, HandlerCall("g", 0, events) as call, suppress(EventIdConflict):
+            call = HandlerCall(self.group, 0, events, self.is_in_order)
+            with marker, call, suppress(EventIdConflict):
                 for some in [events] if self.nets else [[each] for each in events]:
                     await self.handle(some)
                 continue
@@ -187,6 +190,65 @@ async def test_a_fired_timer_is_not_set_again_and_rejects_only_later_cancellatio
             assert all(position > fired for position in handler.too_late), describe(first, second)
         else:
             assert handler.too_late == closing, describe(first, second)
+
+
+@pytest.mark.parametrize("outputs", ["", OPEN], ids="[{}]".format)
+@pytest.mark.parametrize("is_batch", [False, True], ids=["single", "batch"])
+@pytest.mark.parametrize("is_in_order", [False, True], ids=["concurrent", "in order"])
+async def test_a_consumer_without_rows_ends_with_the_same_timer(store, is_in_order, is_batch, outputs):
+    """As after an import, an upgrade, or a change to an ordered group."""
+    for types, length in product(product((OPEN, CLOSE), repeat=4), range(1, 5)):
+        handler = Handler(store, outputs, is_batch=is_batch)
+        handler.is_in_order, singly = is_in_order, [[each] for each in events_of(types)]
+        await handler.deliver(singly[:length])
+        handler.group = "other"
+        await handler.deliver(singly + singly)
+        assert await handler.pending() == pending_after(events_of(types)), (types, length)
+
+
+async def test_a_batch_may_be_divided_retried_and_joined_again(store):
+    for types in product((OPEN, CLOSE), repeat=3):
+        events = events_of(types)
+        for cut, last in product(cuts_of(events), cuts_of(events)):
+            for done in range(1, len(cut) + 1):
+                handler = Handler(store, "", nets=True)
+                await handler.deliver([events, *cut[:done], cut[done - 1], *last, last[-1]])
+                assert await handler.pending() == pending_after(events), (describe(cut[:done], last), done)
+
+
+async def test_a_cancellation_out_of_order_is_made_once(store):
+    """As with `concurrency`, or in the replay of a parked event."""
+    handler, (first, second, third) = Handler(store, "", is_batch=False), events_of(CLOSE * 3)
+
+    async def set_and_deliver(event, *, fires=False):
+        await store.append(handler.stream, [], timers=[Timer("t", timedelta(1), NewEvent.json("Due", 99))])
+        if fires:
+            await handler.fire()
+        await handler.deliver([[event]])
+        return await handler.pending()
+
+    await handler.deliver([[third]])
+    handler.is_in_order = False
+    assert await set_and_deliver(second) == []
+    assert await set_and_deliver(second) == await set_and_deliver(third) == [99]
+    await set_and_deliver(first, fires=True)
+    assert handler.too_late == {first.position}
+
+
+async def test_a_cancellation_that_finds_no_timer_needs_no_room(store):
+    streams, large = (
+        [f"{{a}}{n}" for n in range(3)],
+        Timer("large", timedelta(1), NewEvent.json("D", "x" * 200_000)),
+    )
+    for stream in streams:
+        await store.append(stream, [], timers=[large])
+    cancellations = [StreamAppend(stream, [], cancel_timers=["t"]) for stream in [*streams, "{a}9"]]
+    with HandlerCall("g", 0, events_of(CLOSE)):
+        await store.append_many(cancellations)
+    await store.append("{a}9", [], timers=[large._replace(name="t")])
+    with HandlerCall("g", 0, events_of(CLOSE)):
+        await store.append("{a}9", [], cancel_timers=["t"])
+    assert [each.name for each in await store.timers("{a}9")] == ["t"]
 
 
 async def test_a_task_that_outlives_its_call_is_another_writer(store):

@@ -1,0 +1,158 @@
+"""What an append asks of the timers of one stream, and what that does to the stream's record."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from allsource.storage.model import timer_causes, timer_records
+from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.chunks import unpack_chunks
+from allsource.storage.model.entry import Place
+from allsource.storage.model.errors import EventIdConflict, Rejected
+from allsource.storage.model.timer_history import Life, life_in
+from allsource.storage.model.timer_plan import Plan
+from allsource.storage.model.timer_records import NOWHERE, StoredTimer, StreamTimers, TimerLog, key_of
+from allsource.storage.model.timers import Cause, FiredTimers, SetTimer
+
+BATCH_OVERLAPS = "batch_overlaps"
+"""The `reason` of a conflict whose cancellation may belong to the events of an earlier, shorter batch."""
+
+
+@dataclass(slots=True)
+class Asked:
+    """What a request asks for in one stream. The timers are listed by name."""
+
+    cause: Cause | None
+    has_events: bool
+    """A request with events has `repeated` timers only if some of its original events were stored."""
+    is_known: bool
+    """Whether the stream remembers the whole request."""
+    cancelled: list[str] = field(default_factory=list)
+    new: dict[str, SetTimer] = field(default_factory=dict)
+    repeated: dict[str, SetTimer] = field(default_factory=dict)
+    imported: FiredTimers | None = None
+
+    def is_idle(self, stream: str, log: TimerLog) -> bool:
+        """Whether it surely changes nothing, so that the stream's record need not be decoded."""
+        return not (self.new or self.imported or log.may_have_timers(stream, self.cancelled))
+
+    def import_keys(self) -> dict[str, bytes]:
+        """The digests of what an import stores: its timers by name, or else the state of the ended ones."""
+        keys = {name: timer_records.import_key(timer) for name, timer in self.new.items()}
+        return keys or {"": key_of(self.imported)}
+
+    def applied(self, timers: StreamTimers, now_us: int) -> StreamTimers | Rejected:
+        made = {*self.new, *self.cancelled} if self.is_known else set()
+        if self.imported is not None:
+            keys = self.import_keys()
+            made = {name for name in self.new if keys[name] in timers.imported}
+            timers = timer_records.remembering_import(timers, keys.values())
+            timers = timer_records.with_copies(timers, self.new.values(), self.imported)
+            if not self.new:
+                timers = timer_records.with_imported(timers, self.imported)
+        if self.repeated:
+            made |= timer_records.was_set(timers, self.repeated.values(), is_repetition=self.has_events)
+        cancelled = [name for name in self.cancelled if name not in made]
+        new = [timer for name, timer in self.new.items() if name not in made]
+        if self.cause is not None:
+            if isinstance(plan := self._plan(self.cause, timers, made), Rejected):
+                return plan
+            cancelled, new = plan.cancelled, plan.new
+            timers = replace(timers, causes=timer_causes.with_rows(timers.causes, plan.rows))
+        after = timer_records.cancelled(timers, dict.fromkeys(cancelled))
+        return (
+            timer_records.with_set(after, new, now_us) if new and not isinstance(after, Rejected) else after
+        )
+
+    def _plan(self, cause: Cause, timers: StreamTimers, made: set[str]) -> Plan | Rejected:
+        plan = Plan(timers, cause, self.new.values(), has_events=self.has_events)
+        cancelled = dict.fromkeys(self.cancelled)
+        for name, timer in self.new.items():
+            if name in made:
+                plan.repeat(timer)
+            else:
+                plan.set(timer, cancels=name in cancelled)
+        for name in cancelled:
+            if name not in self.new and not plan.cancel(name, is_known=name in made):
+                return EventIdConflict(
+                    f"a shorter batch may have cancelled timer {name!r} of stream {timers.stream!r}. Let"
+                    " this error leave the handler, which then gets the events one at a time",
+                    stream=timers.stream,
+                    reason=BATCH_OVERLAPS,
+                )
+        return plan
+
+    def is_behind(self, timers: StreamTimers) -> bool:
+        """Whether a request that `is_known` still changes a timer or a row, because of its cause."""
+        if self.cause is None:
+            return False
+        plan = Plan(timers, self.cause, self.new.values(), has_events=False)
+        names = [name for name in self.cancelled if name not in self.new]
+        return any(map(plan.repeat, self.new.values())) or any(map(plan.follows_own_timer, names))
+
+    def moved_back(self, timers: StreamTimers, later: int, digests_max: int) -> str:
+        """The name of a timer that has been moved with the same event since this request, if any. The
+        stream remembers `later` requests after it. This computes about `digests_max` digests at most."""
+        pending = {timer.name: timer for timer in timers.pending}
+        for name, timer in self.new.items():
+            if name not in pending or digests_max < 0:
+                continue
+            now, life = pending[name], life_in(timers.history, key_of(name))
+            if life[:3] == timer_records.life_of(timer)[:3] and now.labels == timer.labels:
+                continue
+            revisions = timer_records.revisions_that_moved(timers, now, timer, later)
+            digests_max -= len(revisions)
+            if timer_records.has_event_of(now, timer, revisions):
+                return name
+        return ""
+
+    def unmade(self, timers: StreamTimers, original: Place) -> Iterator[str]:
+        """The names that the append at `original` did not change like this, nor any later one."""
+        fired = set(timers.fired)
+        pending = {timer.name: timer for timer in timers.pending}
+        for name in {*self.cancelled, *self.new}:
+            key = key_of(name)
+            life = life_in(timers.history, key)
+            changed_at = life.set_at if life.has_fired else max(life.set_at, life.ended_at)
+            if changed_at == NOWHERE:
+                changed_at = timers.history_after
+            if name not in self.new:
+                is_made = name not in pending and key not in fired
+            elif name in self.repeated:  # an append before `original` may have set it
+                is_made = name not in pending or not _differs(self.new[name], pending[name], life)
+            else:
+                is_made = changed_at == original and (name in pending or life.has_fired or key in fired)
+            if changed_at <= original and not is_made:
+                yield name
+
+
+def _differs(timer: SetTimer, pending: StoredTimer, life: Life) -> bool:
+    """Whether they differ in more than the id of the event."""
+    if timer.is_delay:
+        is_moved = life.due_key not in (b"", timer_records.life_of(timer).due_key)
+    else:
+        is_moved = timer.due_us != pending.due_us
+    return is_moved or (unpack_chunks(timer.chunks)[0][1:], timer.labels) != (
+        pending.event[1:],
+        pending.labels,
+    )
+
+
+def asked_in(request: AppendRequest, *, is_known: bool = False) -> dict[str, Asked]:
+    """By stream, in the order of `timed_streams`."""
+    asked = {
+        stream: Asked(request.cause, bool(request.parts), is_known) for stream in request.timer_streams()
+    }
+    repeated = set(request.repeated_timers)
+    for stream, name, _ in request.cancelled_timers:
+        asked[stream].cancelled.append(name)
+    for timer in request.timers:
+        asked[timer.stream].new[timer.name] = timer
+        if timer[:2] in repeated:
+            asked[timer.stream].repeated[timer.name] = timer
+    if request.fired_timers is not None:
+        asked[request.fired_timers.stream].imported = request.fired_timers
+    return asked

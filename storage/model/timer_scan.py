@@ -1,0 +1,47 @@
+"""Examines the timer records of many streams in steps, because each can have a quarter of a megabyte."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
+
+from allsource.storage.model.log import MarkAt
+from allsource.storage.model.timer_records import TimerLog, stream_mark
+
+STEP_BYTES = 512 << 10
+"""A step ends after it has read this much of the records."""
+
+_Found = TypeVar("_Found")
+
+
+class StepEnds(Exception):
+    """The decision must be repeated with the same `TimerScan`, after other work has had its turn."""
+
+
+class TimerScan:
+    """What the earlier steps of one append's decision have found. It must not outlive a change of leader,
+    who may put other records at the same places."""
+
+    def __init__(self) -> None:
+        self._found: dict[tuple[object, str], tuple[MarkAt | None, Any]] = {}
+
+    def examine(
+        self, question: object, streams: Iterable[str], log: TimerLog, answer: Callable[[str], _Found]
+    ) -> dict[str, _Found]:
+        """The `answer` for each stream, which must depend only on the `question` and the stream's record.
+        An earlier step's answer is used if that record is still the newest. Raises `StepEnds`."""
+        every, end = list(streams), log.timer_bytes + STEP_BYTES
+        new: dict[str, _Found] = {}
+        for stream in every:
+            if (question, stream) in self._found:
+                continue
+            if log.timer_bytes > end:
+                for name, found in new.items():
+                    self._found[question, name] = log.mark(stream_mark(name)), found
+                raise StepEnds
+            new[stream] = answer(stream)
+        for stream in every:
+            if stream not in new:
+                mark, found = self._found[question, stream]
+                new[stream] = found if mark == log.mark(stream_mark(stream)) else answer(stream)
+        return {stream: new[stream] for stream in every}
