@@ -135,7 +135,7 @@ class BatchRoutes(ServiceRoutes):
         timeout_ms = query.timeout_ms(self.limits)
         body = await read_body(request, body_bytes_max(self.limits))
         context = connection_context_of(request)
-        appends = await context.work(len(body.data), partial(_appends_in, body))
+        appends = await context.work(len(body.data) // 2, partial(_appends_in, body))
         await _Batch(self, request, body, timeout_ms).run(_first_in_line(appends, is_ordered=is_ordered))
         await context.turn(len(appends) * _APPEND_EFFORT // 4)
         outcomes = [append.outcome for append in appends if append.outcome is not None]
@@ -160,7 +160,8 @@ class _Append:
 
 
 def _appends_in(body: Body) -> list[_Append]:
-    """Split a body. What is wrong within a `stream` or an `append` is left for that append's turn."""
+    """Split a body, which takes less than half as long as parsing it. What is wrong within a `stream` or an
+    `append` is left for that append's turn."""
     if body.is_msgpack:
         items = msgpack_bodies.batch(body.data, APPENDS_MAX)
         appends = [_Append(item["stream"], item["append"]) for item in items]

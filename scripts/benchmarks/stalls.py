@@ -287,6 +287,11 @@ def batch_requests(http: Http, limits: Limits) -> Iterator[Request]:
     yield "HTTP batch: 500 events in each", batch(most[:50], {"events": [small] * 500})
     yield "HTTP batch: most events in each", batch(most[:3], {"events": [small] * limits.append_events_max})
     yield "HTTP batch: 50 timers in each", batch(most[:100], {"timers": timers})
+    labelled = {"events": [small], "labels": list(map(str, range(_LABELS)))}
+    yield "HTTP batch: most labels in each", batch(most[:300], labelled)
+    query = [{"labels": [f"q{item}"]} for item in range(_ITEMS)]
+    tagged = [f"{{b}}-batch-{number}" for number in range(200)]
+    yield "HTTP batch: a condition in each", batch(tagged, {"events": [small], "fail_if": {"query": query}})
 
 
 def requests(client: Client, http: Http, limits: Limits) -> Iterator[Request]:
