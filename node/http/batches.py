@@ -47,9 +47,9 @@ from allsource.storage.model.partition import check_stream_id
 
 APPENDS_MAX = 1000
 
-_APPEND_EFFORT = 512
+_APPEND_EFFORT = 256
 """What an append costs besides its body, as the number of body bytes that take as long to parse."""
-_BYTE_EFFORT = 3
+_BYTE_EFFORT = 2
 """The same for each byte of its body, which is decided in the same loop iteration as it is parsed."""
 _NAME_BYTES_MAX = 1024
 """The size limit of a stream id as written. A character may be a six-byte escape."""
@@ -137,7 +137,7 @@ class BatchRoutes(ServiceRoutes):
         context = connection_context_of(request)
         appends = await context.work(len(body.data) // 2, partial(_appends_in, body))
         await _Batch(self, request, body, timeout_ms).run(_first_in_line(appends, is_ordered=is_ordered))
-        await context.turn(len(appends) * _APPEND_EFFORT // 4)
+        await context.turn(len(appends) * _APPEND_EFFORT // 2)
         outcomes = [append.outcome for append in appends if append.outcome is not None]
         assert len(outcomes) == len(appends)
         for outcome in outcomes:
