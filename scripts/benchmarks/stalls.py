@@ -173,6 +173,22 @@ def handler_requests(client: Client) -> Iterator[Request]:
     yield "timers: cancel on most streams in a handler", partial(handle, 2, parts)
 
 
+def crowded_requests(client: Client) -> Iterator[Request]:
+    """Appends that change nothing, in streams with many other timers."""
+    own, *others = [Timer(f"t{n}", timedelta(days=1), event) for n, event in enumerate(events(201))]
+    parts = [StreamAppend(stream, [], timers=[own]) for stream in streams("i")]
+
+    async def fill() -> None:
+        await client.append_many(parts)
+        for part in parts:
+            await client.append(part.stream, [], timers=others)
+
+    yield "timers: 200 on each of most streams", fill
+    yield "timers: retry an append to those", partial(client.append_many, parts)
+    absent = [StreamAppend(part.stream, [], cancel_timers=["absent"]) for part in parts]
+    yield "timers: cancel an absent name in those", partial(client.append_many, absent)
+
+
 def firing_requests(client: Client) -> Iterator[Request]:
     async def fire(parts: list[StreamAppend], tag: str) -> None:
         await client.append_many(parts)
@@ -306,6 +322,7 @@ def requests(client: Client, http: Http, limits: Limits) -> Iterator[Request]:
     yield from group_requests(client, http)
     yield from administration_requests(client, http)
     yield from batch_requests(http, limits)
+    yield from crowded_requests(client)
 
 
 def longest_wait_ms(node: NodeSettings, pid: int, is_done: threading.Event) -> float:

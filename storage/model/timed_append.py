@@ -100,26 +100,29 @@ class _Changes:
 
     def decide(self, decision: Decision) -> Decision:
         request = self.request
-        key = b"" if request.parts else _key_of(request)
+        key = b"" if request.parts else self.scan.once("key", lambda: _key_of(request))
         if key and (repeated := self._repetition(key)) is not None:
             return repeated
         if key and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
             return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
         if isinstance(decision, DuplicateIds):
             return self._unmade(decision.place) or decision
-        return self._changing(asked_in(request), decision, key) if type(decision) is NewAppend else decision
+        return self._changing(self._asked(), decision, key) if type(decision) is NewAppend else decision
+
+    def _asked(self, *, is_known: bool = False) -> dict[str, Asked]:
+        return self.scan.once(f"asked {is_known}", lambda: asked_in(self.request, is_known=is_known))
 
     def _repetition(self, key: bytes) -> Decision | None:
         """The decision for a request without events, if it repeats an earlier one."""
         request, log = self.request, self.log
         if (place := _place_of_import(request, log)) is not None:
             return DuplicateIds(place)
-        first = timed_streams(request)[0]
+        first = self.scan.once("first", lambda: timed_streams(request)[0])
         timers, place = log.timers(first)
         is_stored = request.cause is not None and request.cause.is_stored
         if not is_stored and key not in timers.requests:
             return None
-        every = asked_in(request, is_known=True)
+        every = self._asked(is_known=True)
         later = 0 if is_stored else timers.requests[::-1].index(key)
 
         def examine(stream: str) -> tuple[bool, str]:
@@ -181,7 +184,7 @@ class _Changes:
     def _unmade(self, original: Place) -> ExpectationFailed | None:
         """The conflict of a request whose events are stored at `original`, if that append lacked some of
         its changes, and no later one has overridden them."""
-        log, every = self.log, asked_in(self.request)
+        log, every = self.log, self._asked()
 
         def names_in(stream: str) -> list[str]:
             asked = every[stream]

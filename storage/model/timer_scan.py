@@ -24,6 +24,14 @@ class TimerScan:
 
     def __init__(self) -> None:
         self._found: dict[tuple[object, str], tuple[MarkAt | None, Any]] = {}
+        self._derived: dict[str, Any] = {}
+
+    def once(self, name: str, derive: Callable[[], _Found]) -> _Found:
+        """A value that depends only on the request, and is too costly to derive in each step."""
+        if name not in self._derived:
+            self._derived[name] = derive()
+        value: _Found = self._derived[name]
+        return value
 
     def examine(
         self, question: object, streams: Iterable[str], log: TimerLog, answer: Callable[[str], _Found]
