@@ -15,7 +15,7 @@ import pickle
 import struct
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import IO, NamedTuple
@@ -100,6 +100,10 @@ class _Search(NamedTuple):
     """Those that are erased, or have the content of a missing event."""
     may_be_lost: bool
     """Whether the first missing events may be deleted ones."""
+    ids: Sequence[bytes] = ()
+    """The stream's derived ids."""
+    has_lost: bool = False
+    """Whether the stream's first events are deleted."""
 
     @property
     def is_suspect(self) -> bool:
@@ -345,7 +349,9 @@ class InputCheck:
             file.seek(offset)
             if (row := pickle.load(file)).item.event.id in missing:
                 rows.append(row)
-        again = first_stored(rows, search.others, is_sorted=self._is_sorted)
+        again = first_stored(
+            rows, search.others, search.ids, is_sorted=self._is_sorted, has_lost=search.has_lost
+        )
         if again is not None and (search.may_be_lost or again is rows[0] or not self._is_sorted):
             raise _refusal(again.item, _CHANGED_IDS)
         if again is not None:
@@ -400,7 +406,7 @@ async def _search(destination: Destination, stream: str, head: Head, doubtful: l
     found: set[int] = set()
     others: list[Other] = []
     has_lost = head.first_version > 1
-    previous = None if has_lost else NO_ID
+    previous, ids = None if has_lost else NO_ID, list[bytes]()
     copied = {copy_key(stream, each): index for each, index in wanted.items()} if has_lost else {}
     contents = {None, *(each.content for each in doubtful)}
     async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
@@ -409,12 +415,13 @@ async def _search(destination: Destination, stream: str, head: Head, doubtful: l
             if (index := wanted.get(event.id, copied.get(event.id[:COPY_KEY_BYTES]))) is not None:
                 found.add(index)
             elif is_derived(event.id) and content in contents:
-                others.append(Other(event.id, previous, content, event.timestamp_us))
+                others.append(Other(event.id, previous, content, event.timestamp_us, len(ids)))
             if is_derived(event.id):
-                previous = event.id
+                ids.append(previous := event.id)
             if len(found) == len(doubtful):
                 break
     start = max(found, default=0) if has_lost else 0
     missing = [doubtful[index] for index in range(start, len(doubtful)) if index not in found]
     contents = {None, *(each.content for each in missing)}
-    return _Search(missing, [each for each in others if each.content in contents], has_lost and not found)
+    others = [each for each in others if each.content in contents]
+    return _Search(missing, others, has_lost and not found, ids, has_lost)

@@ -71,8 +71,15 @@ class Derivation(NamedTuple):
 
     previous: bytes
     text: bytes
-    is_dated: bool
-    """Whether the text has a time, so that an equal row of another input is the same event."""
+    time: bytes
+    """The row's time, as JSON."""
+    is_wrapped: bool
+    """Whether the event's data is the whole row."""
+
+    @property
+    def is_dated(self) -> bool:
+        """Whether the text has a time, so that an equal row of another input is the same event."""
+        return self.time != b"null"
 
 
 def text_for_id(fields: Fields) -> bytes:
@@ -248,7 +255,9 @@ class EventReader:
 
     def _derived_id(self, stream: str, fields: Fields) -> bytes:
         previous, text = self._last_ids.get(stream, NO_ID), text_for_id(fields)
-        self.derivation = Derivation(previous, text, fields.get("timestamp", b"null") != b"null")
+        self.derivation = Derivation(
+            previous, text, fields.get("timestamp", b"null"), self._names is not None and self._names.wraps
+        )
         self._last_ids[stream] = id_ = derived_id(previous, text)
         return id_
 

@@ -54,6 +54,11 @@ class FieldNames:
         self._time_format = time_format
         self._wraps: bool | None = None
 
+    @property
+    def wraps(self) -> bool:
+        """Whether each whole object is the data of its event."""
+        return bool(self._wraps)
+
     def renamed(self, record: Record, fields: Fields) -> Fields:
         """The object's fields under the usual keys. Raises `InvalidRequest`."""
         named = {key: _value_at(fields, path) for key, path in self.paths.items()}

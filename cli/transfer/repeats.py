@@ -17,13 +17,15 @@ from allsource.cli.event_fields import EVENT_KEYS, Fields, id_in
 from allsource.cli.records import Record
 from allsource.cli.transfer.deletions import COPY_KEY_BYTES, copy_key
 from allsource.cli.transfer.events import NO_ID, Derivation, derived_id, text_for_id
-from allsource.cli.transfer.foreign import scalar_values
+from allsource.cli.transfer.foreign import scalar_values, time_in
 from allsource.cli.transfer.lines import Stored
 from allsource.client import Event, InvalidRequest, NewEvent
 from allsource.storage.model.times import as_datetime
 
 _TRIED = 4
 """Of many rows and events with equal content, this many at each end are compared with all of the others."""
+_LOOKED_BACK = 1 << 16
+"""About how many ids are derived for a stream, to find rows with other events between them."""
 _NOT_NAMED = {*EVENT_KEYS, "version"} - {"type"}
 _Item = TypeVar("_Item")
 
@@ -53,10 +55,15 @@ class Other(NamedTuple):
     content: int | None
     """None if it is erased."""
     time_us: int
+    ids_before: int
+    """How many derived ids the stream has before it."""
 
 
-def first_stored(rows: Sequence[Row], others: Sequence[Other], *, is_sorted: bool) -> Row | None:
-    """The first of a stream's missing rows that is among its other events, perhaps as an undeleted copy."""
+def first_stored(
+    rows: Sequence[Row], others: Sequence[Other], ids: Sequence[bytes], *, is_sorted: bool, has_lost: bool
+) -> Row | None:
+    """The first of a stream's missing rows that is among its other events, perhaps as an undeleted copy.
+    `ids` are the stream's derived ids. With `has_lost`, deleted events precede them."""
     keys = {other.id[:COPY_KEY_BYTES] for other in others}
     numbers = {
         number
@@ -69,11 +76,22 @@ def first_stored(rows: Sequence[Row], others: Sequence[Other], *, is_sorted: boo
     stored: dict[int | None, list[Other]] = {}
     for other in others:
         stored.setdefault(other.content, []).append(other)
+    pairs: dict[tuple[int, Other], None] = {}
     for content in stored.keys() & alike.keys():
         some, events = alike[content], stored[content]
         for number, other in chain(product(_ends(some), events), product(some, _ends(events))):
             if _is_row(other, rows[number], may_guess=is_sorted, is_alone=len(others) == 1):
                 numbers.add(number)
+            elif content is not None and len(pairs) < _LOOKED_BACK:
+                pairs[number, other] = None
+    for number, other in pairs:
+        # A timer's event, or a row of another input, can lie between an event and the row before it.
+        earlier = ids[max(0, other.ids_before - _LOOKED_BACK // len(pairs)) : other.ids_before]
+        text = rows[number].derivation.text
+        if (has_lost and _has_time_of(other, rows[number])) or any(
+            derived_id(previous, text) == other.id for previous in reversed(earlier)
+        ):
+            numbers.add(number)
     return rows[min(numbers)] if numbers else None
 
 
@@ -98,6 +116,16 @@ def _is_row(other: Other, row: Row, *, may_guess: bool, is_alone: bool) -> bool:
     if other.previous is None and is_alone:
         return may_guess and other.time_us >= row.item.timestamp_us
     return may_guess and other.content is not None and other.time_us == row.item.timestamp_us
+
+
+def _has_time_of(other: Other, row: Row) -> bool:
+    """Whether an event with the row's content also has the row's time, in its data or as its own."""
+    derivation = row.derivation
+    with suppress(InvalidRequest):  # with new times, the row's time may be unreadable
+        return derivation.is_dated and (
+            derivation.is_wrapped or time_in({"timestamp": derivation.time}, "timestamp") == other.time_us
+        )
+    return False
 
 
 class OtherReading:

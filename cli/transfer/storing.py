@@ -9,6 +9,9 @@ events:
 - in an export of whole streams, versions are known, so this raises `StreamMismatch` unless `behind` is set;
 - otherwise (`whole` is false: filtered by type or time), events are appended after the existing ones.
 
+The cluster indexes only the first id of each part of an append. An exported event whose id a handler may
+have derived therefore begins a part, so that the handler's append is still recognized as a retry.
+
 `deleted` sorts out the events that the cluster has deleted, and `deletions` applies those of the input.
 """
 
@@ -18,8 +21,6 @@ import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import groupby
-from operator import attrgetter
 from typing import NamedTuple
 
 from allsource.cli.output import note
@@ -56,6 +57,7 @@ PLACES_MAX = 100_000
 """How many streams' versions are cached. An evicted stream is read again."""
 PASSED_MAX = 1_000_000
 """How many stored events are remembered that the search for other events has passed."""
+_RANDOM_UUIDS = (4, 7)
 _REUSED_ID = (
     "If the source has reused the id of a deleted event, export into a new file, and import that into a"
     " cluster without this stream"
@@ -200,8 +202,9 @@ class Storing:
 
     async def _append(self, events: Sequence[Stored]) -> None:
         """Append the missing events, in one request if the size limit allows."""
+        indexes = len({incoming.event.id for incoming in events}) == len(events)
         while events:
-            parts = self._parts(events)
+            parts = self._parts(events, indexes=indexes)
             try:
                 timestamp = as_datetime(events[0].timestamp_us) if events[0].timestamp_us else None
                 done = await self._destination.retrying(
@@ -211,7 +214,11 @@ class Storing:
                 events = await self._append_first_half(events, error)
             except (WrongExpectedVersion, EventIdConflict) as error:
                 events = await self._not_there(await self._sorted_again(events))
-                if self._parts(events) == parts:  # it would fail again, as if an id is in another stream
+                if self._parts(events, indexes=indexes) != parts:
+                    continue
+                if self._parts(events, indexes=False) != parts:  # the source can have an id twice
+                    indexes = False
+                else:  # it would fail again, as if an id is in another stream
                     cause = error if isinstance(error, EventIdConflict) else StreamMismatch(error.message)
                     if self._whole and isinstance(cause, EventIdConflict):
                         cause = EventIdConflict(f"{cause.message}. {_REUSED_ID}", **cause.details)
@@ -272,12 +279,13 @@ class Storing:
         await self._append(events[:half])
         return events[half:]
 
-    def _parts(self, events: Sequence[Stored]) -> list[tuple[str, Events, Expectation]]:
-        """Build a multi-stream append that keeps the event order, so a stream may appear several times."""
+    def _parts(self, events: Sequence[Stored], *, indexes: bool) -> list[tuple[str, Events, Expectation]]:
+        """Build a multi-stream append that keeps the event order, so a stream may appear several times.
+        With `indexes`, each event that may be the output of a handler begins a part."""
         parts: list[tuple[str, Events, Expectation]] = []
         places: dict[str, int] = {}
-        for (stream, labels), run in groupby(events, key=attrgetter("stream", "labels")):
-            own = list(run)
+        for own in _runs(events, indexes=indexes):
+            stream, labels = own[0].stream, own[0].labels
             before = places[stream] if stream in places else self._before(own[0])
             is_deleted = stream not in places and before == self.deleted.state_of(stream).deleted_at
             new = [
@@ -427,6 +435,23 @@ class Storing:
                     self._pass(event)
             if not page:
                 return _Existing(there, head)
+
+
+def _runs(events: Sequence[Stored], *, indexes: bool) -> list[list[Stored]]:
+    """The events of each part."""
+    runs: list[list[Stored]] = []
+    stream, labels = None, None
+    for incoming in events:
+        may_be_output = indexes and incoming.version and not _is_random(incoming.event.id)
+        if may_be_output or incoming.stream != stream or incoming.labels != labels:
+            stream, labels = incoming.stream, incoming.labels
+            runs.append([])
+        runs[-1].append(incoming)
+    return runs
+
+
+def _is_random(event_id: bytes) -> bool:
+    return event_id[6] >> 4 in _RANDOM_UUIDS and event_id[8] >> 6 == 2
 
 
 def appends_of(events: Sequence[Stored], *, whole: bool) -> Iterator[list[Stored]]:

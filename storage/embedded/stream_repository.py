@@ -427,9 +427,8 @@ class EventStreamRepository(ABC):
         if is_output(request):
 
             async def send(rest: AppendRequest) -> AppendResult:
-                return await self._append_and_notify(
-                    partition, rest, check_append(rest, self._limits, is_system=True)
-                )
+                own = checked if rest is request else check_append(rest, self._limits, is_system=True)
+                return await self._append_and_notify(partition, rest, own)
 
             return await append_output(request, send, compress=self._compresses)
         return await self._append_and_notify(partition, request, checked)

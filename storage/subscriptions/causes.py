@@ -68,6 +68,11 @@ def has_cause(request: AppendRequest) -> bool:
     """Whether the request changes timers in a call of a handler."""
     if not (request.timers or request.cancelled_timers) or request.fired_timers is not None:
         return False
+    return is_in_handler()
+
+
+def is_in_handler() -> bool:
+    """Whether a call of a handler is running in this context."""
     return (call := _CALL.get()) is not None and call.is_running
 
 

@@ -7,6 +7,9 @@ repositories send each event as a part of its own, which indexes every id. If so
 the `EventIdConflict` lists the events that are stored with the same content, and the rest is sent again.
 So are the changes of timers that the stored events were appended without. The others are
 sent as `repeated_timers`, so that the node does not set a timer again that may have fired since.
+
+A handler of single events repeats its appends exactly, but an import stores their events in other appends.
+So after a conflict, it asks in the same way whether all of its events are stored.
 """
 
 from __future__ import annotations
@@ -19,11 +22,18 @@ from allsource.storage.model.answers import AppendedStream, AppendResult
 from allsource.storage.model.append import STREAMS_MAX, AppendPart, AppendRequest, StreamCheck
 from allsource.storage.model.append_fields import options_in
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
-from allsource.storage.model.errors import EventIdConflict, OutcomeUnknown, Rejected, UpgradeRequired
-from allsource.storage.model.expected import ANY
+from allsource.storage.model.errors import (
+    EventIdConflict,
+    OutcomeUnknown,
+    Rejected,
+    StreamDeleted,
+    UpgradeRequired,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.expected import ANY, NEVER_MET
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.timed_append import TIMERS_UNCHANGED
-from allsource.storage.subscriptions.causes import Send, has_cause, with_cause
+from allsource.storage.subscriptions.causes import Send, has_cause, is_in_handler, with_cause
 
 IN_BATCH_HANDLER = ContextVar("allsource.in_batch_handler", default=False)
 
@@ -42,7 +52,7 @@ def is_output(request: AppendRequest) -> bool:
     """Whether it is an append of a handler that needs `append_output`."""
     if request.timers or request.cancelled_timers:
         return has_cause(request) or _is_of_batch(request)
-    return IN_BATCH_HANDLER.get() and bool(request.parts)
+    return (IN_BATCH_HANDLER.get() or is_in_handler()) and bool(request.parts)
 
 
 def _is_of_batch(request: AppendRequest) -> bool:
@@ -51,12 +61,40 @@ def _is_of_batch(request: AppendRequest) -> bool:
 
 def append_output(request: AppendRequest, send: Send, *, compress: bool) -> Awaitable[AppendResult]:
     """Send an append of a handler, so that a redelivery does not repeat it."""
+    once = _append_each_once if _is_of_batch(request) else _append_whole_once
 
     def append(send: Send) -> Awaitable[AppendResult]:
-        return _append_each_once(request, send, compress=compress) if is_of_batch else send(request)
+        return once(request, send, compress=compress)
 
-    is_of_batch = _is_of_batch(request)
     return with_cause(request, send, append) if has_cause(request) else append(send)
+
+
+async def _append_whole_once(request: AppendRequest, send: Send, *, compress: bool) -> AppendResult:
+    """Send the request. It is a retry also if other appends have stored all of its events."""
+    try:
+        return await send(request)
+    except EventIdConflict as conflict:
+        if "reason" in conflict.details or request.marks or not request.parts:
+            raise
+        with suppress(EventIdConflict, WrongExpectedVersion, StreamDeleted):
+            return await _stored_result(request, send, compress=compress)
+        raise
+
+
+async def _stored_result(request: AppendRequest, send: Send, *, compress: bool) -> AppendResult:
+    """The result for events that are all stored, found by appends that cannot succeed. Raises their error
+    if an event is missing or differs."""
+
+    def ask(some: AppendRequest) -> Awaitable[AppendResult]:
+        return send(some._replace(parts=tuple([part._replace(expected=NEVER_MET) for part in some.parts])))
+
+    parts, labels = _one_event_each(request.parts, compress=compress), _labels_of_each(request)
+    results: list[AppendResult] = []
+    for at in range(0, len(parts), STREAMS_MAX):
+        some = slice(at, at + STREAMS_MAX)
+        question = AppendRequest(parts[some], partition=request.partition, labels=labels[some])
+        await _append_missing(question, ask, results)
+    return _combined(results)
 
 
 async def _append_each_once(request: AppendRequest, send: Send, *, compress: bool) -> AppendResult:

@@ -150,3 +150,31 @@ def test_undeleted_rows_count_as_imported(cli):
     assert cli.load(rows(2, 4, 6), *options, "--undelete")[0] == 0
     assert "line 4" in refused(cli, rows(2, 4, 6, 3), *options)
     assert cli.load(rows(2, 4, 6, 7), *options) == (0, "1 event imported, 3 were there already\n")
+
+
+def orders(*numbers):
+    return lines(
+        *[{"who": "s", "what": "T", "n": day, "at": f"2024-03-{day:02}T00:00Z"} for day in numbers]
+    )
+
+
+WRAPPED = (*NAMED, "--time", "at")
+
+
+@pytest.mark.parametrize(("rows", "options"), [(days, ()), (orders, WRAPPED)], ids=["events", "objects"])
+def test_a_file_that_drops_its_oldest_row_is_refused_if_other_rows_lie_between(cli, rows, options):
+    for text in (rows(1), rows(*range(10, 29)), rows(1, 2)):
+        assert cli.load(text, *options, "--new-times")[0] == 0
+    assert "another id" in refused(cli, rows(2, 3), *options, "--new-times")
+
+
+@pytest.mark.parametrize(
+    ("rows", "options", "first"),
+    [(days, (), "--keep-times"), (orders, WRAPPED, "--keep-times"), (orders, WRAPPED, "--new-times")],
+    ids=["events", "objects", "objects with new times"],
+)
+def test_a_file_that_drops_a_truncated_row_is_refused(cli, rows, options, first):
+    assert cli.load(rows(1, 2), *options, first)[0] == 0
+    remove(cli, "truncate", 2)
+    assert "another id" in refused(cli, rows(2, 3), *options, "--new-times")
+    assert cli.load(rows(3), *options, "--new-times")[0] == 0
