@@ -724,7 +724,7 @@ async def export(world: World) -> None:
     """Export the cluster, or add what is new to its export."""
     before = exported(world)
     new = [event for event in world.model.live() if event.key not in before]
-    shown = number_before("events?", (await world.run("export", world.cluster.export)).text)
+    shown = number_before("events? exported", (await world.run("export", world.cluster.export)).text)
     require(is_count_of(new, shown), f"`export` counts {shown} events, not {len(new)}")
     require(len(exported(world) - before) == shown, f"`export` counts {shown} events, and writes others")
 
