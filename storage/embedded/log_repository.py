@@ -50,9 +50,12 @@ from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.batches import EventBatch, pack_rows
 from allsource.storage.model.chunks import (
     CHUNK_EVENTS_MAX,
+    CHUNK_RAW_MAX,
     COMPRESS_FROM,
     CheckedEvents,
+    Chunk,
     PackedEvent,
+    compress_chunks,
 )
 from allsource.storage.model.conditions import Unfinished
 from allsource.storage.model.decision import DuplicateIds, ExpectationFailed, decide
@@ -107,7 +110,7 @@ from allsource.storage.reading.reader import LogReader
 from allsource.storage.reading.timers import NEVER, QueuePage, TimerQueue, TimersAsOf, timer_page, timers_at
 
 LARGE_APPEND_BYTES = 128 << 10
-"""From this size, an append is prepared in steps, and a thread compresses it."""
+"""From this size, an append is prepared in steps."""
 _STEP_EVENTS = 4 * CHUNK_EVENTS_MAX
 """How many events one step packs. It is a whole number of chunks, so the steps do not change the chunks.
 Smaller steps cost throughput, and do not shorten a read's wait."""
@@ -117,11 +120,29 @@ _PAGE_LIMITS = Limits(read_bytes_max=256 << 10)
 """The limits of one page. Other tasks run between the pages of a scan."""
 
 
+async def _compressed_in_steps(request: AppendRequest) -> AppendRequest:
+    """`compressed`, with about one chunk in each step. A thread would wait for the interpreter's lock after
+    each chunk, so only an event that exceeds a chunk goes to one."""
+    parts, size = [], CHUNK_RAW_MAX
+    for part in request.parts:
+        chunks: list[Chunk] = []
+        for chunk in part.chunks:
+            if chunk.raw_size > CHUNK_RAW_MAX:
+                chunks += await in_thread(compress_chunks, [chunk])
+                continue
+            if (size := size + chunk.raw_size) > CHUNK_RAW_MAX:
+                await asyncio.sleep(0)
+                size = chunk.raw_size
+            chunks += compress_chunks([chunk])
+        parts.append(part._replace(chunks=tuple(chunks)))
+    return request._replace(parts=tuple(parts))
+
+
 class LogRepository(EventStreamRepository):
     """An `EventStreamRepository` that keeps its events in the logs of a `Storage`."""
 
     _compresses_later = True
-    _packed_max = _STEP_EVENTS
+    _packed_max = CHUNK_EVENTS_MAX
 
     def __init__(
         self,
@@ -257,11 +278,9 @@ class LogRepository(EventStreamRepository):
         if is_shared and sum(map(len, events)) > _STEP_EVENTS:
             await asyncio.sleep(0)
         partition, request, checked = self._validated(request._replace(parts=tuple(parts)))
-        if self._compresses and is_shared and request.data_bytes() >= LARGE_APPEND_BYTES:
-            request = await in_thread(compressed, request)
-        elif self._compresses:
-            request = compressed(request)
-        elif is_shared:
+        if self._compresses:
+            request = await _compressed_in_steps(request) if is_shared else compressed(request)
+        if is_shared:
             await asyncio.sleep(0)
         return partition, request, checked
 

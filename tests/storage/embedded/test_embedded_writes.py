@@ -253,17 +253,21 @@ def test_the_blocking_repository_syncs_on_its_own_loop(disk):
 # -- large appends
 
 
-async def test_reads_run_and_later_appends_wait_while_a_large_append_is_compressed(disk, monkeypatch):
-    begun, go_on = block_calls(monkeypatch, log_repository, "compressed")
+async def test_reads_run_and_later_appends_wait_while_a_large_event_is_compressed(disk, monkeypatch):
+    begun, go_on = block_calls(monkeypatch, log_repository, "compress_chunks")
+
+    def huge():
+        return [NewEvent.json("Tested", "x" * 100_000) for _ in range(3)]
+
     async with LogRepository(lambda: disk) as events:
         await events.append("b", event())
-        sent = large()
+        sent = huge()
         calls = (
             events.append("a", sent, 0),
-            events.append("a", event(), 300),
-            events.append("a", large(), "no_stream"),
-            events.append("a", large(), 301),
-            events.truncate("a", 300, expected_version=601),
+            events.append("a", event(), 3),
+            events.append("a", huge(), "no_stream"),
+            events.append("a", huge(), 4),
+            events.truncate("a", 3, expected_version=7),
         )
         tasks = [asyncio.create_task(call) for call in calls]
         try:
@@ -275,9 +279,26 @@ async def test_reads_run_and_later_appends_wait_while_a_large_append_is_compress
         finally:
             go_on.set()
         await asyncio.gather(*tasks)
-        assert len(await events.read_stream("a")) == 302
+        assert len(await events.read_stream("a")) == 5
         first = disk.writes[1][0].entries[0].parts[0]
         assert {chunk.codec for chunk in first.chunks} == {ZSTD}
+
+
+async def test_other_tasks_run_between_the_chunks_that_are_compressed(disk, monkeypatch):
+    turns, at_each_chunk, compress = 0, [], log_repository.compress_chunks
+
+    def counted(chunks):
+        at_each_chunk.append(turns)
+        return compress(chunks)
+
+    monkeypatch.setattr(log_repository, "compress_chunks", counted)
+    async with LogRepository(lambda: disk) as events:
+        appending = asyncio.create_task(events.append("a", sent := large()))
+        while not appending.done():
+            turns += 1
+            await asyncio.sleep(0)
+        assert disk.last_entries()[0].content(0) == [list(pack_events(sent))]
+    assert len(set(at_each_chunk)) >= 5
 
 
 async def test_reads_run_between_the_steps_of_a_large_append_and_see_all_of_it_or_nothing():
