@@ -438,12 +438,13 @@ class Storing:
 
 
 def _runs(events: Sequence[Stored], *, indexes: bool) -> list[list[Stored]]:
-    """The events of each part."""
+    """The events of each part. One id in 32 that is a plain hash looks random, so one derived id suffices
+    for all events of its stream."""
+    outputs = {each.stream for each in events if indexes and each.version and not _is_random(each.event.id)}
     runs: list[list[Stored]] = []
     stream, labels = None, None
     for incoming in events:
-        may_be_output = indexes and incoming.version and not _is_random(incoming.event.id)
-        if may_be_output or incoming.stream != stream or incoming.labels != labels:
+        if incoming.stream in outputs or incoming.stream != stream or incoming.labels != labels:
             stream, labels = incoming.stream, incoming.labels
             runs.append([])
         runs[-1].append(incoming)

@@ -2,7 +2,7 @@
 
 import asyncio
 from contextlib import nullcontext
-from uuid import NAMESPACE_URL, uuid5
+from uuid import NAMESPACE_URL, uuid4, uuid5
 
 import pytest
 
@@ -45,6 +45,16 @@ def test_a_handler_finds_its_imported_outputs(start, is_batch, options):
         result = handle(target, events, is_batch=is_batch)
         assert (result.duplicate, result.streams) == (True, original.streams)
     assert target.state("out") == source.state("out")
+
+
+def test_a_derived_id_that_looks_random_is_found_among_others(start):
+    source, target = start(), start()
+    appends = [outputs(1), [NewEvent.json("Invoice", 2, id=uuid4())], outputs(3)]
+    for events in appends:
+        handle(source, events)
+    source.export()
+    target.load()
+    assert all(handle(target, events).duplicate for events in appends)
 
 
 def test_a_handler_of_single_events_cannot_mix_imported_outputs_with_others(start):
