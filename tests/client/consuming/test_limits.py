@@ -1,13 +1,13 @@
 """A member's limits on handler calls and on prefetched bytes hold across all its partitions."""
 
 import asyncio
-import gc
 
 import pytest
 
-from allsource.client import Event, NewEvent
+from allsource.client import NewEvent
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running
+from tests.support.live_events import live_events
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -56,8 +56,7 @@ async def test_large_events_are_prefetched_within_one_budget(client, concurrency
         nonlocal peak
         handled.add(event.stream)
         if len(handled) % 50 == 0:
-            alive = sum(type(one) is Event and one.type == "Large" for one in gc.get_objects())
-            peak = max(peak, alive * size)
+            peak = max(peak, live_events("Large") * size)
         await asyncio.sleep(0.005)
 
     async with running(handle):

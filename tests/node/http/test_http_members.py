@@ -42,6 +42,7 @@ from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import until_state
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.http_workers import HttpWorker, call
+from tests.support.live_events import live_events
 from tests.support.nodes import _quiet, running  # noqa: F401  # a fixture
 from tests.waiting import DEADLINE_S, block_calls
 
@@ -392,7 +393,7 @@ async def test_a_member_does_not_keep_the_events_that_it_has_parked(client, http
         await member.send("park", await member.next())
     await until_parked(client, 20)
     gc.collect()
-    assert sum(type(each) is Event and each.type == "Parked" for each in gc.get_objects()) < 10
+    assert live_events("Parked") < 10
 
 
 async def test_a_node_serves_while_it_removes_a_large_event_from_its_error(client, http, monkeypatch):
