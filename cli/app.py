@@ -17,7 +17,7 @@ from typing import Any
 
 import click
 
-from allsource.cli.output import note
+from allsource.cli.output import echo, note
 from allsource.config.load import ConfigFault
 from allsource.config.version import VERSION
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
@@ -115,7 +115,7 @@ def _load(name: str) -> click.Command:
 
 def _show_version(context: click.Context, _: click.Parameter, is_asked: bool) -> None:
     if is_asked and not context.resilient_parsing:
-        click.echo(f"allsource {VERSION}")  # scripts read it, so the rest goes to stderr
+        echo(f"allsource {VERSION}")  # scripts read it, so the rest goes to stderr
         note(f"kernels: {importlib.import_module('allsource.storage.kernels').DESCRIPTION}")
         context.exit()
 
