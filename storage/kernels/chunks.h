@@ -4,7 +4,6 @@
 #ifndef ALLSOURCE_CHUNKS_H
 #define ALLSOURCE_CHUNKS_H
 
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <stdint.h>
 
