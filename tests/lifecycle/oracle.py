@@ -37,7 +37,7 @@ async def check(world: World) -> None:
         await events_are_readable(world)
         await labels_are_found(world)
         await conditions_are_true(world)
-        await ordered_scan_is_true(world)
+        await ordered_scan_is_true(world, note_expired)
         groups = [world.groups[name] for name in world.model.filters]
         errors = filter(None, await asyncio.gather(*map(group_holds, groups), return_exceptions=True))
         for error in sorted(errors, key=lambda error: isinstance(error, NotYet)):

@@ -6,7 +6,7 @@ events of earlier steps. The step `react` adds causes within a step.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 
 from tests.lifecycle.model import Filter, Stored, key_of
@@ -36,12 +36,13 @@ def causes_come_first(
             latest[wanted] = max(latest.get(wanted, event), event, key=attrgetter("step"))
 
 
-async def ordered_scan_is_true(world: World) -> None:
+async def ordered_scan_is_true(world: World, note_expired: Callable[[World], None]) -> None:
     """An ordered scan has each readable event once, after its causes."""
     is_due = world.model.may_be_postdated or not world.client.has_given_up_a_timestamp
     require(is_due, "an append was rejected for its timestamp, though no event is dated in the future")
     page = (2, 1000)[world.step % 2]
     keys = [key_of(event) async for event in world.client.scan(ordered=True, page=page)]
+    note_expired(world)  # a group may have released events since the streams were read
     require(len(keys) == len(set(keys)), "an ordered scan repeats an event")
     causes_come_first(world, keys, "an ordered scan")
     for event in world.model.events.values():
