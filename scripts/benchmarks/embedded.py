@@ -6,7 +6,8 @@ creating the events, which are those of `allsource bench`; only the embedded sto
 
 SQLite uses WAL and `synchronous=full`, one transaction for each append, and a thread for each writer. The
 embedded store has a task for each writer, on asyncio's loop unless `--uvloop` is given. In the rows with
-queries, another task reads a stream of ten events every millisecond. The peers run only with fsync.
+queries, another task reads ten events at random times, a millisecond apart on average. The peers run only
+with fsync.
 
 `--against` names the other checkout, which needs its own `.venv`.
 """

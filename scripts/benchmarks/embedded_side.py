@@ -83,7 +83,7 @@ async def repository(workload: Workload, seconds: float, directory: str, events:
     async def query() -> None:
         """The latency includes the time for which a query waits for the loop."""
         random = Random(1)
-        while (begun := time.monotonic() + PAUSE_S) < period.end:
+        while (begun := time.monotonic() + random.expovariate(1 / PAUSE_S)) < period.end:
             while time.monotonic() < begun:  # noqa: ASYNC110 - a timer of the loop is 1 ms late
                 await asyncio.sleep(0)
             read = await store.read_stream(f"queried-{random.randrange(QUERIED_STREAMS)}")
