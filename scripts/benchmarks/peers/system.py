@@ -139,8 +139,9 @@ class Servers:
                     return result
             except Exception as error:
                 last = error
-            if (task := asyncio.current_task()) and task.cancelling():
-                raise asyncio.CancelledError  # a driver's own error has replaced the cancellation
+            finally:
+                if (task := asyncio.current_task()) and task.cancelling():
+                    raise asyncio.CancelledError  # a driver may have replaced or dropped the cancellation
             await asyncio.sleep(0.05)
         raise RuntimeError(f"gave up waiting for {what}{self._last_lines()}") from last
 
