@@ -39,6 +39,7 @@ import msgspec
 
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
+from allsource.storage.kernels.twins import split_ids
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.append import (
     STREAMS_MAX,
@@ -386,7 +387,7 @@ def _event_ids(values: Sequence[str | None]) -> list[bytes]:
         or text[8::36] + text[13::36] + text[18::36] + text[23::36] != "----" * len(given)
     ):
         raise ValueError("not a UUID")
-    ids = [raw[at : at + 16] for at in range(0, len(raw), 16)]
+    ids = list(split_ids(raw))
     if len(ids) == len(values):
         return ids
     each = iter(ids)

@@ -55,7 +55,7 @@ NOTHING_OWED = "the timers need no change"
 
 _FIRED_AT_ONCE = 256
 _DIGESTS_MAX = 8192
-"""Bounds the work of `_moved_back`."""
+"""Bounds the work of `Asked.moved_back` for one request."""
 _IDLE_BYTES = 400
 """An upper bound for what a stream without timers takes of an append's limit, with its name and marks."""
 

@@ -102,7 +102,7 @@ class Row(NamedTuple):
         return cause.is_in_order and current.digest == self.timer and _is_covered(cause, self.changed)
 
     def owed(self, cause: Cause, digests: Collection[bytes]) -> Current | None:
-        """The displaced timer with one of these digests, as it was then, if its turn may have come."""
+        """The displaced timer with one of these digests, as it was then, unless this cause is too early."""
         for state in () if _precedes(cause, self.changed) else (self.displaced, self.displaced_other):
             if state[:-1] in digests:
                 return Current(state[:-1], not state[-1], bool(state[-1]))

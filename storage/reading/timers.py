@@ -75,10 +75,10 @@ class DecodedRecords:
 
 
 def timers_at(
-    log: Storage, partition: int, stream: str, bound: int = INDEX_MAX, decoded: DecodedRecords | None = None
+    log: Storage, partition: int, stream: str, bound: int = INDEX_MAX
 ) -> tuple[StreamTimers, Place]:
     """`timer_records.TimerLog.timers` as of log index `bound`. Raises `Corrupt`."""
-    found = record_at(log, partition, stream, bound, decoded)
+    found = record_at(log, partition, stream, bound)
     return (StreamTimers(stream), NOWHERE) if found is None else (timers_in(found[0]), found[1])
 
 
