@@ -5,8 +5,9 @@ previous version. A loser is told a version that the stream really had during it
 the drill's (`allsource.cli.drill.checks`), which has its own tests.
 
 Run as a program, the module is one of several competing processes:
-`python -m tests.storage.competing_writers URL NUMBER STREAM...` writes with 16 tasks and prints the outcome
-of each attempt. It uses the machine's clock, so that attempts from different processes can be ordered.
+`python -m tests.storage.competing_writers URL NUMBER STREAM...` writes with 16 tasks until it has won, and
+prints the outcome of each attempt. It uses the machine's clock, so that attempts from different processes
+can be ordered.
 """
 
 from __future__ import annotations
@@ -136,7 +137,12 @@ async def _main(url: str, number: str, streams: Sequence[str]) -> None:
         writers = CompetingWriters(events, streams)
         print("ready", flush=True)
         sys.stdin.readline()
-        await writers.by_tasks(_PROCESS_TASKS, _PROCESS_TRIES, f"process-{number}")
+        deadline = time.monotonic() + TIMEOUT_S
+        # A process that gets little CPU time can lose every race, but not after its rivals have finished.
+        while not any(attempt.outcome == ACKNOWLEDGED for attempt in writers.history.attempts):
+            await writers.by_tasks(_PROCESS_TASKS, _PROCESS_TRIES, f"process-{number}")
+            if time.monotonic() > deadline:
+                break
     print(pickle.dumps(writers.history.attempts).hex())
 
 
