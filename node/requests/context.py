@@ -30,6 +30,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.storage.model.append_fields import NAME_BYTES, NO_OPTIONS, held_bytes, options_of
 from allsource.storage.model.append_results import settles as _settles
+from allsource.storage.model.append_results import unknown_because as unknown_because
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import Entry, NewAppend
 from allsource.storage.model.errors import (
@@ -309,17 +310,6 @@ class RequestContext:
             "done, try again",
             partition=partition,
         )
-
-
-def unknown_because(error: AllsourceError) -> OutcomeUnknown:
-    """The `OutcomeUnknown` for an append in doubt whose retry failed with `error`."""
-    if isinstance(error, OutcomeUnknown):
-        return error
-    return OutcomeUnknown(
-        f"an earlier attempt may have been stored, and the retry failed: {error.message}; "
-        "retry with the same event ids",
-        reason=error.code,
-    )
 
 
 class Deadlines:

@@ -44,7 +44,7 @@ from allsource.cluster.protocol.requests import (
     TagPage,
     TimersPage,
 )
-from allsource.storage.model.append_results import settles
+from allsource.storage.model.append_results import is_permanent, settles
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.clock import after_rejection
 from allsource.storage.model.errors import (
@@ -89,6 +89,7 @@ class RetryAction(Enum):
     """What to do with a call after an attempt has failed."""
 
     SETTLE = "the error is the call's answer"
+    UNKNOWN = "the outcome is unknown, and no further attempt can change that"
     ELSEWHERE = "try another node at once"
     LATER = "try again after a short wait, or as soon as a leader is known"
 
@@ -186,13 +187,15 @@ def judge(call: Call, error: AllsourceError, node_id: str) -> RetryAction:
         case AccessDenied() | UpgradeRequired() if call.may_have_happened:
             return RetryAction.LATER  # a grant was revoked or an older node leads: that proves nothing
         case WrongExpectedVersion() | WrongExpectedTag() | ConditionFailed() | MarkRefused():
-            return (
-                RetryAction.SETTLE
-                if not call.may_have_happened or settles(error, call.request)
-                else RetryAction.LATER
-            )
+            return _after_conflict(call, error)
         case _:
             return RetryAction.SETTLE
+
+
+def _after_conflict(call: Call, error: AllsourceError) -> RetryAction:
+    if not call.may_have_happened or settles(error, call.request):
+        return RetryAction.SETTLE
+    return RetryAction.UNKNOWN if is_permanent(error, call.request) else RetryAction.LATER
 
 
 def asked_to_wait_s(error: AllsourceError) -> float:

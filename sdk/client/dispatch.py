@@ -21,6 +21,7 @@ from allsource.client.monitor import ClusterMonitor
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Welcome
 from allsource.cluster.protocol.requests import ClusterView, PageRead, Request, Result
+from allsource.storage.model.append_results import unknown_because
 from allsource.storage.model.clock import GIVEN_UP, HybridClock, newest_timestamp
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotOwner, UpgradeRequired
 
@@ -277,6 +278,8 @@ class Dispatcher:
         match judge(call, error, connection.node_id):
             case RetryAction.SETTLE:
                 self._settle(call, error)
+            case RetryAction.UNKNOWN:
+                self._settle(call, unknown_because(error))
             case RetryAction.LATER:
                 if (wait_s := asked_to_wait_s(error)) == 0:
                     self._monitor.refresh_soon()

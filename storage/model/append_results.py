@@ -27,6 +27,7 @@ from allsource.storage.model.errors import (
     ConditionFailed,
     EventIdConflict,
     MarkRefused,
+    OutcomeUnknown,
     WrongExpectedTag,
     WrongExpectedVersion,
 )
@@ -203,14 +204,21 @@ def _by_stream(streams: Sequence[str], content: Sequence[Sequence[Chunk]]) -> di
 def settles(error: AllsourceError, request: object) -> bool:
     """Whether the leader's rejection also proves that no earlier attempt has succeeded or ever will.
 
-    A delayed duplicate of this request can still reach a leader. It cannot succeed if it expects a version
-    or tag number that has been passed, has a condition that an event matches or that names another
-    history, moves a mark backward, or uses ids that belong to other content. An attempt that did succeed is
-    recognized by its event ids before any other check. The exception is an append without events: it has no
-    ids, and its marks and the streams that it checks may have advanced since.
+    An attempt that did succeed is recognized by its event ids before any other check. The exception is an
+    append without events: it has no ids, and its marks and the streams that it checks may have advanced
+    since.
     """
-    if isinstance(request, AppendRequest) and not request.parts:
-        return False
+    has_no_ids = isinstance(request, AppendRequest) and not request.parts
+    return not has_no_ids and is_permanent(error, request)
+
+
+def is_permanent(error: AllsourceError, request: object) -> bool:
+    """Whether every later attempt is rejected too, such as a delayed duplicate of this request.
+
+    It cannot succeed if it expects a version or tag number that has been passed, has a condition that an
+    event matches or that names another history, moves a mark backward, or uses ids that belong to other
+    content.
+    """
     if isinstance(error, ConditionFailed):
         # Otherwise the tag can still reach the condition's `after`.
         return "number" in error.details or "history" in error.details
@@ -222,3 +230,14 @@ def settles(error: AllsourceError, request: object) -> bool:
     if isinstance(error, MarkRefused):
         return isinstance(request, AppendRequest)
     return isinstance(error, EventIdConflict)
+
+
+def unknown_because(error: AllsourceError) -> OutcomeUnknown:
+    """The `OutcomeUnknown` for an append in doubt whose retry failed with `error`."""
+    if isinstance(error, OutcomeUnknown):
+        return error
+    return OutcomeUnknown(
+        f"an earlier attempt may have been stored, and the retry failed: {error.message}; "
+        "retry with the same event ids",
+        reason=error.code,
+    )

@@ -153,11 +153,13 @@ async def test_marks_alone_rejected_after_a_lost_attempt_may_have_moved(
     for node in cluster.nodes.values():
         if node is not owner:
             node.service.meet = refuse_with(MarkRefused("m", 9, 1))
-    call = asyncio.create_task(client.move_marks(T, [("m", 3, 1)], timeout_s=0.4))
+    call = asyncio.create_task(client.move_marks(T, [("m", 3, 1)], timeout_s=240))
     await until(lambda: bool(held))
     await owner.kill()
-    with pytest.raises(OutcomeUnknown):
+    await until(call.done)  # no retry can succeed, so a group's member must not wait for the timeout
+    with pytest.raises(OutcomeUnknown) as caught:
         await call
+    assert caught.value.details["reason"] == "mark_refused"
 
 
 async def test_a_rejected_mark_of_an_append_with_events_is_a_definite_error(
