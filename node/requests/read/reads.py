@@ -275,8 +275,7 @@ class Reads:
             bound = max(bound, self._replica.commit_index(context.partition))
             has_token = context.local and context.min_index > 0 and not context.waits
             if has_token and not self._replica.is_complete(context.partition, bound):
-                context.local = False  # a gap may stand for the token's entry, so the leader must answer
-                self._retry(context)
+                self._leave_to_leader(context)  # a gap may stand for the token's entry
                 return
         answer: Answer | AllsourceError
         try:
@@ -305,11 +304,25 @@ class Reads:
                 context.request = resumed
                 self.long_polls.wait(context, bound, passed_over=resumed != request)
                 return
+        elif self._may_lack_erasure(context, answer):
+            self._leave_to_leader(context)
+            return
         if context.follows and isinstance(answer, Page) and answer.deleted:
             self._instruments.passed_over(answer.deleted)
         if context.source is None and isinstance(answer, Page | FoundPage):
             self._scheduler.charge(RENDERING_US_PER_EVENT * sum(piece.take for piece in answer.slices))
         context.finish(answer)
+
+    def _may_lack_erasure(self, context: RequestContext, answer: Answer | AllsourceError) -> bool:
+        """Whether a long poll would get events from a replica that knows of commits that it lacks."""
+        if not (context.local and isinstance(answer, Page) and answer.slices):
+            return False
+        partition = context.partition
+        return self._replica.leader_commit(partition) > self._replica.commit_index(partition)
+
+    def _leave_to_leader(self, context: RequestContext) -> None:
+        context.local = False
+        self._retry(context)
 
     def _searches_on(self, context: RequestContext, page: FoundPage) -> bool:
         """Advance a restricted search past an empty page, which would tell the user where the events of

@@ -268,11 +268,24 @@ def test_a_stalled_replica_accepts_no_long_polls_until_it_has_caught_up(log: Log
         log.core.now += module.TICK_US
         log.reads.long_polls.poll()
     assert [type(answer) for answer in ask(log, stream("a", 3))] == [Unavailable]
-    assert numbers(ask(log, stream("a", 2))) == [2]  # existing events are still returned
     log.append(("other", 1))
     commit(log)
     log.core.told = log.index
     assert ask(log, stream("a", 3)) == []
+
+
+def test_a_replica_that_knows_of_newer_commits_leaves_its_events_to_the_leader(log: Log) -> None:
+    """Those commits may have erased the events."""
+    woken = ask(log, stream("a", 3))
+    log.append(("a", 1))
+    log.core.told = log.index + 1
+    commit(log)
+    assert woken == ask(log, stream("a", 2)) == []
+    assert [context.local for context in log.retried] == [False, False]
+    assert numbers(ask(log, stream("a", 3)._replace(waits=False))) == [4]  # a local read may be stale
+    for told in (log.index, -1):  # it has caught up, or hears no leader
+        log.core.told = told
+        assert numbers(ask(log, stream("a", 3))) == [4]
 
 
 def test_without_a_leader_each_long_poll_waits_the_full_time(log: Log) -> None:
