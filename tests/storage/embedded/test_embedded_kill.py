@@ -3,8 +3,8 @@
 Every acknowledged write must be present afterwards, exactly once and without gaps. An unacknowledged write
 may be present, but only in full. The program reports each write that it starts (`>`) and each
 acknowledgement (`<`), so the test knows what a kill interrupted. Kills that interrupt nothing prove
-nothing, and fail the test. The kills come at random times, the seed and the tally are printed, and each
-round continues with the data of the previous one.
+nothing, so a test continues until it has enough others. The kills come at random times, the seed and the
+tally are printed, and each round continues with the data of the previous one.
 
 A kill loses nothing that the operating system has buffered, so these tests cannot detect a missing sync.
 `contract` and `test_repository` cover that by simulating power loss.
@@ -21,6 +21,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from random import Random
@@ -92,6 +93,7 @@ while True:
 """
 
 ROUNDS = [4, pytest.param(100, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])]
+EXTRA_ROUNDS_MAX = 40
 
 LATER_S = 0.01
 """The longest delay from a report to the kill. It spans several appends, so any phase of one can be hit."""
@@ -133,11 +135,13 @@ class Tally(Counter[str]):
             interrupted_and_stored=stored,
         )
 
-    def check(self) -> None:
+    def rounds(self, count: int) -> Iterator[int]:
+        """Number the rounds: `count` of them, and more until enough kills have interrupted an append. On a
+        busy machine, a program often waits for the CPU between two appends."""
+        while self["kills"] < count or self["kills_within_an_append"] < max(1, 0.8 * count - 3):
+            assert self["kills"] < count + EXTRA_ROUNDS_MAX, f"too few kills interrupt an append: {self}"
+            yield self["kills"] + 1
         print(dict(self))
-        # The programs mostly append, but some kills fall between two appends: by chance, even three of
-        # four.
-        assert self["kills_within_an_append"] >= max(1, 0.8 * self["kills"] - 3)
 
 
 @pytest.fixture
@@ -180,13 +184,12 @@ def test_a_repository_keeps_what_it_acknowledged(
     address = f"rocksdb://{path}" if backend == "rocksdb" else request.getfixturevalue("postgres_url")
     acknowledged: set[Append] = set()
     tally = Tally()
-    for _ in range(rounds):
+    for _ in tally.rounds(rounds):
         done, interrupted = run_and_kill(APPENDER, address, random)
         acknowledged |= done
         tally.kill(interrupted, asyncio.run(check_repository(address, acknowledged, interrupted)))
         if backend == "rocksdb":
             verify_rocksdb(path)
-    tally.check()
 
 
 def verify_rocksdb(path: Path) -> None:
@@ -199,7 +202,7 @@ def verify_rocksdb(path: Path) -> None:
 def test_a_postgres_storage_keeps_what_it_synced(postgres_url: str, rounds: int, random: Random) -> None:
     acknowledged = 0
     tally = Tally()
-    for round_ in range(1, rounds + 1):
+    for round_ in tally.rounds(rounds):
         done, interrupted = run_and_kill(WRITER, postgres_url, random)
         acknowledged = max(acknowledged, *(int(last) for (last,) in done))
         with closing(open_postgres(postgres_url)) as storage:
@@ -211,4 +214,3 @@ def test_a_postgres_storage_keeps_what_it_synced(postgres_url: str, rounds: int,
             assert storage.identity.incarnation == 2 * round_
             assert [fault for p in (0, 1) for fault in storage.verify(p)] == []
             tally.kill(interrupted, sum(last >= int(index) for (index,) in interrupted))
-    tally.check()

@@ -100,12 +100,27 @@ def impatient_url(database: tuple, own_url: str) -> str:
     return url
 
 
+LOCK_UNTIL_A_WRITE_WAITS = """
+    DO $$ BEGIN
+        LOCK log;
+        FOR attempt IN 1..6000 LOOP
+            EXIT WHEN EXISTS (
+                SELECT FROM pg_locks WHERE relation = 'log'::regclass AND mode = 'RowExclusiveLock'
+                    AND NOT granted
+            );
+            PERFORM pg_sleep(0.01);
+        END LOOP;
+        PERFORM pg_sleep(0.8);
+    END $$
+"""
+
+
 def test_the_timeouts_of_the_database_do_not_apply_to_a_node(impatient_url: str, own_url: str) -> None:
     log = LogModel(0)
     with closing(open_postgres(impatient_url)) as storage, ThreadPoolExecutor(1) as thread:
         append(storage, log)
         writer = storage._session.writer.connection
-        locking = thread.submit(sql, impatient_url, "BEGIN; LOCK log; SELECT pg_sleep(0.8); COMMIT")
+        locking = thread.submit(sql, impatient_url, LOCK_UNTIL_A_WRITE_WAITS)
         wait_for(own_url, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'", 1)
         append(storage, log)
         locking.result()

@@ -276,16 +276,15 @@ def test_while_the_disk_is_full_a_sync_retries_and_appends_are_rejected(
 ) -> None:
     monkeypatch.setattr("allsource.storage.postgres.session.FULL_RETRY_S", 0.05)
     storage, log = open_postgres(postgres_url), LogModel(0)
-    fail_writes(postgres_url, "53100", 4)
+    fail_writes(postgres_url, "53100", 1_000_000)
     storage.write([log.write(log.events(("a", 1)))])
     with ThreadPoolExecutor(1) as thread:
         syncing = thread.submit(storage.sync)
-        deadline = monotonic() + 60
-        while (refusal := storage.pressure()) is None:
-            assert monotonic() < deadline
-            assert not syncing.done()
+        wait_for(postgres_url, "SELECT last_value >= 4 FROM fails", True)
+        refusal = storage.pressure()
         assert (refusal.error, "full" in refusal.reason) == (DiskFull, True)
         assert storage.head(0, "a") == log.head("a")
+        sql(postgres_url, "SELECT setval('fails', 1000000)")
         syncing.result()
     assert storage.pressure() is None
     storage.close()
