@@ -33,7 +33,7 @@ from allsource.client import (
     TimerFired,
 )
 from allsource.storage.model.times import as_datetime, rfc3339
-from tests.lifecycle import oracle, quotas, timers
+from tests.lifecycle import batches, oracle, quotas, timers
 from tests.lifecycle.applications import FILTERS, GROUPS, SUBSCRIBERS, TYPES, WIDER, Group, Subscriber
 from tests.lifecycle.cluster import FOUNDERS, PARTITIONS, TENANT, TIMEOUT_S, Cluster, files_in
 from tests.lifecycle.conditions import SEATS
@@ -127,6 +127,22 @@ async def append(world: World, stream: str, count: int) -> None:
 @step(3)
 async def append_everywhere(world: World) -> None:
     await asyncio.gather(*[append(world, stream, 2) for stream in STREAMS])
+
+
+@step(2)
+async def append_batch(world: World) -> None:
+    """Append twice to every stream in one HTTP request, and repeat the request."""
+    model, ids = world.model, [world.random.randbytes(16) for _ in STREAMS * 2]
+    appends = [(stream, new_event(world, TYPES[0], ids.pop())) for stream in STREAMS * 2]
+    outcomes, repeated = await batches.send(world, appends), await batches.send(world, appends)
+    for (stream, event), outcome, again in zip(appends, outcomes, repeated, strict=True):
+        if model.streams.get(stream, Stream()).state == "closed":
+            require(outcome["error"]["error"] == StreamDeleted.code, f"{stream} is closed: {outcome}")
+            continue
+        require(again["status"] == 200, f"the retry of an append to {stream} returns {again}")
+        require(again["result"] == outcome.get("result"), f"{stream} gets {outcome}, and then {again}")
+        note_stored(world, stream, [event], batches.result_of(outcome), labels_for(event.id))
+        next(reversed(model.events.values())).is_effect = False  # this writer has read nothing
 
 
 @step(3)

@@ -22,7 +22,7 @@ EVERY_STEP = parse("""
     cancel_timer('order-1'); set_timer('log-1', 1.5); set_timer('order-1', 0.5);
     replay('ledger', True); subscribe('orders'); backup(False); prune(1); remove_policy(0);
     import_undelete(); import_csv(); rebuild_table('ledger');
-    break_clock(0, -86400); kill_node(1); subscribe('ordered');
+    break_clock(0, -86400); kill_node(1); append_batch(); subscribe('ordered');
     scavenge(); fix_clock(); restart_node();
     move_partitions(0); purge_backups(False); set_policy('log-', 'count', False); append('order-4', 2);
     backup(False); restore(0, 1, True); replace_filter('search', 'orders'); reset_group('search', 'start');
