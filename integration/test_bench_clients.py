@@ -24,7 +24,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmark r
 async def test_concurrent_workloads_run_in_every_process(clusters: Clusters) -> None:
     done = await asyncio.to_thread(
         allsource,
-        *("bench", "--config", clusters.config(1), "--seconds", "1", "--clients", "3", "--json"),
+        *("bench", "--config", clusters.config(1), "--seconds", "3", "--clients", "3", "--json"),
         *("--workload", "1-writer", "--workload", "64-writers-exact", "--workload", "read-64"),
     )
     assert done.returncode == 0, done.stderr

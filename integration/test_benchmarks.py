@@ -27,6 +27,8 @@ pytestmark = [
 ]
 
 PEERS = (sys.executable, ROOT / "scripts/bench_peers.py", "--rounds", "1")
+WINDOW_S = "3"
+"""For a rate that must not be zero. On a busy machine, one sync can take more than a second."""
 
 
 @pytest.fixture
@@ -108,7 +110,7 @@ def test_the_embedded_store_is_measured_beside_its_peers(scratch):
 
 
 def test_conditional_appends_are_compared_with_plain_ones(scratch):
-    options = ("--rounds", "1", "--seconds", "0.2", "--writers", "4")
+    options = ("--rounds", "1", "--seconds", WINDOW_S, "--writers", "4")
     table = run(sys.executable, ROOT / "scripts/bench.py", "conditions", *options)
     rates = re.findall(r"allsource\D+([\d,]+)", table)
     assert len(rates) == 3
@@ -132,8 +134,8 @@ def test_timers_are_measured_beside_a_cluster_without_them(scratch):
 
 
 def test_two_processes_are_compared_with_one(scratch):
-    options = ("--only", "gain", "--rounds", "1", "--seconds", "0.5", "--batch", "10", "--partitions", "4")
-    table = run(sys.executable, ROOT / "scripts/bench.py", "processes", *options)
+    options = ("--only", "gain", "--rounds", "1", "--batch", "10", "--partitions", "4")
+    table = run(sys.executable, ROOT / "scripts/bench.py", "processes", "--seconds", WINDOW_S, *options)
     rows = [line.split() for line in table.splitlines()[1:]]
     assert [row[:2] for row in rows] == [["1", "1"], ["1", "2"]]
     assert all(int(row[2].replace(",", "")) > 0 for row in rows)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from functools import partial
 from unittest.mock import Mock
 from xml.etree import ElementTree
 
@@ -87,7 +88,9 @@ def no_waiting(monkeypatch):
     monkeypatch.setattr(command.os, "sync", lambda: None)
 
 
-async def test_a_correct_system_gets_a_figure_for_each_workload_that_it_supports():
+async def test_a_correct_system_gets_a_figure_for_each_workload_that_it_supports(monkeypatch):
+    clock = asyncio.get_running_loop().time  # by the machine's, a window can pass before its first append
+    monkeypatch.setattr(workloads, "closed_loop", partial(workloads.closed_loop, clock=clock))
     system = InMemory()
     system.unsupported = ("writer",)
     figures = await command.measure(system, list(WORKLOADS), EVENTS, 0.02)

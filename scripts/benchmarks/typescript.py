@@ -67,7 +67,7 @@ class PythonSide:
 
         async def write(stream: str) -> None:
             nonlocal count
-            while time.perf_counter() < end:
+            while not count or time.perf_counter() < end:
                 events = [NewEvent.json(*next(self._bodies)) for _ in range(job["batch"])]
                 await self._client.append(stream, events)
                 count += len(events)

@@ -21,7 +21,7 @@ const workloads = {
     const end = performance.now() + 1000 * seconds;
     let count = 0;
     const write = async (stream) => {
-      while (performance.now() < end) {
+      while (count === 0 || performance.now() < end) {
         await client.append(stream, Array.from({ length: batch }, nextEvent));
         count += batch;
       }

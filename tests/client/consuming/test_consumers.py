@@ -406,7 +406,8 @@ async def test_a_consumer_stops_while_the_cluster_is_unreachable(stage: str) -> 
     """Events whose outcome it could not store are delivered to the next member."""
     begun, may_go_on, handled = asyncio.Event(), asyncio.Event(), list[int]()
     with MemoryNode() as node:
-        async with node.client(timeout_s=60) as patient, node.client(timeout_s=0.5) as client:
+        async with node.client(timeout_s=60) as patient, node.client(timeout_s=60) as client:
+            client._timeout_s = 0.5  # only now, because connecting may take longer
 
             @client.consumer("g", poison="park", retry=Backoff(attempts=1))
             async def handle(event: Event, context: Context) -> None:
@@ -458,7 +459,8 @@ async def test_a_consumer_stops_during_a_replay_while_the_cluster_is_unreachable
 
     monkeypatch.setattr(Parking, "replayed", seen)
     with MemoryNode(partitions=1) as node:
-        async with node.client(timeout_s=60) as patient, node.client(timeout_s=0.5) as client:
+        async with node.client(timeout_s=60) as patient, node.client(timeout_s=60) as client:
+            client._timeout_s = 0.5  # only now, because connecting may take longer
 
             @client.consumer("g", poison="park", retry=Backoff(attempts=1), concurrency=2)
             async def handle(event: Event, context: Context) -> None:

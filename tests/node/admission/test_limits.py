@@ -202,7 +202,7 @@ async def test_connections_to_both_apis_are_counted_together(node: Limited) -> N
 async def test_http_says_when_to_retry(node: Limited) -> None:
     await node.goes_by(events_per_s=10)
     async with node.http() as http:
-        body = {"events": [{"type": "T", "data": 1}] * 40}
+        body = {"events": [{"type": "T", "data": 1}] * 600}
         async with http.post("/v1/streams/s/events", json=body) as answer:
             assert answer.status == 201
         async with http.get("/v1/streams/s/events") as answer:

@@ -20,6 +20,7 @@ from allsource.client import (
     Event,
     NewEvent,
     OutcomeUnknown,
+    Unavailable,
 )
 from allsource.client.consuming import consumer as consumer_module
 from allsource.node.admission import watcher as watcher
@@ -165,12 +166,12 @@ async def accepted(node: MemoryNode, number: int) -> AsyncIterator[Client]:
 
 
 async def ending_of(call: Callable[[], Awaitable[object]]) -> AllsourceError:
-    """Repeat a call until it fails with a definite error, and return how it ended."""
+    """Repeat a call until it fails for another reason than its timeout, and return the error."""
     async with asyncio.timeout(60):
         while True:
             try:
                 await call()
-            except OutcomeUnknown:
+            except (OutcomeUnknown, Unavailable):
                 continue
             except AllsourceError as error:
                 return error
