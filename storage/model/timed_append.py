@@ -33,10 +33,11 @@ from allsource.storage.model.timer_changes import Asked, asked_in
 from allsource.storage.model.timer_records import (
     Change,
     StreamTimers,
+    Undated,
     key_of,
     newest,
 )
-from allsource.storage.model.timer_scan import StepEnds, TimerScan
+from allsource.storage.model.timer_scan import Pausing, StepEnds, TimerScan
 from allsource.storage.model.timers import (
     TIMER_BYTES_MAX,
     Firing,
@@ -72,6 +73,23 @@ def with_timers(
     which delays count. It must not be before any timestamp of the log. `bytes_max` is `append_bytes_max`:
     the histories of timers may take what the request leaves of it. With a `scan`, the result is
     `Unfinished` while there are many records left to read."""
+    work = drafting(request, decision, log, now_us, bytes_max, scan)
+    try:
+        while True:
+            next(work)
+    except StopIteration as done:
+        return dated(done.value, now_us)
+
+
+def drafting(
+    request: AppendRequest,
+    decision: Decision,
+    log: DecisionLog,
+    now_us: int,
+    bytes_max: int,
+    scan: TimerScan | None,
+) -> Pausing[Decision | Draft]:
+    """Most of the work of `with_timers`. `dated` completes it, with the same log and possibly later."""
     if (command := deletion_in(request)) is not None:
         return _deleting(request, command, decision, log)
     if request.firing is not None:
@@ -82,10 +100,37 @@ def with_timers(
     changes = _Changes(request, log, scan or TimerScan(), now_us, max(0, bytes_max - used))
     while True:
         try:
-            return changes.decide(decision)
+            return (yield from changes.decide(decision))
         except StepEnds:
             if scan is not None:
                 return Unfinished(0)
+
+
+class Draft(NamedTuple):
+    """An append with its changes of timers, as they would be at `now_us`."""
+
+    new: NewAppend
+    changes: list[tuple[Change, Undated]]
+    now_us: int
+    log: DecisionLog
+    spare_bytes: int
+    newest_index: int
+    """The log index of the newest record that it has read."""
+
+
+def dated(draft: Decision | Draft, now_us: int) -> Decision:
+    """The decision for a result of `drafting`, with delays that count from `now_us`."""
+    if not isinstance(draft, Draft):
+        return draft
+    changes = []
+    for (before, drafted), undated in draft.changes:
+        after = drafted if now_us == draft.now_us else undated.at(now_us)
+        if isinstance(after, Rejected):
+            return ExpectationFailed(after, draft.newest_index)
+        changes.append(Change(before, after))
+    return _decision(
+        timer_records.with_records(draft.new, changes, draft.log, draft.spare_bytes), draft.newest_index
+    )
 
 
 @dataclass(slots=True)
@@ -98,21 +143,23 @@ class _Changes:
     now_us: int
     spare_bytes: int
 
-    def decide(self, decision: Decision) -> Decision:
+    def decide(self, decision: Decision) -> Pausing[Decision | Draft]:
         request = self.request
         key = b"" if request.parts else self.scan.once("key", lambda: _key_of(request))
-        if key and (repeated := self._repetition(key)) is not None:
+        if key and (repeated := (yield from self._repetition(key))) is not None:
             return repeated
         if key and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
             return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
         if isinstance(decision, DuplicateIds):
-            return self._unmade(decision.place) or decision
-        return self._changing(self._asked(), decision, key) if type(decision) is NewAppend else decision
+            return (yield from self._unmade(decision.place)) or decision
+        if type(decision) is not NewAppend:
+            return decision
+        return (yield from self._changing(self._asked(), decision, key))
 
     def _asked(self, *, is_known: bool = False) -> dict[str, Asked]:
         return self.scan.once(f"asked {is_known}", lambda: asked_in(self.request, is_known=is_known))
 
-    def _repetition(self, key: bytes) -> Decision | None:
+    def _repetition(self, key: bytes) -> Pausing[Decision | Draft | None]:
         """The decision for a request without events, if it repeats an earlier one."""
         request, log = self.request, self.log
         if (place := _place_of_import(request, log)) is not None:
@@ -133,39 +180,45 @@ class _Changes:
             share = -1 if is_stored else _DIGESTS_MAX * len(asked.new) // max(1, len(request.timers))
             return asked.is_behind(record), asked.moved_back(record, later * (stream == first), share)
 
-        found = self.scan.examine("repetition", every, log, examine)
+        found = yield from self.scan.examine("repetition", every, log, examine)
         if behind := {stream: every[stream] for stream, (is_behind, _) in found.items() if is_behind}:
-            return self._changing(behind, NewAppend(Append(()), ()), b"")
+            return (yield from self._changing(behind, NewAppend(Append(()), ()), b""))
         for stream, (_, moved) in found.items():
             if moved:
                 return ExpectationFailed(_moved_back(stream, moved), log.timers(stream)[1].index)
         return ExpectationFailed(NotFound(NOTHING_OWED), place.index) if is_stored else DuplicateIds(place)
 
-    def _changing(self, every: dict[str, Asked], decision: NewAppend, key: bytes) -> Decision:
+    def _changing(
+        self, every: dict[str, Asked], decision: NewAppend, key: bytes
+    ) -> Pausing[Decision | Draft]:
         log = self.log
-        changes: list[Change] = []
+        changes: list[tuple[Change, Undated]] = []
         newest_index = size = 0
-        for stream, is_optional in self._streams_to_change(every, remembers=bool(key)):
+        for stream, is_optional in (yield from self._streams_to_change(every, remembers=bool(key))):
             asked = every[stream]
             version, index = log.head(stream)
             if version < 0 and (asked.new or asked.imported) and log.deletion(stream).forever:
                 return ExpectationFailed(StreamDeleted(stream), index)
             before, place = newest(log, stream)
             newest_index = max(newest_index, place.index)
-            after = asked.applied(before, self.now_us)
-            if isinstance(after, Rejected):
-                return ExpectationFailed(after, place.index)
+            if isinstance(undated := asked.applied(before), Rejected):
+                return ExpectationFailed(undated, place.index)
             if key and not changes:
-                after = timer_records.remembering(after, key)
+                undated = Undated(timer_records.remembering(undated.timers, key), undated.new)
+            if isinstance(after := undated.at(self.now_us), Rejected):
+                return ExpectationFailed(after, place.index)
             size += timer_records.least_size(after) if after != before else 0
             if is_optional and size + _IDLE_BYTES * (len(changes) + 1) > 2 * TIMER_BYTES_MAX:
                 break
-            changes.append(Change(before, after))
+            changes.append((Change(before, after), undated))
             if size > 2 * TIMER_BYTES_MAX:  # the other streams may have a thousand times as much
                 return ExpectationFailed(too_many_timer_bytes(size), newest_index)
-        return _decision(timer_records.with_records(decision, changes, log, self.spare_bytes), newest_index)
+            yield
+        return Draft(decision, changes, self.now_us, log, self.spare_bytes, newest_index)
 
-    def _streams_to_change(self, every: dict[str, Asked], *, remembers: bool) -> list[tuple[str, bool]]:
+    def _streams_to_change(
+        self, every: dict[str, Asked], *, remembers: bool
+    ) -> Pausing[list[tuple[str, bool]]]:
         """The streams, each with whether its record is optional. The first one `remembers` the request.
         A handler's cancellation that finds no timer only leaves a row, as long as the append has room."""
         log = self.log
@@ -175,13 +228,13 @@ class _Changes:
             return log.timer_bytes - before if every[stream].is_idle(stream, log) else None
 
         first = list(every)[:remembers]
-        sizes = self.scan.examine("idle", list(every)[remembers:], log, size_if_idle)
+        sizes = yield from self.scan.examine("idle", list(every)[remembers:], log, size_if_idle)
         needed = first + [stream for stream, size in sizes.items() if size is None]
         idle = sorted([(size, stream) for stream, size in sizes.items() if size is not None])
         leaves_rows = self.request.cause is not None and not self.request.parts
         return [(name, False) for name in needed] + [(name, True) for _, name in idle if leaves_rows]
 
-    def _unmade(self, original: Place) -> ExpectationFailed | None:
+    def _unmade(self, original: Place) -> Pausing[ExpectationFailed | None]:
         """The conflict of a request whose events are stored at `original`, if that append lacked some of
         its changes, and no later one has overridden them."""
         log, every = self.log, self._asked()
@@ -192,7 +245,7 @@ class _Changes:
                 [] if asked.is_idle(stream, log) else list(asked.unmade(newest(log, stream)[0], original))
             )
 
-        found = self.scan.examine(original, every, log, names_in)
+        found = yield from self.scan.examine(original, every, log, names_in)
         if not (unmade := sorted([stream, name] for stream, names in found.items() for name in names)):
             return None
         stream, name = unmade[0]

@@ -44,7 +44,7 @@ class Asked:
         keys = {name: timer_records.import_key(timer) for name, timer in self.new.items()}
         return keys or {"": key_of(self.imported)}
 
-    def applied(self, timers: StreamTimers, now_us: int) -> StreamTimers | Rejected:
+    def applied(self, timers: StreamTimers) -> timer_records.Undated | Rejected:
         made = {*self.new, *self.cancelled} if self.is_known else set()
         if self.imported is not None:
             keys = self.import_keys()
@@ -63,9 +63,7 @@ class Asked:
             cancelled, new = plan.cancelled, plan.new
             timers = replace(timers, causes=timer_causes.with_rows(timers.causes, plan.rows))
         after = timer_records.cancelled(timers, dict.fromkeys(cancelled))
-        return (
-            timer_records.with_set(after, new, now_us) if new and not isinstance(after, Rejected) else after
-        )
+        return after if isinstance(after, Rejected) else timer_records.with_set(after, new)
 
     def _plan(self, cause: Cause, timers: StreamTimers, made: set[str]) -> Plan | Rejected:
         plan = Plan(timers, cause, self.new.values(), has_events=self.has_events)

@@ -335,37 +335,57 @@ def cancelled(timers: StreamTimers, names: Collection[str]) -> StreamTimers | Re
     return _ended(timers, names)
 
 
-def with_set(timers: StreamTimers, new: Sequence[SetTimer], now_us: int) -> StreamTimers | Rejected:
-    """The timers with new ones, which replace those of their names, or the limit that they exceed."""
+class Undated(NamedTuple):
+    """A stream's timers after an append whose time is not known yet."""
+
+    timers: StreamTimers
+    """Its `pending` timers lack the new ones."""
+    new: Sequence[tuple[StoredTimer, bool]] = ()
+    """The timers that the append sets, each with whether its `due_us` is still a delay."""
+
+    def at(self, now_us: int) -> StreamTimers | Rejected:
+        """The timers if delays count from this time, or the limit that they exceed."""
+        timers = self.timers
+        if not self.new:
+            return timers
+        pending = list(timers.pending)
+        for (name, due_us, event, labels), is_delay in self.new:
+            pending.append(new_tuple(StoredTimer, (name, due_us + now_us * is_delay, event, labels)))
+        for what, limit, actual in (
+            ("pending timers", TIMERS_MAX, len(pending)),
+            ("bytes of pending timers", TIMER_BYTES_MAX, len(pack(pending))),
+        ):
+            if actual > limit:
+                return TooLarge(
+                    f"stream {timers.stream!r} can have at most {limit} {what}; spread them over more"
+                    " streams",
+                    limit=limit,
+                    actual=actual,
+                )
+        pending.sort(key=attrgetter("due_us"))
+        return _with_pending(replace(timers, queued_us=min(timers.queued_us or now_us, now_us)), pending)
+
+
+def with_set(timers: StreamTimers, new: Sequence[SetTimer]) -> Undated:
+    """The timers with new ones, which replace those of their names."""
+    if not new:
+        return Undated(timers)
     names = {timer.name for timer in new}
-    pending = [timer for timer in timers.pending if timer.name not in names]
-    pending += [_stored(timer, timers.revision, now_us) for timer in new]
-    for what, limit, actual in (
-        ("pending timers", TIMERS_MAX, len(pending)),
-        ("bytes of pending timers", TIMER_BYTES_MAX, len(pack(pending))),
-    ):
-        if actual > limit:
-            return TooLarge(
-                f"stream {timers.stream!r} can have at most {limit} {what}; spread them over more streams",
-                limit=limit,
-                actual=actual,
-            )
+    kept = tuple([timer for timer in timers.pending if timer.name not in names])
     lives = list(map(life_of, new))
     keys = {life.name_key for life in lives}
     fired = tuple(key for key in timers.fired if key not in keys)
-    queued_us = min(timers.queued_us or now_us, now_us)
-    pending.sort(key=attrgetter("due_us"))
-    return _with_pending(
-        replace(_with_lives(timers, lives, len(pending)), fired=fired, queued_us=queued_us), pending
+    return Undated(
+        replace(_with_lives(timers, lives, len(kept) + len(new)), pending=kept, fired=fired),
+        [(_stored(timer, timers.revision), timer.is_delay) for timer in new],
     )
 
 
-def _stored(timer: SetTimer, revision: int, now_us: int) -> StoredTimer:
+def _stored(timer: SetTimer, revision: int) -> StoredTimer:
     """The event gets an id of its own, because a caller may use one `NewEvent` for many timers."""
     ((event_id, event_type, data, metadata, encoding),) = unpack_chunks(timer.chunks)
-    own_id = _own_id(event_id, timer, revision)
-    due_us = timer.due_us + (now_us if timer.is_delay else 0)
-    return StoredTimer(timer.name, due_us, (own_id, event_type, data, metadata, encoding), timer.labels)
+    event = _own_id(event_id, timer, revision), event_type, data, metadata, encoding
+    return StoredTimer(timer.name, timer.due_us, event, timer.labels)
 
 
 def _own_id(event_id: bytes, timer: SetTimer, revision: int) -> bytes:

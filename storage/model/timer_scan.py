@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
 from typing import Any, TypeVar
 
 from allsource.storage.model.log import MarkAt
@@ -12,6 +12,9 @@ STEP_BYTES = 512 << 10
 """A step ends after it has read this much of the records."""
 
 _Found = TypeVar("_Found")
+
+Pausing = Generator[None, None, _Found]
+"""Work that yields after each stream. Unlike between two steps, the log must not change during a pause."""
 
 
 class StepEnds(Exception):
@@ -35,7 +38,7 @@ class TimerScan:
 
     def examine(
         self, question: object, streams: Iterable[str], log: TimerLog, answer: Callable[[str], _Found]
-    ) -> dict[str, _Found]:
+    ) -> Pausing[dict[str, _Found]]:
         """The `answer` for each stream, which must depend only on the `question` and the stream's record.
         An earlier step's answer is used if that record is still the newest. Raises `StepEnds`."""
         every, end = list(streams), log.timer_bytes + STEP_BYTES
@@ -46,10 +49,13 @@ class TimerScan:
             if log.timer_bytes > end:
                 for name, found in new.items():
                     self._found[question, name] = log.mark(stream_mark(name)), found
+                    yield
                 raise StepEnds
             new[stream] = answer(stream)
+            yield
         for stream in every:
             if stream not in new:
                 mark, found = self._found[question, stream]
                 new[stream] = found if mark == log.mark(stream_mark(stream)) else answer(stream)
+                yield
         return {stream: new[stream] for stream in every}

@@ -23,6 +23,7 @@ from allsource.node.requests.context import Consensus, RequestContext
 from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.queue import LockFreeEventQueue, ServiceRate
 from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder
+from allsource.node.requests.write.preparation import Preparation
 from allsource.node.requests.write.tag_quota import LIMIT, charge_quota
 from allsource.storage.interface import Refusal, Storage
 from allsource.storage.model.append import check_append, check_append_in_steps, may_change_timers, size_of
@@ -49,7 +50,7 @@ from allsource.storage.model.errors import (
     Unavailable,
 )
 from allsource.storage.model.partition import DELETIONS, DOT_SEGMENTS, dot_segment_refused
-from allsource.storage.model.timed_append import with_timers
+from allsource.storage.model.timed_append import Decision, with_timers
 from allsource.storage.model.timer_scan import TimerScan
 from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.entries import RecentEntries
@@ -66,7 +67,7 @@ CHECKED_APART_BYTES = 16 << 10
 iterations. Validation is half of its cost."""
 HUGE_BYTES = 256 << 10
 """An append of this size, unpacked or in memory, is validated ahead of time even for a single user."""
-_TIMER_BYTES = 512
+_TIMER_BYTES = 2_048
 """The change of a timer counts as an event of this size."""
 PENDING_MAX = 2_048
 PENDING_US = 250_000
@@ -137,6 +138,8 @@ class Batcher:
         self._touched: dict[int, LogView] = {}
         self._checking: tuple[RequestContext, Generator[None, None, list[CheckedEvents]]] | None = None
         """The queued append that is being validated in steps."""
+        self._preparation: Preparation | None = None
+        """The decision on the first append of the queue, if that is large and changes timers."""
         self._until_huge = 0
         """After this many more appends are drained, the queue has none of `HUGE_BYTES`."""
         self._on_held: Callable[[int], None] | None = None
@@ -181,7 +184,10 @@ class Batcher:
         singly = shared or self._until_huge > 0
         at_once = 1 if singly else DRAIN_AT_ONCE
         if singly and slots > 0 and (large := self._large_next(large_bytes)) is not None:
-            self._check_some(large, budget_us)
+            if large.checked is None:
+                self._check_some(large, budget_us)
+            else:
+                self._prepare_some(large)
             return True
         self._checking = None
         contexts = self._queue.drain(min(slots, at_once)) if slots > 0 else []
@@ -202,6 +208,7 @@ class Batcher:
             if self._now >= end or slots <= 0 or (singly and self._large_next(large_bytes) is not None):
                 break
             contexts = self._queue.drain(min(slots, at_once))
+        self._preparation = None
         self._until_huge = max(0, self._until_huge - drained)
         for backlog in self._open:
             self._propose_open(backlog, self._timestamp_us)
@@ -211,13 +218,40 @@ class Batcher:
         return slots > 0 and len(self._queue) > 0
 
     def _large_next(self, large_bytes: int) -> RequestContext | None:
-        """The next append in the queue, if it is large, not yet validated, and for a partition led here."""
+        """The next append in the queue, if it is large, for a partition led here, and not yet validated
+        and prepared."""
         context = self._queue.peek()
-        if context is None or context.reply is None or context.checked is not None:
+        if context is None or context.reply is None or _size_of(context) < large_bytes:
             return None
-        if _size_of(context) < large_bytes:
+        if not self._replica.is_leader(context.partition):
             return None
-        return context if self._replica.is_leader(context.partition) else None
+        if context.checked is None:
+            return context
+        request = context.request
+        assert isinstance(request, AppendRequest)
+        if not (request.timers or request.cancelled_timers):
+            return None
+        preparation = self._preparation_of(context)
+        return context if preparation is None or not preparation.is_done else None
+
+    def _preparation_of(self, context: RequestContext) -> Preparation | None:
+        """The work done so far on this append, unless the log has changed since it began."""
+        preparation = self._preparation
+        return preparation if preparation is not None and preparation.holds_for(context) else None
+
+    def _prepare_some(self, context: RequestContext) -> None:
+        """Work on the decision of a validated append for one time slice. Later appends wait for it, so a
+        shorter slice would not help other users."""
+        preparation = self._preparation_of(context)
+        if preparation is None:
+            request, backlog = context.request, self._backlog_of(context.partition)
+            assert isinstance(request, AppendRequest)
+            self._timestamp_us = self._wall_us()
+            now_us, room = self._start_of_delays(backlog, request), self._limits.append_bytes_max
+            preparation = self._preparation = Preparation(context, self._replica, backlog, now_us, room)
+        end = self._now_us() + RUN_US
+        while preparation.advance() and self._now_us() < end:
+            pass
 
     def _check_some(self, context: RequestContext, budget_us: int) -> None:
         """Validate a large append for one time slice."""
@@ -252,6 +286,15 @@ class Batcher:
     def _window_start_us(self) -> int:
         return self._timestamp_us - self._deduplication_window_us
 
+    def _backlog_of(self, partition: int) -> PendingAppends:
+        backlog = self._backlogs.get(partition)
+        if backlog is None:
+            backlog = self._backlogs[partition] = PendingAppends(
+                LogView(self._store, partition, self._window_start_us, self._replica.lineage),
+                self._responder.answer,
+            )
+        return backlog
+
     def _decide(self, context: RequestContext) -> None:  # noqa: C901
         """Decide an append, and act on the decision."""
         partition = context.partition
@@ -265,12 +308,7 @@ class Batcher:
         if pending_us and self._now + pending_us > context.deadline_us:  # its outcome would be unknown
             self._responder.refuse(context, _too_late(context, pending_us))
             return
-        backlog = self._backlogs.get(partition)
-        if backlog is None:
-            backlog = self._backlogs[partition] = PendingAppends(
-                LogView(self._store, partition, self._window_start_us, self._replica.lineage),
-                self._responder.answer,
-            )
+        backlog = self._backlog_of(partition)
         checked = context.checked
         try:
             if checked is None:
@@ -281,11 +319,10 @@ class Batcher:
             return
         scan: TimerScan | None = None
         try:
-            decision = decide(request, checked, backlog.view, True, context.checked_to)
             if may_change_timers(request):
-                scan, context.timer_scan = context.timer_scan or TimerScan(), None
-                now_us, room = self._start_of_delays(backlog, request), self._limits.append_bytes_max
-                decision = with_timers(request, decision, backlog.view, now_us, room, scan)
+                decision, scan = self._decide_with_timers(backlog, context, checked)
+            else:
+                decision = decide(request, checked, backlog.view, True, context.checked_to)
             if (
                 type(decision) is NewAppend
                 and context.user
@@ -335,6 +372,20 @@ class Batcher:
                 self._driver.read(partition, _Rejection(self, context, decision.error), decision.index)
             else:
                 self._retry(context)
+
+    def _decide_with_timers(
+        self, backlog: PendingAppends, context: RequestContext, checked: list[CheckedEvents]
+    ) -> tuple[Decision, TimerScan]:
+        """The decision, and the scan with which to continue if it is `Unfinished`."""
+        request = context.request
+        assert isinstance(request, AppendRequest)
+        now_us, room = self._start_of_delays(backlog, request), self._limits.append_bytes_max
+        preparation = self._preparation_of(context)
+        if preparation is not None:
+            return preparation.decision(now_us), preparation.scan
+        scan, context.timer_scan = context.timer_scan or TimerScan(), None
+        decision = decide(request, checked, backlog.view, True, context.checked_to)
+        return with_timers(request, decision, backlog.view, now_us, room, scan), scan
 
     # -- holding appends for a consistent cut (`node.cut`)
 
