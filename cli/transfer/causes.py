@@ -64,10 +64,10 @@ class CausalOrder:
                 runs.append((time_us, _unpacked(packed)))
                 size += len(packed)
                 if size >= BATCH_BYTES:
-                    yield steps_of(runs, self._partitions)
+                    yield steps_of(runs, self._sources, self._partitions)
                     runs, size = [], 0
             if runs:
-                yield steps_of(runs, self._partitions)
+                yield steps_of(runs, self._sources, self._partitions)
             self._database.execute("DELETE FROM runs")
             self.times = 0
 
@@ -98,12 +98,11 @@ def _unpacked(packed: bytes) -> Step:
     return items
 
 
-def steps_of(runs: Iterable[tuple[int, Step]], partitions: int) -> list[Step]:
+def steps_of(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) -> list[Step]:
     """Join runs of items, which are sorted by their time, into steps."""
     steps: list[Step] = []
     previous: set[int | str] = set()
-    for _, same_time in groupby(runs, lambda run: run[0]):
-        items = [item for _, run in same_time for item in run]
+    for items in _simultaneous(runs, sources, partitions):
         # A reserved name may change, and so its partition.
         targets: set[int | str] = {
             stream if is_reserved(stream) else partition_of(stream, partitions)
@@ -115,3 +114,25 @@ def steps_of(runs: Iterable[tuple[int, Step]], partitions: int) -> list[Step]:
             steps.append(items)
         previous = targets
     return steps
+
+
+def _simultaneous(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) -> Iterator[Step]:
+    """The items of each time. If those of one source go to several partitions, its last event follows on
+    its own: `cancellations` relies on that event being stored after the others."""
+    for _, same_time in groupby(runs, lambda run: run[0]):
+        items = [item for _, run in same_time for item in run]
+        if sources == partitions or len(items) == 1:
+            yield items
+            continue
+        by_source: dict[int, Step] = {}
+        for item in items:
+            by_source.setdefault(partition_of(item.stream, sources), []).append(item)
+        first: Step = []
+        last: Step = []
+        for own in by_source.values():
+            end = len(own)
+            if len({partition_of(item.stream, partitions) for item in own}) > 1:
+                end = max((at for at, item in enumerate(own) if isinstance(item, Stored)), default=end)
+            first += own[:end]
+            last += own[end:]
+        yield from filter(None, (first, last))

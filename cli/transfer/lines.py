@@ -34,7 +34,7 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from itertools import repeat
 from typing import Annotated, Any, NamedTuple
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
@@ -46,7 +46,7 @@ from allsource.storage.model.deletions import SKIP_MAX, DeletionState, merged
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.packing import Natural
 from allsource.storage.model.partition import check_stream_id, tag_of
-from allsource.storage.model.timers import FormerKeys, NameKeys, SettingKeys
+from allsource.storage.model.timers import GROUP_KEY_BYTES, HISTORY_MAX, FormerKeys, NameKeys, SettingKeys
 from allsource.storage.model.times import rfc3339
 
 FORMAT = 1
@@ -143,6 +143,17 @@ class TimerLine(msgspec.Struct, forbid_unknown_fields=True):
         return cls(TimerFields(timer.stream, timer.name, due, Raw(_encode(event)), timer.labels))
 
 
+class Cancellation(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """A group has made its cancellations of one name up to this event, in the event's partition or in all.
+    `key` is a digest of the group and the name."""
+
+    key: Annotated[bytes, msgspec.Meta(min_length=GROUP_KEY_BYTES, max_length=GROUP_KEY_BYTES)]
+    stream: str
+    version: Natural
+    id: UUID
+    all_partitions: bool = False
+
+
 class EndedTimers(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """What a stream remembers of the timers that were set in it (`FiredTimers`)."""
 
@@ -151,6 +162,7 @@ class EndedTimers(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     history: SettingKeys
     earlier: FormerKeys = b""
     cleared: Natural = 0
+    cancellations: Annotated[tuple[Cancellation, ...], msgspec.Meta(max_length=HISTORY_MAX)] = ()
 
 
 class EndedTimersLine(msgspec.Struct, forbid_unknown_fields=True):

@@ -425,7 +425,8 @@ class Import:
             self._skipped_timers += count
         else:
             self._timers.append(timers)
-            await timers.store(client, keep_times=self._keep_times)
+            is_unordered = not (self._orders or self._keep_times)
+            await timers.store(client, keep_times=self._keep_times, is_unordered=is_unordered)
 
     def _check_end(self, *, is_blank: bool) -> None:
         if is_blank:

@@ -12,7 +12,8 @@ A run also has a line for each stream that remembers timers, unless an earlier r
 it, the new cluster rejects a late cancellation, and a consumer group that handles the events again does not
 set those timers again, whether they had ended or were pending. The line also ends the copy of a timer that
 was pending in an earlier export. After a deletion of the stream, the line has no names, so it says when
-that happened (`cleared`), and each copy is set with the value of its own export.
+that happened (`cleared`), and each copy is set with the value of its own export. The line also says up
+to which events groups have cancelled the stream's timers (`cancellations`).
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from functools import partial
 from hashlib import blake2b
 from typing import NamedTuple
 
@@ -28,9 +30,11 @@ import msgspec
 from allsource.cli.event_fields import EVENT_KEYS, check_keys, event_of, fields_of, id_in
 from allsource.cli.output import note
 from allsource.cli.records import Place, Record
+from allsource.cli.transfer.cancellations import ExportedEvents, ImportedEvents
 from allsource.cli.transfer.completeness import LinesMissing
 from allsource.cli.transfer.destination import CALL_S, Destination, at_line
 from allsource.cli.transfer.lines import (
+    Cancellation,
     EndedTimers,
     EndedTimersLine,
     Header,
@@ -43,6 +47,7 @@ from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import AppendRequest, ReadTimers, TimersPage
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.errors import (
+    AccessDenied,
     InvalidRequest,
     Rejected,
     StreamDeleted,
@@ -69,6 +74,14 @@ _ENDED_LEFT_OUT = (
     "allsource: fired and cancelled timers are left out, because a node runs a release before 0.5. To"
     " include them, upgrade all nodes and repeat the {}"
 )
+_CANCELLATIONS_DENIED = (
+    "allsource: the cancellations of timers that consumer groups have made are left out, because this user"
+    " may not read all streams with the export's prefix. After an import, start those groups at the end"
+)
+_MAY_CANCEL_AGAIN = (
+    "allsource: a consumer group that handles the imported events again may cancel newer timers of {},"
+    " such as {!r}, because {}. Start such a group at the end"
+)
 
 # -- export
 
@@ -94,6 +107,7 @@ async def pending_at(
     one that a later append has set is not. `ended_after` asks for the ended timers too, and has the
     `indexes` of earlier runs."""
     found = ExportedTimers([], {}, [], [], {})
+    reaches: dict[str, tuple[int, bytes]] = {}
 
     async def read(source: EventSource) -> None:
         position = found.positions[source.partition] = await _position_before(
@@ -110,6 +124,7 @@ async def pending_at(
             if ended := _ended_of(page, selection):
                 found.ended.extend(ended)
                 found.indexes[source.partition] = index
+                reaches.update({row[0]: (source.partition, row[5]) for row in page.fired if row[5]})
 
     try:
         await for_each(cursor, read)
@@ -121,7 +136,28 @@ async def pending_at(
         return await pending_at(client, selection, cursor)
     found.timers.sort(key=lambda timer: timer.stream)
     found.ended.sort(key=lambda ended: ended.stream)
+    if not found.unfinished:
+        events = ExportedEvents(client, selection, partial(_has_stream, selection), found.positions)
+        await _add_cancellations(found, reaches, events)
     return found
+
+
+async def _add_cancellations(
+    found: ExportedTimers, reaches: Mapping[str, tuple[int, bytes]], events: ExportedEvents
+) -> None:
+    """`reaches` has the partition of each stream, and its `FiredTimers.reaches`."""
+
+    async def add(at: int) -> None:
+        ended = found.ended[at]
+        partition, own = reaches[ended.stream]
+        found.ended[at] = msgspec.structs.replace(ended, cancellations=await events.cancellations(own))
+        if events.lacks_event_of(own):  # the next run has the event, and must write the line again
+            found.indexes.pop(partition, None)
+
+    try:
+        await for_each([at for at, ended in enumerate(found.ended) if ended.stream in reaches], add)
+    except AccessDenied:
+        note(_CANCELLATIONS_DENIED)
 
 
 def _ended_of(page: TimersPage, selection: Selection) -> list[EndedTimers]:
@@ -137,7 +173,7 @@ def _ended_of(page: TimersPage, selection: Selection) -> list[EndedTimers]:
             earlier,
             cleared,
         )
-        for stream, fired, history, earlier, cleared in page.fired
+        for stream, fired, history, earlier, cleared, _ in page.fired
         if _has_stream(selection, stream)
     ]
 
@@ -205,6 +241,8 @@ def _ended_in(record: Record) -> EndedTimers:
         raise InvalidRequest(f"the ended timers cannot be read: {error}") from None
     check_stream_id(ended.stream)
     check_may_have_timers(ended.stream)
+    for cancellation in ended.cancellations:
+        check_stream_id(cancellation.stream)
     return ended
 
 
@@ -279,6 +317,9 @@ class InputTimers:
         """The number of timer lines in the current section."""
         self._ended: dict[str, tuple[FiredTimers, Place]] = {}
         """By stream."""
+        self._cancellations: dict[str, tuple[Cancellation, ...]] = {}
+        """By stream."""
+        self._partitions = header.partitions if header else 0
         self._ended_lines = 0
         self._is_too_old = False
         """Whether the cluster cannot take the ended timers."""
@@ -289,6 +330,7 @@ class InputTimers:
             ended = _ended_in(record)
             earlier = self._ended[ended.stream][0] if ended.stream in self._ended else None
             self._ended[ended.stream] = _replacing(earlier, ended), record.place
+            self._cancellations[ended.stream] = ended.cancellations
             self._ended_lines += 1
             return
         timer = _timer_in(record)
@@ -329,11 +371,13 @@ class InputTimers:
             self._supersede()
         return sum(map(len, self._newest.values()))
 
-    async def store(self, client: Client, *, keep_times: bool = False) -> None:
+    async def store(self, client: Client, *, keep_times: bool = False, is_unordered: bool = False) -> None:
         """Cancel the timers that an import of an earlier run has set, store the ended ones, and set the
-        pending ones. With `keep_times`, the ended ones do not advance the time of their partition."""
+        pending ones. With `keep_times`, the ended ones do not advance the time of their partition.
+        `is_unordered` says that the events' times are not in their original order."""
         partitions = len((await client.cluster())["partitions"]) if self._ended or self._earlier else 0
         destination = Destination(client, partitions)
+        events = await self._events_of_cancellations(destination, is_unordered=is_unordered)
 
         async def store_stream(stream: str) -> None:
             timers = self._newest.get(stream, {})
@@ -342,6 +386,7 @@ class InputTimers:
             if stream in self._ended and not self._is_too_old:
                 ended, place = self._ended[stream]
                 ended = self._with_cancelled(ended)._replace(source=self._source)
+                ended = ended._replace(reaches=events.reaches(self._cancellations[stream]))
                 await self._store_ended(destination, ended, place, keep_times=keep_times)
             every = [timer for timer, _ in timers.values()]
             for some in [every] if len(every) > REQUESTS_MAX // 2 else [[timer] for timer in every]:
@@ -357,6 +402,27 @@ class InputTimers:
         await for_each(sorted({*self._newest, *self._earlier, *self._ended}), store_stream)
         if self._is_too_old:
             note(_ENDED_LEFT_OUT.format("import"))
+
+    async def _events_of_cancellations(
+        self, destination: Destination, *, is_unordered: bool
+    ) -> ImportedEvents:
+        """Look them up, and warn of the cancellations that a group may repeat."""
+        every, is_same = self._cancellations, destination.partitions == self._partitions
+        events = ImportedEvents(destination, has_same_partitions=is_same)
+        await events.find(each for own in every.values() for each in own)
+        missing = [stream for stream, own in every.items() if not events.has(own)]
+        by_time = [
+            stream
+            for stream, own in every.items()
+            if any(not is_same or each.all_partitions for each in own)
+        ]
+        for streams, why in (
+            (missing, "the event that it handled last is not in the cluster, or cannot be read"),
+            (by_time if is_unordered else [], "--unordered has not kept the order between partitions"),
+        ):
+            if streams:
+                note(_MAY_CANCEL_AGAIN.format(pluralize(len(streams), "stream"), streams[0], why))
+        return events
 
     def _with_cancelled(self, ended: FiredTimers) -> FiredTimers:
         """Only a whole export shows that a timer without a line is no longer pending."""

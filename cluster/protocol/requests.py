@@ -45,7 +45,7 @@ from allsource.storage.model.pages import read_from as read_from
 from allsource.storage.model.pages import until_of as until_of
 from allsource.storage.model.prefixes import Prefixes
 from allsource.storage.model.timer_records import StoredTimer, listed
-from allsource.storage.model.timers import FormerKeys, NameKeys, PendingTimer, SettingKeys
+from allsource.storage.model.timers import FormerKeys, NameKeys, PendingTimer, Reaches, SettingKeys
 
 Run = ChunkSlice
 """The released name."""
@@ -269,14 +269,14 @@ class StreamsPage(NamedTuple):
 
 class TimersPage(NamedTuple):
     """Streams with their pending timers, as of the partition's position `last_position`. `next_after` is as
-    in `StreamsPage`. If asked for, `fired` has each stream's `FiredTimers.keys`, `.ended`, `.earlier`
-    and `.cleared`, and `index` is the last log index that the page covers completely."""
+    in `StreamsPage`. If asked for, `fired` has each stream's `FiredTimers.keys`, `.ended`, `.earlier`,
+    `.cleared` and `.reaches`, and `index` is the last log index that the page covers completely."""
 
     partition: Natural
     last_position: Natural
     streams: _Rows[tuple[str, _Rows[StoredTimer]]]
     next_after: str
-    fired: _Rows[tuple[str, NameKeys, SettingKeys, FormerKeys, Natural]] = ()
+    fired: _Rows[tuple[str, NameKeys, SettingKeys, FormerKeys, Natural, Reaches]] = ()
     index: Natural = 0  # type: ignore[assignment]  # a field, not tuple.index
 
     def timers(self) -> list[PendingTimer]:

@@ -7,19 +7,23 @@ last changes. A cancellation is skipped if that consumer has made one for the sa
 its timer belongs to a later event and has fired. Any other change is made. If it ends a timer that may
 belong to a later event, that timer is *displaced*, and is set again when the handler repeats it.
 
+A consumer is a group in one partition, or an ordered group. A group that changes between these, or whose
+events are imported into another cluster, is a new consumer. The `Reach` of its other rows then shows which
+cancellations it has made.
+
 The rows are a string of fixed-size values, oldest first, as in `timer_history`.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from hashlib import blake2b
 from typing import NamedTuple
 
 from allsource.storage.model.timer_history import offset_of
-from allsource.storage.model.timers import HISTORY_MAX, KEY_BYTES, POINT_BYTES, Cause
+from allsource.storage.model.timers import GROUP_KEY_BYTES, HISTORY_MAX, KEY_BYTES, POINT_BYTES, Cause
 
 _STAMP = struct.Struct(f">{POINT_BYTES}s{POINT_BYTES}sI")
 _STATE = f"{KEY_BYTES + 1}s"
@@ -27,6 +31,12 @@ _ROW = struct.Struct(f">{KEY_BYTES}s{_STAMP.size}s{KEY_BYTES}s{_STAMP.size}s{POI
 _NEVER = bytes(_STAMP.size)
 NO_TIMER = bytes(KEY_BYTES)
 _NO_STATE = bytes(KEY_BYTES + 1)
+_REACH = struct.Struct(f">{GROUP_KEY_BYTES}sH{POINT_BYTES}s")
+
+ALL_PARTITIONS = 0x7FFF
+"""The partition of an ordered group, and of any group after an import into other partitions."""
+_IMPORTED = 0x8000
+"""Added to the partition in the key of an imported row, so that it is the own row of no consumer."""
 
 
 class Action(Enum):
@@ -54,6 +64,42 @@ class Current(NamedTuple):
     def state(self) -> bytes:
         """The digest, and a byte that says whether the timer has fired."""
         return self.digest + bytes([self.has_fired])
+
+
+class Reach(NamedTuple):
+    """A group has cancelled a name for the event at this point, and has got the earlier events of the
+    partition. `key` is a digest of the group and the name."""
+
+    key: bytes
+    partition: int
+    point: bytes
+
+    @property
+    def timestamp_us(self) -> int:
+        return _event_at(self.point)[0]
+
+    @property
+    def event_partition(self) -> int:
+        return _event_at(self.point)[1]
+
+    @property
+    def position(self) -> int:
+        return _event_at(self.point)[2]
+
+    def cancellation(self, cause: Cause) -> Action:
+        """The action for a cancellation by another consumer of the group."""
+        own = _partition_in(cause.consumer)
+        if own == ALL_PARTITIONS != self.partition and cause.first != cause.last:
+            return Action.DIVIDE if cause.first <= self.point else Action.MAKE  # its partitions are unknown
+        if self._covers(cause.last):
+            return Action.SKIP
+        return Action.DIVIDE if self._covers(cause.first) else Action.MAKE
+
+    def _covers(self, point: bytes) -> bool:
+        timestamp_us, partition, _ = _event_at(point)
+        if partition == self.event_partition:
+            return point <= self.point
+        return self.partition == ALL_PARTITIONS and timestamp_us <= self.timestamp_us
 
 
 class Row(NamedTuple):
@@ -86,6 +132,10 @@ class Row(NamedTuple):
         if not _follows(cause, self.cancelled):
             return Action.SKIP if _is_covered(cause, self.cancelled) else Action.DIVIDE
         return Action.SKIP if current.has_fired and self.is_before(cause, current) else Action.MAKE
+
+    def may_end_own(self, cause: Cause, current: Current) -> bool:
+        """Whether the consumer has set the current timer, and a change with this cause may follow that."""
+        return current.digest == self.timer and not _precedes(cause, self.changed)
 
     def is_after(self, cause: Cause, current: Current) -> bool:
         """Whether the consumer has set the current timer, and a change with this cause follows that."""
@@ -143,6 +193,21 @@ class Row(NamedTuple):
         return row
 
 
+def consumer_of(group: str, partition: int | None) -> bytes:
+    """The `Cause.consumer` of a group. `partition` is None if the group is ordered."""
+    digest = blake2b(group.encode(), digest_size=GROUP_KEY_BYTES).digest()
+    return digest + (ALL_PARTITIONS if partition is None else partition).to_bytes(2)
+
+
+def _partition_in(key: bytes) -> int:
+    return int.from_bytes(key[GROUP_KEY_BYTES:]) & ~_IMPORTED
+
+
+def _event_at(point: bytes) -> tuple[int, int, int]:
+    """The arguments of `point_of`."""
+    return int.from_bytes(point[:8]), int.from_bytes(point[8:10]), int.from_bytes(point[10:])
+
+
 def _stamp_of(cause: Cause) -> bytes:
     return _STAMP.pack(cause.first, cause.last, cause.step)
 
@@ -166,9 +231,56 @@ def _is_covered(cause: Cause, stamp: bytes) -> bool:
 
 def row_in(rows: bytes, cause: Cause, name_key: bytes) -> Row:
     """The row of a name and a consumer, or an empty one."""
-    key = blake2b(cause.consumer + name_key, digest_size=KEY_BYTES).digest()
+    group, partition = cause.consumer[:GROUP_KEY_BYTES], cause.consumer[GROUP_KEY_BYTES:]
+    return _row_of(rows, blake2b(group + name_key, digest_size=GROUP_KEY_BYTES).digest() + partition)
+
+
+def _row_of(rows: bytes, key: bytes) -> Row:
     at = offset_of(rows, key, _ROW.size)
     return Row(key) if at < 0 else Row(*_ROW.unpack_from(rows, at))
+
+
+def _reaches_of(rows: Iterable[Row]) -> Iterator[Reach]:
+    for row in rows:
+        if row.cancelled != _NEVER:
+            yield Reach(row.key[:GROUP_KEY_BYTES], _partition_in(row.key), _STAMP.unpack(row.cancelled)[1])
+
+
+def cancellation_by_others(rows: bytes, own: Row, cause: Cause) -> Action:
+    """The action for a cancellation, by what the group has done as other consumers than that of `own`."""
+    others, key = [], own.key[:GROUP_KEY_BYTES]
+    at = rows.find(key)
+    while at >= 0:
+        if not at % _ROW.size and not rows.startswith(own.key, at):
+            others.append(Row(*_ROW.unpack_from(rows, at)))
+        at = rows.find(key, at + 1)
+    actions = {reach.cancellation(cause) for reach in _reaches_of(others)}
+    return next((each for each in (Action.SKIP, Action.DIVIDE) if each in actions), Action.MAKE)
+
+
+def packed_reaches(reaches: Iterable[Reach]) -> bytes:
+    """The form in which requests and results hold them."""
+    return b"".join([_REACH.pack(*reach) for reach in reaches])
+
+
+def reaches_in(packed: bytes) -> list[Reach]:
+    """The inverse of `packed_reaches`."""
+    return [Reach(*each) for each in _REACH.iter_unpack(packed[: len(packed) - len(packed) % _REACH.size])]
+
+
+def exported(rows: bytes) -> bytes:
+    """The packed reaches of all rows."""
+    return packed_reaches(_reaches_of(Row(*each) for each in _ROW.iter_unpack(rows)))
+
+
+def with_imported(rows: bytes, reaches: bytes) -> bytes:
+    """The rows with these packed reaches. None becomes shorter."""
+    new: dict[bytes, Row] = {}
+    for group_key, partition, point in reaches_in(reaches):
+        key = group_key + (partition | _IMPORTED).to_bytes(2)
+        row = new.get(key) or _row_of(rows, key)
+        new[key] = row._replace(cancelled=max(row.cancelled, _STAMP.pack(point, point, 0)))
+    return with_rows(rows, list(new.values())) if new else rows
 
 
 def with_rows(rows: bytes, new: Sequence[Row]) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from allsource.storage.model.timer_causes import Action, Current, Row, row_in
+from allsource.storage.model.timer_causes import Action, Current, Row, cancellation_by_others, row_in
 from allsource.storage.model.timer_history import Life
 from allsource.storage.model.timer_records import (
     StreamTimers,
@@ -71,10 +71,17 @@ class Plan:
             action = Action.SKIP
         elif self._may_repeat:
             action = row.cancellation(self._cause, current, has_events=self._has_events)
+            if action is not Action.SKIP and self._may_end_other(row, current):
+                by_others = cancellation_by_others(self._timers.causes, row, self._cause)
+                action = action if by_others is Action.MAKE else by_others
         if action is Action.MAKE:
             self.cancelled.append(name)
             self.rows.append(row.after_change(self._cause, current))
         return action is not Action.DIVIDE
+
+    def _may_end_other(self, row: Row, current: Current) -> bool:
+        """Whether a cancellation without events meets a timer that the consumer has not set before it."""
+        return current.exists and not (self._has_events or row.may_end_own(self._cause, current))
 
     def follows_own_timer(self, name: str) -> bool:
         """Whether the name has a pending timer that the consumer may have set before this append."""

@@ -437,7 +437,9 @@ def _cleared(timers: StreamTimers) -> StreamTimers:
 def remembers_timers(timers: StreamTimers) -> bool:
     """Whether the record identifies a timer, or a timer may have fired or been cancelled."""
     has_gap = timers.history_after != NOWHERE and timers.revision > 1
-    return has_gap or bool(timers.pending or timers.fired or timers.history or timers.former)
+    return has_gap or bool(
+        timers.pending or timers.fired or timers.history or timers.former or timers.causes
+    )
 
 
 def ended_in(timers: StreamTimers) -> tuple[bytes, ...]:
@@ -480,6 +482,7 @@ def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
     remembered = set(settings_in(timers.history))
     displaced = [_digest_of(keys) for keys in imported.ended if keys not in remembered]
     timers = _with_former(timers, [*_digests_in(imported.earlier), *displaced], TIMERS_MAX)
+    timers = replace(timers, causes=timer_causes.with_imported(timers.causes, imported.reaches))
     return replace(timers, fired=tuple(fired)[-FIRED_MAX:], history_after=HERE, originals=originals)
 
 

@@ -32,6 +32,8 @@ KEY_BYTES = 8
 HISTORY_MAX = 256
 """How many names the history of a stream holds."""
 POINT_BYTES = 18
+GROUP_KEY_BYTES = 6
+"""The size of a group's digest. With two bytes for a partition, it has `KEY_BYTES`."""
 
 Point = Annotated[bytes, Meta(min_length=POINT_BYTES, max_length=POINT_BYTES)]
 NameKeys = Annotated[
@@ -45,6 +47,8 @@ SettingKeys = Annotated[
 """For each timer, the keys of its name, of its event's id and of its time or delay."""
 FormerKeys = Annotated[bytes, Meta(max_length=KEY_BYTES * TIMERS_MAX)]
 """The digests of the timers that have left a stream's history, joined."""
+Reaches = Annotated[bytes, Meta(max_length=(KEY_BYTES + POINT_BYTES) * HISTORY_MAX)]
+"""Up to which events groups have cancelled a stream's timers (`timer_causes.packed_reaches`)."""
 
 
 class Timer(NamedTuple):
@@ -94,8 +98,7 @@ class CancelTimer(NamedTuple):
 
 class Cause(NamedTuple):
     """The call of a handler that changes timers. `first` and `last` are the `point_of` its oldest and its
-    newest event, and `step` counts its appends. `consumer` identifies the group, and the partition unless
-    the group is ordered."""
+    newest event, and `step` counts its appends. `consumer` is a `timer_causes.consumer_of`."""
 
     consumer: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
     first: Point
@@ -122,7 +125,8 @@ class FiredTimers(NamedTuple):
     timers of the stream, it only says that those are imported.
 
     `source` identifies the exporting cluster, and `cleared` is the stream's `StreamTimers.cleared` there. A
-    copy ends if it was imported from the same source with a lower value."""
+    copy ends if it was imported from the same source with a lower value. `reaches` has the events of this
+    cluster up to which groups have cancelled timers in the source."""
 
     stream: str
     keys: NameKeys
@@ -133,6 +137,7 @@ class FiredTimers(NamedTuple):
     cancelled: NameKeys = ()
     source: Annotated[bytes, Meta(max_length=KEY_BYTES)] = b""
     cleared: Natural = 0
+    reaches: Reaches = b""
 
 
 class Firing(NamedTuple):

@@ -10,8 +10,8 @@ from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.errors import EventIdConflict, NotFound, UpgradeRequired
 from allsource.storage.model.events import Event
+from allsource.storage.model.timer_causes import consumer_of
 from allsource.storage.model.timer_changes import BATCH_OVERLAPS
-from allsource.storage.model.timer_records import key_of
 from allsource.storage.model.timers import Cause, point_of
 
 Send = Callable[[AppendRequest], Awaitable[AppendResult]]
@@ -56,7 +56,7 @@ class HandlerCall:
         """The cause of the handler's next append that changes timers."""
         if self._span is None:
             points = [point_of(each.timestamp_us, each.partition, each.position) for each in self._events]
-            self._span = key_of(*self._consumer), min(points), max(points)
+            self._span = consumer_of(*self._consumer), min(points), max(points)
         self._steps += 1
         return Cause(*self._span, self._steps, self._is_in_order)
 

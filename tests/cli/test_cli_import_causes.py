@@ -1,13 +1,19 @@
-"""The import of an export keeps causes before their effects."""
+"""After an export and an import, a group that handles its events again repeats no change of a timer."""
 
-import os
-import time
-from concurrent.futures import ThreadPoolExecutor
+import asyncio
+from contextlib import nullcontext, suppress
+from uuid import uuid5
 
 import pytest
 
-from allsource import NewEvent
+from allsource import EventIdConflict, NewEvent, Timer
+from allsource.storage.model.partition import partition_of
+from allsource.storage.subscriptions.causes import HandlerCall
+from allsource.storage.subscriptions.outputs import batch_handler
+from tests.storage.timer_contract import NEVER, timer
 from tests.support.transfers import starting
+
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture
@@ -16,94 +22,153 @@ def start(tmp_path, capsys):
         yield start
 
 
-def add_chain(cluster, numbers):
-    """Each event is the effect of the one before it."""
-    for number in numbers:
-        cluster.add(f"s{number % 7}", number)
+def command(type_, order):
+    return NewEvent.json(type_, order)
 
 
-def chain_in(cluster):
-    return [event.json() for event in cluster.db.scan(ordered=True) if event.type == "T"]
+async def deliver(client, events, group, *, is_ordered, is_batch):
+    call = HandlerCall(group, None if is_ordered else events[0].partition, events)
+    with call, batch_handler() if is_batch else nullcontext(), suppress(EventIdConflict):
+        for each in events:
+            if each.type == "Close":
+                await client.append(each.json(), [], cancel_timers=["t"])
+            elif each.type == "Open":
+                due = NewEvent.json("Due", "own", id=uuid5(each.uuid, "due"))
+                await client.append(each.json(), [], timers=[Timer("t", NEVER, due)])
+        return
+    assert call.must_divide
+    for each in events:
+        await deliver(client, [each], group, is_ordered=is_ordered, is_batch=is_batch)
 
 
-@pytest.mark.parametrize("batch_bytes", [500, 1 << 20])
-@pytest.mark.parametrize("partitions", [1, 3, 4])
-def test_a_used_cluster_of_any_size_gets_causes_first(start, monkeypatch, partitions, batch_bytes):
-    monkeypatch.setattr("allsource.cli.transfer.causes.BATCH_BYTES", batch_bytes)
-    source, target = start(4), start(partitions)
-    target.db.append("own", NewEvent.json("Own"))
-    for numbers in (range(20), range(20, 40)):
-        add_chain(source, numbers)
+def handle_all(cluster, group="g", *, is_ordered=False, is_batch=False):
+    """Deliver every event of the streams `in...`, as a group that starts at the beginning gets them."""
+
+    async def run():
+        async with cluster.node.client() as client:
+            partitions = range(len((await client.cluster())["partitions"]))
+            lanes = [(await client.read_partition(each, prefix="in")).events for each in partitions]
+            if is_ordered:
+                lanes = [sorted((each for lane in lanes for each in lane), key=lambda e: e.timestamp_us)]
+            for lane in filter(None, lanes):
+                for events in [lane] if is_batch else [[each] for each in lane]:
+                    await deliver(client, events, group, is_ordered=is_ordered, is_batch=is_batch)
+
+    asyncio.run(run())
+
+
+def set_by_another(cluster, *orders):
+    for order in orders:
+        cluster.db.append(order, [], timers=[timer("t", data="other")])
+
+
+def pending(cluster):
+    return {each.stream: each.event.data.decode().strip('"') for each in cluster.db.scan_timers()}
+
+
+@pytest.mark.parametrize(
+    ("partitions", "options", "mode"),
+    [
+        (2, (), {}),
+        (2, (), {"is_ordered": True}),
+        (2, ("--unordered",), {"is_batch": True}),
+        (3, (), {"is_batch": True}),
+        (3, (), {"is_batch": True, "is_ordered": True}),
+        (3, ("--sort",), {}),
+    ],
+    ids=str,
+)
+def test_a_group_makes_only_the_cancellations_that_it_had_not_made(start, partitions, options, mode):
+    source, target = start(), start(partitions)
+    for type_, order in (("Close", "a"), ("Open", "b"), ("Close", "b"), ("Close", "c"), ("Open", "d")):
+        source.db.append(f"in-{order}", command(type_, order))
+    source.db.append("in-e", command("Close", "e"))
+    handle_all(source, **mode)
+    set_by_another(source, *"abcd")
+    source.db.append("in-c", command("Close", "c"))  # the group has not reached it
+    source.export()
+    target.load(*options)
+    set_by_another(target, "e")
+    for _ in range(2):
+        handle_all(target, **mode)
+        assert pending(target) == dict.fromkeys("abde", "other")
+    target.db.append("in-a", command("Close", "a"))
+    handle_all(target, **mode)
+    assert pending(target) == dict.fromkeys("bde", "other")
+    handle_all(target, "another group", **mode)
+    assert pending(target) == {"d": "other"}
+
+
+@pytest.mark.parametrize("options", [(), ("--sort",)], ids=str)
+def test_a_batch_whose_events_go_to_several_partitions_stays_handled(start, options):
+    source, target = start(1), start(5)
+    streams = [f"in-{number}" for number in range(12)]
+    assert len({partition_of(stream, 5) for stream in streams}) == 5
+
+    async def append_together():
+        async with source.node.client() as client:
+            await asyncio.gather(*(client.append(each, command("Close", each[3:])) for each in streams))
+
+    asyncio.run(append_together())
+    handle_all(source, is_batch=True)
+    set_by_another(source, *(stream[3:] for stream in streams))
+    source.export()
+    target.load(*options)
+    handle_all(target, is_batch=True)
+    assert pending(target) == pending(source) != {}
+
+
+@pytest.mark.parametrize("change", ["deleted", "filtered", "renumbered", "continued", "exported again"])
+def test_cancellations_stay_made_if_the_last_handled_event_is(start, change):
+    source, target = start(1), start(1)
+    source.db.append("in-a", [command("Note", "a"), command("Close", "a")])
+    source.db.append("in-last", command("Last", "a"))
+    if change == "continued":
         source.export()
-    assert target.load() == "40 events imported"
-    assert target.load("--again") == "0 events imported, 40 were there already"
-    assert chain_in(target) == list(range(40))
+        target.load("--skip-timers")
+    handle_all(source, is_batch=True)
+    set_by_another(source, "a")
+    if change == "deleted":
+        source.db.delete("in-last")
+    if change == "renumbered":
+        target.add("in-last", 1)
+    source.export(*(("--type", "Close", "--type", "Due") if change == "filtered" else ()))
+    assert "may cancel" not in target.load("--behind")
+    if change == "exported again":
+        source.file.unlink()
+        target.export()
+        (target := start(3)).load()
+    handle_all(target)
+    assert pending(target) == {"a": "other"}
 
 
-def test_an_import_that_stops_has_stored_no_effect_without_its_cause(start):
-    source, target = start(4), start(4)
-    add_chain(source, range(20))
-    source.add("taken", 20)
-    add_chain(source, range(21, 40))
+def test_an_export_of_a_tag_names_the_last_event_that_it_has(start):
+    source, target = start(1), start(1)
+    source.db.append("in{t}", command("Close", "a{t}"))
+    source.add("in-other", *range(20))
+    source.db.append("in{t}", command("Note", "a{t}"))
+    source.add("in-other", *range(20))
+    handle_all(source, is_batch=True)
+    source.db.append("in{t}", command("Note", "a{t}"))
+    set_by_another(source, "a{t}")
+    source.export("--tag", "t")
+    assert "may cancel" not in target.load()
+    handle_all(target)
+    assert pending(target) == {"a{t}": "other"}
+
+
+def test_an_import_says_if_it_lacks_the_event_of_a_cancellation(start):
+    source, target = start(), start()
+    source.db.append("in-a", command("Close", "a"))
+    handle_all(source)
     source.export()
-    target.db.append("taken", NewEvent.json("Own"))
-    assert "--behind" in target.load(status=1)
-    assert chain_in(target) == list(range(20))
-    target.load("--behind")
-    assert chain_in(target) == list(range(40))
+    source.write([line for line in source.lines() if line.get("stream") != "in-a"])
+    assert "may cancel" in target.load("--partial")
 
 
-def test_an_unordered_import_keeps_the_order_of_each_stream(start):
-    source, target = start(4), start(3)
-    add_chain(source, range(40))
+def test_an_unordered_import_into_other_partitions_says_that_it_cannot_place_cancellations(start):
+    source, target = start(), start(3)
+    source.db.append("in-a", command("Close", "a"))
+    handle_all(source)
     source.export()
-    assert target.load("--unordered") == "40 events imported"
-    assert target.load("--again") == "0 events imported, 40 were there already"
-    assert [target.state(f"s{n}") for n in range(7)] == [source.state(f"s{n}") for n in range(7)]
-
-
-def test_a_finished_run_is_stored_while_its_pipe_stays_open(start, tmp_path):
-    source, target = start(4), start(4)
-    add_chain(source, range(20))
-    source.export()
-    first = source.file.read_bytes()
-    add_chain(source, range(20, 40))
-    source.export()
-    os.mkfifo(pipe := tmp_path / "pipe")
-
-    def write():
-        with pipe.open("wb") as opened:
-            opened.write(first)
-            opened.flush()
-            for _ in range(6000):
-                if len(chain_in(target)) == 20:
-                    opened.write(source.file.read_bytes().removeprefix(first))
-                    return
-                time.sleep(0.01)
-
-    with ThreadPoolExecutor(1) as writer:
-        writer.submit(write)
-        assert target.run("import", pipe) == (0, "40 events imported")
-    assert chain_in(target) == list(range(40))
-
-
-@pytest.mark.parametrize("options", [(), ("--keep-times",)], ids=["new times", "kept times"])
-def test_an_export_that_is_cut_off_changes_nothing(start, options):
-    source, target = start(4), start(4)
-    add_chain(source, range(20))
-    source.export()
-    source.write(source.lines()[:-1])
-    assert "--partial" in target.load(*options, status=1)
-    assert chain_in(target) == []
-    assert target.load(*options, "--partial") == "20 events imported"
-
-
-def test_a_sorted_export_is_finished_with_new_times(start):
-    source, target = start(4), start(3)
-    add_chain(source, range(20))
-    source.export()
-    target.db.append("own", NewEvent.json("Own"))
-    assert "Add --new-times" in target.load("--sort", status=1)
-    assert target.load("--sort", "--new-times") == "20 events imported"
-    assert target.load() == "0 events imported, 20 were there already"
-    assert chain_in(target) == list(range(20))
+    assert "may cancel" in target.load("--unordered")

@@ -27,6 +27,7 @@ from allsource.cluster.protocol.requests import (
     TimersPage,
 )
 from allsource.storage.model.group_filter import GroupFilter
+from allsource.storage.model.timer_causes import exported
 from allsource.storage.model.timer_records import ended_in, remembers_timers
 from allsource.storage.reading.backlog import Backlog
 from allsource.storage.reading.ids import IdLookup
@@ -118,7 +119,7 @@ class Pages(LogReader):
         if (after := request.fired_after) is None:
             return TimersPage(partition, last, pending, next_after)
         fired = [
-            (each.stream, each.fired, ended_in(each), each.former, each.cleared)
+            (each.stream, each.fired, ended_in(each), each.former, each.cleared, exported(each.causes))
             for each, index in streams
             if index > after and (after or remembers_timers(each))
         ]

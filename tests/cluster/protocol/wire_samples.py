@@ -185,6 +185,7 @@ REQUESTS: list[Request] = [
             (b"its name",),
             b"a source",
             4,
+            bytes(26),
         ),
     ),
     AppendRequest((), repeated_timers=(("order-1", "payment"),)),
@@ -231,7 +232,7 @@ RESULTS: list[Result | AllsourceError] = [
     TimersPage(
         3, 9, (("order-1", (StoredTimer("payment", 5, (bytes(16), "T", b"1", b"", 0), ("a",)),)),), "a"
     ),
-    TimersPage(3, 9, (), "", (("order-1", (b"8 bytes!",), (bytes(24),), b"a digest", 4),), 12),
+    TimersPage(3, 9, (), "", (("order-1", (b"8 bytes!",), (bytes(24),), b"a digest", 4, bytes(26)),), 12),
 ]
 
 

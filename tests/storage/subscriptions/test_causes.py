@@ -39,12 +39,12 @@ class Handler:
         self.stream = f"order-{next(STREAMS)}"
         self.appends_left = -1
         self.too_late = set()
-        self.group, self.is_in_order = "g", True
+        self.group, self.partition, self.is_in_order = "g", 0, True
 
     async def deliver(self, batches):
         for events in batches:
             marker = batch_handler() if self.is_batch else nullcontext()
-            call = HandlerCall(self.group, 0, events, self.is_in_order)
+            call = HandlerCall(self.group, self.partition, events, self.is_in_order)
             with marker, call, suppress(EventIdConflict):
                 for some in [events] if self.nets else [[each] for each in events]:
                     await self.handle(some)
@@ -263,4 +263,32 @@ async def test_a_task_that_outlives_its_call_is_another_writer(store):
     await handler.deliver([events[1:]])
     go.set()
     await task
+    assert await handler.pending() == []
+
+
+@pytest.mark.parametrize("partitions", [(0, None), (None, 0)], ids=["to ordered", "from ordered"])
+@pytest.mark.parametrize(("outputs", "nets"), [("", False), (OPEN, False), ("", True)])
+async def test_a_group_that_changes_its_order_knows_its_cancellations(store, partitions, outputs, nets):
+    for (events, first, second), has_other in product(scenarios(), (False, not nets)):
+        handler = Handler(store, outputs, nets)
+        handler.partition = partitions[0]
+        await handler.deliver(first)
+        expected = pending_after(events)
+        if has_other:
+            await store.append(
+                handler.stream, [], timers=[Timer("t", timedelta(1), NewEvent.json("D", 99))]
+            )
+            expected = pending_after(events[first[-1][-1].position :], [99])
+        handler.partition = partitions[1]
+        await handler.deliver(second)
+        assert await handler.pending() == expected, (describe(first, second), has_other)
+
+
+async def test_an_ordered_group_makes_the_cancellations_of_a_partition_that_was_behind(store):
+    handler, (behind, ahead) = Handler(store, ""), events_of(CLOSE + CLOSE)
+    handler.partition, ahead = 1, ahead._replace(partition=1)
+    await handler.deliver([[ahead]])
+    await store.append(handler.stream, [], timers=[Timer("t", timedelta(1), NewEvent.json("Due", 99))])
+    handler.partition = None
+    await handler.deliver([[behind, ahead]])
     assert await handler.pending() == []

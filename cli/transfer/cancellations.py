@@ -1,0 +1,135 @@
+"""Tells the new cluster up to which event each consumer group has cancelled a timer.
+
+A stream's record knows that event by its time and position (`storage.model.timer_causes`), and an import
+changes both. So the export names the event, and the import looks it up. A group gets the events of a
+partition in order, so an event that was deleted or is not selected can be replaced by the one before it.
+
+The named event is the last one with its timestamp. Events that shared a timestamp may go to several
+partitions, and `causes` stores that one after the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import aclosing, suppress
+from uuid import UUID
+
+from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.lines import Cancellation
+from allsource.client import AccessDenied, Client, Event
+from allsource.storage.concurrency.tasks import for_each
+from allsource.storage.model.partition import SYSTEM_PREFIX
+from allsource.storage.model.subscriptions import Selection
+from allsource.storage.model.timer_causes import ALL_PARTITIONS, Reach, packed_reaches, reaches_in
+from allsource.storage.model.timers import point_of
+from allsource.storage.model.times import as_datetime
+
+_PAGE_MAX = 1000
+
+
+class ExportedEvents:
+    """Finds events of an export that ends at these `positions`, by partition."""
+
+    def __init__(
+        self,
+        client: Client,
+        selection: Selection,
+        has_stream: Callable[[str], bool],
+        positions: Mapping[int, int],
+    ) -> None:
+        self._client, self._selection, self._has_stream = client, selection, has_stream
+        self._positions = positions
+
+    def lacks_event_of(self, reaches: bytes) -> bool:
+        """Whether one of these events was appended after the export's end."""
+        return any(
+            each.position > self._positions.get(each.event_partition, each.position)
+            for each in reaches_in(reaches)
+        )
+
+    async def cancellations(self, reaches: bytes) -> tuple[Cancellation, ...]:
+        """The lines' form of a stream's `reaches`. Those that reach no exported event are left out."""
+        found = []
+        for reach in reaches_in(reaches):
+            is_for_all = reach.partition == ALL_PARTITIONS
+            last = await self._last_until(reach.event_partition, reach.timestamp_us)
+            if is_for_all and (last is None or last.timestamp_us < reach.timestamp_us):
+                every = [await self._last_until(each, reach.timestamp_us) for each in self._positions]
+                last = max(filter(None, every), key=_point_of, default=None)
+            if last is not None:
+                found.append(Cancellation(reach.key, last.stream, last.version, last.uuid, is_for_all))
+        return tuple(found)
+
+    async def _last_until(self, partition: int, timestamp_us: int) -> Event | None:
+        position, limit, selection = self._positions.get(partition, 0), 1, self._selection
+        while position > 0:
+            page = await self._client.read_partition(
+                partition,
+                from_position=position,
+                limit=limit,
+                backward=True,
+                prefix=selection.prefix,
+                types=selection.types,
+                not_types=selection.not_types,
+                until=as_datetime(timestamp_us),
+            )
+            for event in page.events:
+                if event.stream[:1] != SYSTEM_PREFIX and self._has_stream(event.stream):
+                    return event
+            position, limit = page.next_from, min(8 * limit, _PAGE_MAX)
+        return None
+
+
+def _point_of(event: Event) -> bytes:
+    return point_of(event.timestamp_us, event.partition, event.position)
+
+
+class ImportedEvents:
+    """Where the cluster has the events that cancellations name."""
+
+    def __init__(self, destination: Destination, *, has_same_partitions: bool) -> None:
+        self._destination, self._has_same_partitions = destination, has_same_partitions
+        self._found: dict[tuple[str, UUID], tuple[int, bytes]] = {}
+
+    async def find(self, cancellations: Iterable[Cancellation]) -> None:
+        """Look up their events. A stream whose versions differ from the source's is read once."""
+        wanted: dict[str, dict[UUID, int]] = {}
+        for each in cancellations:
+            wanted.setdefault(each.stream, {})[each.id] = each.version
+
+        async def find_in(stream: str) -> None:
+            with suppress(AccessDenied):
+                await self._find_in(stream, wanted[stream])
+
+        await for_each(wanted, find_in)
+
+    async def _find_in(self, stream: str, versions: dict[UUID, int]) -> None:
+        def take(events: Iterable[Event]) -> None:
+            for event in events:
+                if versions.pop(event.uuid, None) is not None:
+                    self._found[stream, event.uuid] = event.partition, _point_of(event)
+
+        head = 0
+        for event_id, version in list(versions.items()):
+            page, head = await self._destination.read(stream, version, 1)
+            take(page)
+            if event_id in versions:
+                break
+        async with aclosing(self._destination.events(stream, 1, head if versions else 0)) as events:
+            async for event in events:
+                take([event])
+                if not versions:
+                    return
+
+    def has(self, cancellations: Collection[Cancellation]) -> bool:
+        """Whether all their events were found."""
+        return all((each.stream, each.id) in self._found for each in cancellations)
+
+    def reaches(self, cancellations: Iterable[Cancellation]) -> bytes:
+        """The `FiredTimers.reaches` for those whose events were found."""
+        reaches = []
+        for each in cancellations:
+            if found := self._found.get((each.stream, each.id)):
+                is_for_one = self._has_same_partitions and not each.all_partitions
+                reaches.append(Reach(each.key, found[0] if is_for_one else ALL_PARTITIONS, found[1]))
+        return packed_reaches(reaches)
