@@ -73,6 +73,7 @@ async def test_deletion_waits_for_the_last_upgrade_and_then_excludes_the_release
     cluster.found("n3")
     cluster.start("n3")
     await cluster.settled()
+    await cluster.caught_up("n3")
     for stream in STREAMS:
         assert (await ask(cluster, "n3", f"/v1/streams/{stream}?consistency=local"))[1][
             "first_version"

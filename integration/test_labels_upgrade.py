@@ -50,6 +50,7 @@ async def test_labels_wait_for_the_last_upgrade_and_then_exclude_the_release(clu
     cluster.found("n3")
     cluster.start("n3")
     await cluster.settled()
+    await cluster.caught_up("n3")
     for stream in STREAMS:
         _, page = await ask(cluster, "n3", f"/v1/streams/{stream}/events?consistency=local")
         assert [event.get("labels") for event in page["events"]] == [None, [LABEL]]

@@ -168,17 +168,14 @@ async def test_consistency_token(apis: Apis, consistency: str) -> None:
     ]
     refused = 0
     for token in tokens:
+        timeout_ms = 300 if token == f"{mine}:{10**9}" else 60_000  # only this read must time out
+        wanted = {"token": token, "consistency": consistency}
+        by_client = {**wanted, "timeout_s": timeout_ms / 1000}
         for path, read in (
-            (
-                f"/v1/streams/{STREAM}/events",
-                apis.client.read_stream(STREAM, **wanted(token, consistency)),
-            ),
-            (
-                f"/v1/partitions/{mine}/events",
-                apis.client.read_partition(mine, **wanted(token, consistency)),
-            ),
+            (f"/v1/streams/{STREAM}/events", apis.client.read_stream(STREAM, **by_client)),
+            (f"/v1/partitions/{mine}/events", apis.client.read_partition(mine, **by_client)),
         ):
-            by_http = await over_http(apis, path, token=token, consistency=consistency, timeout="300ms")
+            by_http = await over_http(apis, path, **wanted, timeout=f"{timeout_ms}ms")
             assert await outcome(read) == by_http, token
             refused += by_http == "invalid"
     assert refused >= 2 * (len(tokens) - 3), "all but none, the right one, and perhaps one not yet here"
@@ -239,10 +236,6 @@ async def test_expected_version(apis: Apis, expected: Any) -> None:
 def written(value: Any) -> Any:
     """The value as it appears in a URL, including integers too long for Python to print."""
     return "1" + "0" * 5000 if value == 10**5000 else value
-
-
-def wanted(token: Any, consistency: str) -> dict[str, Any]:
-    return {"token": token, "consistency": consistency, "timeout_s": 0.3}
 
 
 def is_one_of(value: Any, values: list[Any]) -> bool:

@@ -101,10 +101,13 @@ def test_an_import_sets_the_timers_of_the_last_export_once(start, options):
 @pytest.mark.parametrize("selection", [(), ("--tag", "t")], ids=["all", "a tag"])
 def test_a_timer_that_fires_during_an_export_fires_once_after_the_import(start, monkeypatch, selection):
     source, target, pending_at = start(), start(), export.pending_at
-    source.db.append("a{t}", event(), timers=[timer("payment", timedelta(seconds=2)), timer("other")])
+    timers = source.node._node.parts.participation.member.timers
+    clock, timers._earliest_us = timers._earliest_us, lambda: 0  # nothing fires without a clock
+    source.db.append("a{t}", event(), timers=[timer("payment", NOW), timer("other")])
     source.db.append("b{t}", event(), timers=[timer("deleted")])
 
     async def late(*arguments):
+        timers._earliest_us = clock
         wait(lambda: len(source.db.timers("a{t}")) == 1)
         source.db.append("a{t}", event("Not exported"), timers=[timer("not exported")])
         source.db.delete("b{t}")

@@ -110,7 +110,11 @@ async def test_a_new_leader_continues_where_the_queue_was_stored(monkeypatch):
 
 async def test_a_full_disk_postpones_timers_and_every_node_reports_them(monkeypatch):
     async with Cluster(3) as cluster:
-        await append(cluster, STREAMS[0], timers=[timer("a", timedelta(seconds=1)), timer("b"), timer("c")])
+        with monkeypatch.context() as patch:  # nothing fires before the disk is full
+            for member in cluster.members.values():
+                patch.setattr(member.timers, "_earliest_us", lambda: 0)
+            timers = [timer("a", timedelta(seconds=1)), timer("b"), timer("c")]
+            await append(cluster, STREAMS[0], timers=timers)
         with monkeypatch.context() as patch:
             for storage in cluster.storages.values():
                 patch.setattr(storage, "pressure", lambda: Refusal(DiskFull, "full", Priority.EVENTS))
