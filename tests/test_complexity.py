@@ -27,8 +27,6 @@ EXCEPTIONS = {
     "cli/launch/layout.py _state C901": 13,
     "cli/retention.py set_ PLR0917": 9,
     "cli/status.py _show_status C901": 14,
-    "cli/transfer/load.py load PLR0913": 17,
-    "cli/transfer/load.py load PLR0917": 17,
     "cli/transfer/tail.py tail PLR0913": 13,
     "cli/transfer/tail.py tail PLR0917": 13,
     "cluster/consensus/multiraft.py __init__ PLR0913": 14,

@@ -33,7 +33,7 @@ from hashlib import blake2b
 from io import BufferedReader
 from itertools import chain
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple, NotRequired, TypedDict, Unpack, get_args
 
 import click
 
@@ -70,7 +70,7 @@ from allsource.cli.transfer.lines import (
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.sorting import SortedInput
 from allsource.cli.transfer.source import ReadAhead, text_of
-from allsource.cli.transfer.storing import Storing
+from allsource.cli.transfer.storing import Index, Storing
 from allsource.cli.transfer.timers import InputTimers
 from allsource.client import Client, InvalidRequest, Mark, MarkRefused
 from allsource.client.client import limits_of
@@ -124,25 +124,26 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
     "--new-times", is_flag=True, help="Store with new times, but keep the ids of --time and --sort."
 )
 @click.option("--unordered", is_flag=True, help="Store an export faster. Effects may precede causes.")
+@click.option(
+    "--index",
+    type=click.Choice(get_args(Index)),
+    default="auto",
+    help="Which ids of an export to index, so that handlers find their outputs. first is the fastest.",
+)
 @click.option("--encoding", metavar="NAME", callback=_text_encoding, help="The encoding, if not Unicode.")
-def load(  # noqa: PLR0913, PLR0917
+def load(
     target: Target,
     file: Path,
-    behind: bool,
-    again: bool,
-    partial: bool,
-    undelete: bool,
+    *,
     skip_deleted: bool,
-    skip_timers: bool,
     keep_times: bool,
     stream: str | None,
     type_: str | None,
     time: str | None,
     time_format: str | None,
     sort: bool,
-    encoding: str | None,
-    new_times: bool = False,
-    unordered: bool = False,
+    new_times: bool,
+    **options: Any,
 ) -> int:
     """Import events from an export, other JSON, or CSV.
 
@@ -178,18 +179,12 @@ def load(  # noqa: PLR0913, PLR0917
         paths.setdefault("timestamp", "timestamp")
     keep_times = keep_times and not new_times
     command = Import(
-        behind=behind,
-        again=again,
-        partial=partial,
-        undelete=undelete,
         skip_deleted=skip_deleted,
-        skip_timers=skip_timers,
         keep_times=keep_times,
         new_times=new_times,
-        unordered=unordered,
         sort=sort,
-        encoding=encoding,
         names=FieldNames(paths, time_format) if paths else None,
+        **options,
     )
     try:
         with _opened(file) as opened:
@@ -218,13 +213,19 @@ def _opened(file: Path) -> Iterator[BufferedReader]:
     yield open(0, "rb", closefd=False)  # noqa: SIM115
 
 
+class _StoringOptions(TypedDict):
+    """The options that only `Storing` needs."""
+
+    behind: bool
+    index: NotRequired[Index]
+
+
 class Import:
     """One run of `import`."""
 
     def __init__(
         self,
         *,
-        behind: bool,
         again: bool,
         partial: bool = False,
         undelete: bool = False,
@@ -236,9 +237,10 @@ class Import:
         sort: bool = False,
         encoding: str | None = None,
         names: FieldNames | None = None,
+        **storing: Unpack[_StoringOptions],
     ) -> None:
         self.progress = ProgressLine("imported")
-        self._behind = behind
+        self._storing_options = storing
         self._again = again
         self._partial = partial
         self._undelete = undelete
@@ -508,9 +510,9 @@ class Import:
             client,
             partitions,
             whole=whole,
-            behind=self._behind,
             undelete=self._undelete,
             skip_deleted=self._skip_deleted,
+            **self._storing_options,
         )
         self._storings.append(storing)
         self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))

@@ -10,7 +10,9 @@ events:
 - otherwise (`whole` is false: filtered by type or time), events are appended after the existing ones.
 
 The cluster indexes only the first id of each part of an append. An exported event whose id a handler may
-have derived therefore begins a part, so that the handler's append is still recognized as a retry.
+have derived therefore begins a part, so that the handler's append is still recognized as a retry. That is
+any id except those that allsource has generated, because a hash or a field of the handled event can look
+like a random id.
 
 `deleted` sorts out the events that the cluster has deleted, and `deletions` applies those of the input.
 """
@@ -21,7 +23,9 @@ import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from itertools import groupby
+from operator import attrgetter
+from typing import Literal, NamedTuple
 
 from allsource.cli.output import note
 from allsource.cli.transfer.checking import time_decreases
@@ -57,12 +61,19 @@ PLACES_MAX = 100_000
 """How many streams' versions are cached. An evicted stream is read again."""
 PASSED_MAX = 1_000_000
 """How many stored events are remembered that the search for other events has passed."""
-_RANDOM_UUIDS = (4, 7)
+_SHARED_BYTES = 7
+"""The ids that allsource generates together are UUIDs of version 7 that share this many bytes."""
+_GENERATED_MIN = 8
+"""So many such ids in a row are no coincidence, even if each is a hash with the same time before it."""
 _REUSED_ID = (
     "If the source has reused the id of a deleted event, export into a new file, and import that into a"
-    " cluster without this stream"
+    " cluster without this stream. If the source still has both events, pass --index first to that import"
 )
 _ONLY_MISSING = "to append the missing events, import only their lines"
+
+
+Index = Literal["auto", "all", "first"]
+"""Which ids of exported events begin a part: those that may be derived, all, or as few as possible."""
 
 
 class Undeleted(NamedTuple):
@@ -92,6 +103,7 @@ class Storing:
         behind: bool,
         undelete: bool = False,
         skip_deleted: bool = False,
+        index: Index = "auto",
     ) -> None:
         self.new = 0
         """How many events were stored now, without the `undeleted` ones."""
@@ -112,6 +124,7 @@ class Storing:
         self._partitions = partitions
         self._whole = whole
         self._behind = behind
+        self._index: Index = index
         self._places: OrderedDict[str, int] = OrderedDict()
         """The version that each stream's next event follows, where the event's own version does not
         tell."""
@@ -202,9 +215,10 @@ class Storing:
 
     async def _append(self, events: Sequence[Stored]) -> None:
         """Append the missing events, in one request if the size limit allows."""
-        indexes = len({incoming.event.id for incoming in events}) == len(events)
+        are_distinct = len({incoming.event.id for incoming in events}) == len(events)
+        index: Index = self._index if are_distinct else "first"
         while events:
-            parts = self._parts(events, indexes=indexes)
+            parts = self._parts(events, index)
             try:
                 timestamp = as_datetime(events[0].timestamp_us) if events[0].timestamp_us else None
                 done = await self._destination.retrying(
@@ -214,10 +228,10 @@ class Storing:
                 events = await self._append_first_half(events, error)
             except (WrongExpectedVersion, EventIdConflict) as error:
                 events = await self._not_there(await self._sorted_again(events))
-                if self._parts(events, indexes=indexes) != parts:
+                if self._parts(events, index) != parts:
                     continue
-                if self._parts(events, indexes=False) != parts:  # the source can have an id twice
-                    indexes = False
+                if self._parts(events, "first") != parts:  # the source can have an id twice
+                    index = "first"
                 else:  # it would fail again, as if an id is in another stream
                     cause = error if isinstance(error, EventIdConflict) else StreamMismatch(error.message)
                     if self._whole and isinstance(cause, EventIdConflict):
@@ -279,12 +293,11 @@ class Storing:
         await self._append(events[:half])
         return events[half:]
 
-    def _parts(self, events: Sequence[Stored], *, indexes: bool) -> list[tuple[str, Events, Expectation]]:
-        """Build a multi-stream append that keeps the event order, so a stream may appear several times.
-        With `indexes`, each event that may be the output of a handler begins a part."""
+    def _parts(self, events: Sequence[Stored], index: Index) -> list[tuple[str, Events, Expectation]]:
+        """Build a multi-stream append that keeps the event order, so a stream may appear several times."""
         parts: list[tuple[str, Events, Expectation]] = []
         places: dict[str, int] = {}
-        for own in _runs(events, indexes=indexes):
+        for own in _runs(events, index):
             stream, labels = own[0].stream, own[0].labels
             before = places[stream] if stream in places else self._before(own[0])
             is_deleted = stream not in places and before == self.deleted.state_of(stream).deleted_at
@@ -437,22 +450,19 @@ class Storing:
                 return _Existing(there, head)
 
 
-def _runs(events: Sequence[Stored], *, indexes: bool) -> list[list[Stored]]:
-    """The events of each part. One id in 32 that is a plain hash looks random, so one derived id suffices
-    for all events of its stream."""
-    outputs = {each.stream for each in events if indexes and each.version and not _is_random(each.event.id)}
+def _runs(events: Sequence[Stored], index: Index) -> list[list[Stored]]:
+    """The events of each part."""
     runs: list[list[Stored]] = []
-    stream, labels = None, None
-    for incoming in events:
-        if incoming.stream in outputs or incoming.stream != stream or incoming.labels != labels:
-            stream, labels = incoming.stream, incoming.labels
-            runs.append([])
-        runs[-1].append(incoming)
+    for _, same in groupby(events, attrgetter("stream", "labels")):
+        own = list(same)
+        if index == "first" or not own[0].version:
+            runs.append(own)
+            continue
+        for prefix, alike in groupby(own, lambda each: each.event.id[:_SHARED_BYTES]):
+            some = list(alike)
+            is_generated = len(some) >= _GENERATED_MIN and prefix[6] >> 4 == 7
+            runs += [some] if is_generated and index == "auto" else [[each] for each in some]
     return runs
-
-
-def _is_random(event_id: bytes) -> bool:
-    return event_id[6] >> 4 in _RANDOM_UUIDS and event_id[8] >> 6 == 2
 
 
 def appends_of(events: Sequence[Stored], *, whole: bool) -> Iterator[list[Stored]]:

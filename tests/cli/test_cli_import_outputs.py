@@ -2,11 +2,14 @@
 
 import asyncio
 from contextlib import nullcontext
-from uuid import NAMESPACE_URL, uuid4, uuid5
+from hashlib import sha256
+from uuid import NAMESPACE_URL, UUID, uuid4, uuid5
 
 import pytest
 
 from allsource import EventIdConflict, NewEvent
+from allsource.cli.transfer.destination import Destination
+from allsource.storage.model.events import new_event_id
 from allsource.storage.subscriptions.causes import HandlerCall
 from allsource.storage.subscriptions.outputs import batch_handler
 from tests.support.transfers import starting
@@ -80,3 +83,55 @@ def test_an_import_takes_a_derived_id_that_the_source_has_twice(start, is_contin
     source.export()
     target.load()
     assert target.state("out") == source.state("out")
+
+
+def like_version_4(cause):
+    return UUID(bytes=sha256(cause).digest()[:16], version=4).bytes
+
+
+def like_version_7(cause):
+    digest = like_version_4(cause)
+    return cause[:6] + bytes([0x70 | digest[0] & 0x0F]) + digest[7:]
+
+
+def with_last_bit_changed(cause):
+    return cause[:15] + bytes([cause[15] ^ 1])
+
+
+@pytest.mark.parametrize(
+    ("derive", "options"),
+    [(like_version_4, ()), (like_version_7, ()), (with_last_bit_changed, ("--index", "all"))],
+)
+@pytest.mark.parametrize("is_batch", [False, True], ids=["single events", "batches"])
+def test_a_handler_finds_outputs_whose_ids_look_random(start, is_batch, derive, options):
+    source, target = start(), start()
+    events = [NewEvent.json("Invoice", number, id=derive(new_event_id())) for number in range(20)]
+    appends = [events[:1], events[1:3], events[3:]]
+    for some in appends:
+        handle(source, some, is_batch=is_batch)
+    source.export()
+    target.load(*options)
+    for some in [events[5:], events[1:5]] if is_batch else appends:
+        assert handle(target, some, is_batch=is_batch).duplicate
+    assert target.state("out") == source.state("out")
+
+
+@pytest.mark.parametrize(
+    ("new_id", "options"),
+    [(new_event_id, ()), (uuid4, ("--index", "first"))],
+    ids=["generated", "by choice"],
+)
+def test_an_import_keeps_the_events_of_a_bulk_append_together(start, new_id, options):
+    source, target = start(), start()
+    events = [NewEvent.json("Reading", number, id=new_id()) for number in range(600)]
+    source.db.append("out", events)
+    source.export()
+    target.load(*options)
+
+    async def count_indexed():
+        async with target.node.client() as client:
+            destination = Destination(client, 2)
+            firsts = [await destination.first_known("out", [each.id]) for each in events[::10]]
+            return firsts.count(0)
+
+    assert 1 <= asyncio.run(count_indexed()) < 10
