@@ -11,6 +11,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))
 from scripts.benchmarks.shared import command_line
 
 NAMES = (
+    "manual",
     "headline",
     "subscriptions",
     "ordering",
@@ -36,6 +37,5 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("name", choices=NAMES)
     name = parser.parse_args(sys.argv[1:2]).name
-    sys.exit(
-        command_line(import_module(f"scripts.benchmarks.{name}").run, sys.argv[2:], f"bench.py {name}")
-    )
+    module = import_module(f"scripts.benchmarks.{'manual.command' if name == 'manual' else name}")
+    sys.exit(command_line(module.run, sys.argv[2:], f"bench.py {name}"))

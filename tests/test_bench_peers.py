@@ -122,7 +122,7 @@ async def test_rounds_rotate_and_a_failure_is_reported_without_ending_the_run():
     assert not any(directory.exists() for _, directory in starts)
     assert (len(results[0].figures["scan"]), results[0].failures) == (3, [])
     assert (results[1].figures, len(results[1].failures)) == ({}, 3)
-    assert report.section(results, "run", {}).count("WrongResult") == 3
+    assert report.section(results, "run").count("WrongResult") == 3
 
 
 @pytest.mark.parametrize(
@@ -169,12 +169,6 @@ def test_a_chart_of_zeros_has_empty_bars():
     assert chart.find(f"{SVG}g/{SVG}rect").get("width") == "0.0"
 
 
-def test_only_the_text_between_the_markers_is_replaced():
-    page = report.replace_section(f"before\n{BEGIN}\nold\n{END}\nafter\n", "new")
-    assert page == f"before\n{BEGIN}\n\nnew\n\n{END}\nafter\n"
-    assert report.replace_section(page, "new") == page
-
-
 @pytest.mark.parametrize("text", [None, "", BEGIN, END, END + BEGIN])
 async def test_a_page_without_markers_is_refused_before_the_run(tmp_path, monkeypatch, text):
     monkeypatch.setattr(command, "compare", None)
@@ -183,11 +177,6 @@ async def test_a_page_without_markers_is_refused_before_the_run(tmp_path, monkey
         page.write_text(text)
     with pytest.raises(SystemExit, match=r"page\.md"):
         await command.run(page=page)
-
-
-def test_the_manual_has_the_markers():
-    page = (command.ROOT / "docs" / "performance.md").read_text()
-    assert page.count(BEGIN) == page.count(END) == 1
 
 
 def test_a_missing_server_or_library_is_skipped_with_a_remedy(tmp_path, monkeypatch, capsys):

@@ -61,7 +61,7 @@ async def replay(client: Client, cluster: ClusterProcess, what: str, stored: int
     for ordered, runs in measured.items():
         rate, servers, own = map(median, zip(*runs, strict=True))
         speed = f"{rate:,.0f} events/s" + (f", {ratio:.2f} of unordered" if ordered else "")
-        cost = f"{servers:.2f} us an event at the nodes, {own:.2f} us here"
+        cost = f"{servers:.2f} us an event at the nodes, {own:.2f} us at the client"
         rows.append((f"replay, {what}, {NAMES[ordered]}", speed, cost))
     return rows
 
@@ -112,7 +112,8 @@ async def live(
                 break
         taken, (servers, own) = time.perf_counter() - begun, meter.read()
         times = await stop()
-    cost = f"{100 * (servers or 0) / taken:.0f} % of a core at the nodes, {100 * own / taken:.0f} % here"
+    cost = f"{100 * (servers or 0) / taken:.0f} % of a core at the nodes,"
+    cost += f" {100 * own / taken:.0f} % at the client"
     rows = []
     for at, since in enumerate(("the start of the append", "the acknowledgement")):
         delays = [max(0.0, moment - times[id_][at]) for id_, moment in delivered.items()]
@@ -141,7 +142,11 @@ async def idle(cluster: ClusterProcess, seconds: float, rounds: int) -> Row:
             await waiting
         shares.append((servers - usual, own))
     servers, own = map(median, zip(*shares, strict=True))
-    return "idle, ordered", f"{own:.1f} % of a core here", f"{servers:.1f} % more at all nodes together"
+    return (
+        "idle, ordered",
+        f"{own:.1f} % of a core at the client",
+        f"{servers:.1f} % more at all nodes together",
+    )
 
 
 async def run(

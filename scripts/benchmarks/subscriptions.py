@@ -5,7 +5,7 @@ It starts a temporary cluster, and this process is the client:
   catching up   `--events` stored events through one subscription, and through ten on one connection
   live          the delay from an append's acknowledgement to its delivery, at a few hundred appends/s
   frozen        the same beside HTTP subscribers to everything that have stopped reading
-  idle          the nodes' memory and CPU time for `--idle` subscriptions that receive nothing
+  idle          the nodes' memory and CPU time for `--idle` subscriptions that get nothing for `--seconds`
   group         `--events` stored events through a consumer group of one member, in batches
 """
 
@@ -28,17 +28,16 @@ from allsource.client import Client, Context, Event
 from scripts.benchmarks.shared import THREE_NODES, resident_bytes, temporary
 
 LIVE_APPENDS = 2000
-IDLE_S = 10.0
 FROZEN = 100
 
 Row = tuple[str, str, str]
 
 
-async def usual_cpu(cluster: ClusterProcess) -> float:
+async def usual_cpu(cluster: ClusterProcess, seconds: float) -> float:
     """The CPU seconds that the idle nodes use per second."""
     meter = Meter(list(cluster.nodes.values()))
-    await asyncio.sleep(IDLE_S)
-    return meter.read()[0] / IDLE_S
+    await asyncio.sleep(seconds)
+    return meter.read()[0] / seconds
 
 
 async def catch_up(
@@ -61,7 +60,8 @@ async def catch_up(
     return (
         f"catching up, {subscribers} at once",
         f"{delivered / taken:,.0f} events/s",
-        f"{servers / delivered * 1e6:.2f} us an event at the nodes, {own / delivered * 1e6:.2f} us here",
+        f"{servers / delivered * 1e6:.2f} us an event at the nodes,"
+        f" {own / delivered * 1e6:.2f} us at the client",
     )
 
 
@@ -108,7 +108,9 @@ async def beside_frozen_readers(client: Client, cluster: ClusterProcess) -> Row:
     return name, measured, f"{grown / FROZEN / 1024:.0f} KiB each, over all nodes"
 
 
-async def idle_cost(client: Client, cluster: ClusterProcess, count: int, usual: float) -> Row:
+async def idle_cost(
+    client: Client, cluster: ClusterProcess, count: int, usual: float, seconds: float
+) -> Row:
     """Measure idle subscriptions, each to its own stream."""
     nodes = list(cluster.nodes.values())
     before = sum(resident_bytes(cluster))
@@ -118,13 +120,14 @@ async def idle_cost(client: Client, cluster: ClusterProcess, count: int, usual: 
             await asyncio.gather(*[stack.enter_async_context(one) for one in opened])
         await asyncio.sleep(2)
         meter = Meter(nodes)
-        await asyncio.sleep(IDLE_S)
+        await asyncio.sleep(seconds)
         servers, own = meter.read()
         grown = sum(resident_bytes(cluster)) - before
     return (
         f"idle, {count:,} of them",
         f"{grown / count / 1024:.1f} KiB each, over all nodes",
-        f"{(servers / IDLE_S - usual) * 100:.1f} % of a core at the nodes, {own / IDLE_S * 100:.1f} % here",
+        f"{(servers / seconds - usual) * 100:.1f} % of a core at the nodes,"
+        f" {own / seconds * 100:.1f} % at the client",
     )
 
 
@@ -145,16 +148,18 @@ async def through_a_group(client: Client, count: int) -> Row:
     return (
         "group, one member",
         f"{handled / taken:,.0f} events/s",
-        f"{(time.process_time() - own) / handled * 1e6:.2f} us here",
+        f"{(time.process_time() - own) / handled * 1e6:.2f} us an event at the client",
     )
 
 
-async def run(events: int = 200_000, idle: int = 10_000, config: Path = THREE_NODES) -> None:
+async def run(
+    events: int = 200_000, idle: int = 10_000, seconds: float = 10.0, config: Path = THREE_NODES
+) -> None:
     async with temporary(config) as (cluster, client):
         events = math.ceil(events / STREAM_EVENTS) * STREAM_EVENTS
         note(f"storing {events:,} events")
         await fill(client.append, events)
-        usual = await usual_cpu(cluster)
+        usual = await usual_cpu(cluster, seconds)
         note(f"idle nodes use {usual * 100:.1f}% of a core, which the costs exclude")
         rows = [
             await catch_up(client, cluster, events, 1, usual),
@@ -162,6 +167,6 @@ async def run(events: int = 200_000, idle: int = 10_000, config: Path = THREE_NO
             await through_a_group(client, events),
             await live(client),
             await beside_frozen_readers(client, cluster),
-            await idle_cost(client, cluster, idle, usual),
+            await idle_cost(client, cluster, idle, usual, seconds),
         ]
     echo_table("", ("subscriptions", "measured", "cost"), rows)

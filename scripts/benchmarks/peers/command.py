@@ -22,17 +22,16 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from allsource.cli.bench.events import Events
-from allsource.cli.bench.measure import machine_facts
 from allsource.cli.output import echo, note
-from allsource.config.load import load_settings
+from scripts.benchmarks.manual.page import PAGE, Page, facts
+from scripts.benchmarks.manual.tables import shown
 from scripts.benchmarks.peers.jetstream import JetStream
 from scripts.benchmarks.peers.postgres import Postgres
 from scripts.benchmarks.peers.product import Allsource
 from scripts.benchmarks.peers.redis import MultiplexedRedis, Redis
-from scripts.benchmarks.peers.report import CHART, Results, chart, replace_section, section, shown, table
+from scripts.benchmarks.peers.report import BLOCK, CHART, Results, chart, section, table
 from scripts.benchmarks.peers.system import System, Unavailable
 from scripts.benchmarks.peers.workloads import WORKLOADS, Round
-from scripts.benchmarks.shared import ROOT, THREE_NODES
 
 SYSTEMS: dict[str, type[System]] = {
     "allsource": Allsource,
@@ -94,20 +93,11 @@ async def compare(
     return list(results.values())
 
 
-def publish(page: Path, results: Sequence[Results], rounds: int, seconds: float) -> None:
-    facts = machine_facts(load_settings(THREE_NODES), Path(tempfile.gettempdir()), seconds)
-    command = f"scripts/bench_peers.py --rounds {rounds} --seconds {seconds:g}"
-    text = section(results, command, {name: facts[name] for name in ("processor", "disk")})
-    page.with_name(CHART).write_text(chart(results))
-    page.write_text(replace_section(page.read_text(), text))
-    note(f"wrote {page} and {page.with_name(CHART)}")
-
-
-def check_page(page: Path) -> None:
-    try:
-        replace_section(page.read_text(), "")
-    except (OSError, ValueError) as error:
-        raise SystemExit(f"cannot write the results into {page}: {error}") from None
+def publish(page: Page, results: Sequence[Results], rounds: int, seconds: float) -> None:
+    text = section(results, f"scripts/bench_peers.py --rounds {rounds} --seconds {seconds:g}")
+    page.path.with_name(CHART).write_text(chart(results))
+    page.write(BLOCK, "\n\n".join([text, *page.differences(facts())]))
+    note(f"wrote {page.path} and {page.path.with_name(CHART)}")
 
 
 async def run(
@@ -115,11 +105,11 @@ async def run(
     seconds: float = 2.0,
     only: Sequence[str] = tuple(SYSTEMS),
     workload: Sequence[str] = tuple(WORKLOADS),
-    page: Path = ROOT / "docs" / "performance.md",
+    page: Path = PAGE,
     print_only: bool = False,
 ) -> int:
     if not print_only:
-        check_page(page)
+        Page(page).check(BLOCK)
     if not (systems := available(only)):
         raise SystemExit("there is no system to measure")
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -127,5 +117,5 @@ async def run(
     results = await compare(systems, [key for key in WORKLOADS if key in workload], rounds, seconds)
     echo(table(results))
     if not print_only and any(one.figures for one in results):
-        publish(page, results, rounds, seconds)
+        publish(Page(page), results, rounds, seconds)
     return int(any(one.failures for one in results))

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from html import escape
 from statistics import median
 
 from allsource.cli.output import markdown_table
+from scripts.benchmarks.manual.blocks import markers
+from scripts.benchmarks.manual.tables import shown
 from scripts.benchmarks.peers.workloads import WORKLOADS
 
-BEGIN, END = "<!-- begin: scripts/bench_peers.py -->", "<!-- end: scripts/bench_peers.py -->"
+BLOCK = "peers"
+BEGIN, END = markers(BLOCK)
 CHART = "peers.svg"
 
 _PANEL_WIDTH, _LABEL_WIDTH, _BAR_WIDTH, _ROW_HEIGHT, _MARGIN = 400, 125, 195, 20, 16
@@ -39,12 +42,6 @@ class Results:
     failures: list[str] = field(default_factory=list)
 
 
-def shown(value: float) -> str:
-    """Three significant digits at most, and no fraction: `12,300`, `52`."""
-    digits = 2 - math.floor(math.log10(value)) if value >= 1 else 0
-    return f"{round(value, min(0, digits)):,.0f}"
-
-
 def _measured(results: Sequence[Results]) -> list[str]:
     return [key for key in WORKLOADS if any(key in one.figures for one in results)]
 
@@ -67,28 +64,18 @@ def table(results: Sequence[Results]) -> str:
     return markdown_table(["workload", *(one.name for one in results)], rows)
 
 
-def section(results: Sequence[Results], command: str, facts: Mapping[str, str]) -> str:
+def section(results: Sequence[Results], command: str) -> str:
     """The generated part of the page."""
-    machine = " ".join(f"{name.capitalize()}: {value}." for name, value in facts.items())
     systems = markdown_table(["system", "setup and guarantees"], [[r.name, r.description] for r in results])
     return "\n\n".join(
         [
             f"![A bar chart of the table below]({CHART})",
-            f"`{command}`: the median, and the range of the rounds. {machine}",
+            f"`{command}`: the median, and the range of the rounds.",
             table(results),
             *(f"{one.name} failed in {failure}" for one in results for failure in one.failures),
             systems,
         ]
     )
-
-
-def replace_section(page: str, text: str) -> str:
-    """The page with `text` between the markers. Raises `ValueError` if they are not there."""
-    before, _, rest = page.partition(BEGIN)
-    _, end, after = rest.partition(END)
-    if not end:
-        raise ValueError(f"add the lines {BEGIN} and {END} where the results belong")
-    return f"{before}{BEGIN}\n\n{text}\n\n{END}{after}"
 
 
 def chart(results: Sequence[Results]) -> str:

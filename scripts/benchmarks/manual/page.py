@@ -1,0 +1,88 @@
+"""The generated blocks of docs/performance.md, and the machine and commit that they were measured on."""
+
+from __future__ import annotations
+
+import subprocess
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+
+from allsource.cli.bench.measure import machine_facts
+from allsource.config.load import load_settings
+from scripts.benchmarks.manual import readme
+from scripts.benchmarks.manual.blocks import block, has_block, replace_block
+from scripts.benchmarks.manual.tables import markdown, tables
+from scripts.benchmarks.shared import ROOT, THREE_NODES
+
+PAGE = ROOT / "docs" / "performance.md"
+MACHINE = "machine"
+"""The block that describes the run of all sections."""
+
+
+def commit() -> str:
+    """The checkout's commit. Changes to pages do not count, because the run makes them."""
+
+    def git(*arguments: str) -> str:
+        return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True).strip()
+
+    try:
+        changes = git("status", "--porcelain", "--", ".", ":!docs", ":!*.md")
+        return git("rev-parse", "--short=8", "HEAD") + (" with uncommitted changes" if changes else "")
+    except (OSError, subprocess.CalledProcessError):
+        return "unknown"
+
+
+def facts() -> dict[str, str]:
+    """What a figure that is measured now depends on."""
+    found = machine_facts(load_settings(THREE_NODES), Path(tempfile.gettempdir()), 0)
+    python = found["python"].replace(" started from here", "").partition(" (")[0]
+    software = f"{found['system'].split()[0]}, {python}"
+    return {
+        "commit": commit(),
+        "processor": found["processor"],
+        "software": software,
+        "disk": found["disk"],
+    }
+
+
+class Page:
+    """The page, and the README in the directory above it. Each change is written at once."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._readme = path.resolve().parent.parent / "README.md"
+
+    def check(self, *names: str) -> None:
+        """End the program unless the page has these blocks."""
+        try:
+            for name in names:
+                self.read(name)
+        except (OSError, ValueError) as error:
+            raise SystemExit(f"cannot write the results into {self.path}: {error}") from None
+
+    def read(self, name: str) -> str:
+        return block(self.path.read_text(), name)
+
+    def write(self, name: str, text: str) -> None:
+        page = replace_block(self.path.read_text(), name, text)
+        self.path.write_text(page)
+        if self.path.resolve().match("docs/performance.md") and self._readme.exists():
+            before = self._readme.read_text()
+            if has_block(before, readme.BLOCK):
+                self._readme.write_text(replace_block(before, readme.BLOCK, readme.figures(page)))
+
+    def record(self, now: Mapping[str, str]) -> None:
+        self.write(MACHINE, markdown({"run": name, "value": value} for name, value in now.items()))
+
+    def differences(self, now: Mapping[str, str]) -> list[str]:
+        """A paragraph for figures that are not from the recorded commit and machine, or else nothing."""
+        page = self.path.read_text()
+        found = tables(block(page, MACHINE)) if has_block(page, MACHINE) else []
+        recorded = {row.get("run"): row.get("value", "") for rows in found for row in rows}
+        # The time of an fdatasync differs in every run.
+        other = [
+            f"{name.capitalize()}: {value}."
+            for name, value in now.items()
+            if recorded.get(name, "").partition("; fdatasync")[0] != value.partition("; fdatasync")[0]
+        ]
+        return [" ".join(["Measured in a separate run.", *other])] if other else []

@@ -1,0 +1,272 @@
+"""What docs/performance.md shows of each command's output.
+
+A workload has its absolute figure in one section. Many benchmarks also measure such a workload as their
+baseline, with a somewhat different result each. Their views keep only the ratios to that baseline.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from statistics import median
+from typing import Any
+
+from scripts.benchmarks.manual.tables import Row, markdown, number, ratio, rounded, rows_of, shown
+
+THREE_NODES = {
+    "1-writer": "one writer",
+    "64-writers": "64 writers, one stream each",
+    "64-writers-exact": "64 writers with expected versions, over 5,000 streams",
+    "1024-in-flight": "1024 appends in flight, one stream each",
+    "batches-of-100": "lists of 100 `NewEvent`, eight in flight",
+    "batches-of-1000": "lists of 1000 `NewEvent`, eight in flight",
+    "event-batches": "an `EventBatch` of 1000, eight in flight",
+    "read-1": "one reader of ten events, linearizable",
+    "read-1-local": "one reader of ten events, local",
+    "read-64": "64 readers, linearizable",
+    "scan": "a scan of all partitions",
+}
+COMPILED = ("1-writer", "64-writers", "event-batches")
+SLOWEST = 10
+_STORES = {
+    "memory": "embedded, in memory",
+    "rocksdb": "embedded, with fsync",
+    "node-rocksdb": "one node, with fsync",
+}
+
+
+def _figure(value: float, unit: str) -> str:
+    """Two significant digits below 100, and three above."""
+    return f"{shown(value)} {unit}" if value >= 9.95 else f"{value:#.2g} {unit}"
+
+
+def _bracketed(cell: str) -> str:
+    """The ratio in `1,234 (0.56)`."""
+    return "".join(re.findall(r"\((.+)\)", cell)) or "-"
+
+
+def _results(output: str) -> dict[str, dict[str, Any]]:
+    return {result["workload"]: result for result in json.loads(output)["results"]}
+
+
+def _cpu(seconds_per_1000: float) -> str:
+    return _figure(1000 * seconds_per_1000, "us")
+
+
+def unchanged(output: str) -> str:
+    return markdown(rows_of(output))
+
+
+def bulk(output: str) -> str:
+    return markdown(
+        {
+            "store": _STORES[row["store"]],
+            "events as": row["events as"],
+            "per append": row["per append"],
+            "events/s": rounded(row["events/s"]),
+            "query p99": f"{row['p99 ms']} ms",
+            "target reached": row["target reached"],
+        }
+        for row in rows_of(output)
+    )
+
+
+def embedded(output: str) -> str:
+    def cells(row: Row) -> Row:
+        (_, workload), (_, ours), *peers = row.items()
+        rate = "see the table above" if "batches" in workload else rounded(ours)
+        ratios = {f"ratio to {name}": _bracketed(cell) for name, cell in peers}
+        return {"workload": workload, "allsource, events/s": rate, **ratios}
+
+    return markdown(map(cells, rows_of(output)))
+
+
+def processes(output: str) -> str:
+    rows = rows_of(output)
+    return markdown(
+        {
+            "replicas": many["machines"],
+            "processes": f"{many['processes']} against {few['processes']}",
+            "ratio of the rates": many["ratio"],
+            "ratio of the nodes' CPU per event": many["ratio 2"],
+            "cores used by the client": many["client's cores"],
+            "cores used by idle nodes": f"{many['idle cores']} against {few['idle cores']}",
+        }
+        for few, many in zip(rows[::2], rows[1::2], strict=True)
+    )
+
+
+def three_nodes(output: str) -> str:
+    results = _results(output)
+
+    def cells(name: str) -> Row:
+        result, base = results[name], results["event-batches"]["per_second"]
+        return {
+            "workload": THREE_NODES[name],
+            **{p: "" if name == "scan" else _figure(result[f"{p}_ms"], "ms") for p in ("p50", "p99")},
+            "nodes' CPU": f"{_cpu(result['server_cpu_s_per_1000'])} per {result['unit']}",
+            "rate, relative to `EventBatch`": ratio(result["per_second"], base)
+            if "batches" in name
+            else "",
+        }
+
+    return markdown(map(cells, THREE_NODES))
+
+
+def compiled(with_build: str, pure: str) -> str:
+    sides = _results(with_build), _results(pure)
+    return markdown(
+        {
+            "workload": THREE_NODES[name],
+            "nodes' CPU, relative to pure Python": ratio(
+                *(s[name]["server_cpu_s_per_1000"] for s in sides)
+            ),
+        }
+        for name in COMPILED
+    )
+
+
+def growth(output: str) -> str:
+    return markdown(
+        {
+            "events stored": f"{size['events']:,}",
+            "append to a new stream": _cpu(size["append_server_cpu_s_per_1000"]),
+            "read of a recently used stream": _cpu(size["reread_server_cpu_s_per_1000"]),
+            "read of a random stream": _cpu(size["read_server_cpu_s_per_1000"]),
+            "failover": _figure(size["failover_ms"], "ms"),
+            "restart": _figure(size["restart_ms"] / 1000, "s"),
+            "memory per node": f"{size['memory_mib']} MiB",
+        }
+        for size in json.loads(output)["growth"]
+    )
+
+
+def subscriptions(output: str) -> str:
+    return markdown(
+        {"workload": workload, "result": rounded(result), "cost": cost}
+        for workload, result, cost in map(dict.values, rows_of(output))
+    )
+
+
+ordering = subscriptions
+
+
+def typescript(output: str) -> str:
+    rows = rows_of(output)
+    python = {row["workload"]: row for row in rows if row["client"] == "Python"}
+
+    def cpu(row: Row, whose: str) -> str:
+        return ratio(*(number(one[f"{whose} us/event"]) for one in (row, python[row["workload"]])))
+
+    return markdown(
+        {
+            "workload": row["workload"],
+            "with": f"`{row['client']}`",
+            "rate": row["of Python"],
+            "client's CPU per event": cpu(row, "client's"),
+            "nodes' CPU per event": cpu(row, "nodes'"),
+        }
+        for row in rows
+        if row["client"] != "Python"
+    )
+
+
+def find(output: str) -> str:
+    def cells(row: Row) -> Row:
+        (_, search), *times, _ = row.items()
+        return {"search": search} | {f"{number(size):,.0f} events stored": f"{ms} ms" for size, ms in times}
+
+    return markdown(map(cells, rows_of(output)))
+
+
+def conditions(output: str) -> str:
+    rows = rows_of(output)
+    return markdown(
+        {
+            "store": row["store"],
+            "appends": row["appends"],
+            "rate, relative to its plain appends": row["of plain"],
+            "relative to allsource's plain appends": row["of plain"]
+            if row["store"] == "allsource"
+            else ratio(number(row["per second"]), number(rows[0]["per second"])),
+        }
+        for row in rows[1:]
+    )
+
+
+def timers(output: str) -> str:
+    *memory, failover = rows_of(output)
+    _, without, with_timers, _ = failover
+    relative = ratio(number(failover[with_timers]), number(failover[without]))
+    rows = [{"memory": row[""], without: row[without], with_timers: row[with_timers]} for row in memory]
+    return f"{markdown(rows)}\n\nWith the timers, a failover takes {relative} times as long as without."
+
+
+def joining(output: str) -> str:
+    rows = rows_of(output)
+    return markdown(
+        {
+            "phase": row["while"],
+            **{
+                f"{p}, relative to usual": ratio(number(row[p]), number(rows[0][p])) for p in ("p50", "p99")
+            },
+            "longest append": f"{row['longest']} ms",
+        }
+        for row in rows
+    )
+
+
+def retention(output: str) -> str:
+    columns = ("turnover", "written MiB", "live MiB", "peak MiB", "peak / live", "memory MiB", "restart s")
+    return markdown({name: row[name] for name in columns} for row in rows_of(output))
+
+
+def scavenging(output: str) -> str:
+    shares = [1 - float(row["cost"].rstrip("%")) / 100 for row in rows_of(output)]
+    figures = {"median": median(shares), "lowest round": min(shares), "highest round": max(shares)}
+    return markdown([{"": "rate while scavenging"} | {name: f"{one:.2f}" for name, one in figures.items()}])
+
+
+def tls(output: str) -> str:
+    *rows, connecting = rows_of(output)
+    _, plain, *variants = connecting
+    ratios = markdown(
+        {"relative to plain TCP": row[""].removeprefix("ms, ").removeprefix("us of ")}
+        | {name: _bracketed(row[name]) for name in variants}
+        for row in rows
+    )
+    times = {name: _figure(number(connecting[name]), "ms") for name in (plain, *variants)}
+    return f"{ratios}\n\n{markdown([{'': 'time to connect'} | times])}"
+
+
+def stalls(output: str) -> str:
+    rows = sorted(rows_of(output), key=lambda row: -number(row["ms of CPU time"]))
+    heading = f"the slowest of {len(rows)} requests"
+    return markdown(
+        {heading: row["request"], "CPU time": f"{row['ms of CPU time']} ms"} for row in rows[:SLOWEST]
+    )
+
+
+def fairness(output: str) -> str:
+    return markdown(
+        {
+            "flood of": row["flood of"],
+            "light user's": row["light user's"],
+            "p50, relative to idle": row["ratio"],
+            "p99, relative to idle": row["ratio 2"],
+            "p99 in the flood": f"{row['beside 2']} ms",
+        }
+        for row in rows_of(output)
+    )
+
+
+def postgres(output: str) -> str:
+    return markdown(
+        {
+            "call, and its events": row["call"].removeprefix("repository: "),
+            "repository": _figure(number(row["us"]) / 1000, "ms"),
+            "bare `asyncpg`": _figure(number(row["bare us"]) / 1000, "ms"),
+        }
+        for row in rows_of(output)
+        if row["call"].startswith("repository: ")
+    )
