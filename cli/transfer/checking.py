@@ -1,8 +1,8 @@
 """Checks an input before `import` writes any of it.
 
 An import that stops midway may be impossible to complete: a stored event dates its partition, and a
-correction can change the derived ids of stored events. A pipe can be read only once, and is checked while
-it is stored, unless it is sorted.
+correction can change the derived ids of stored events. A pipe can be read only once. Unless it is sorted,
+only its ids are checked first (`piped`).
 
 If a stream lacks a row, but has or had events that could be that row under another id (`repeats`), a second
 pass over the input collects that stream's rows in a temporary file.
@@ -31,6 +31,7 @@ from allsource.cli.transfer.repeats import (
     Other,
     OtherReading,
     Row,
+    UndatedRows,
     content_of,
     first_stored,
     is_derived,
@@ -72,6 +73,12 @@ _OTHER_READING = (
     "stream {stream!r} has this event from an import with another --type, --time or --time-format, so these"
     " options would store it twice. Repeat the earlier options, with --new-times if the cluster cannot take"
     " the times. To replace the imported events, delete their streams first"
+)
+_UNDATED = (
+    "stream {stream!r} has events of an earlier import, and this input begins it in the same way and then"
+    " differs, or repeats its events here. Without ids or times, the import would store events twice or"
+    " skip them. Import only the new events, from a file of their own. If they may equal imported ones,"
+    " give them ids, or add metadata or a field that tells the files apart"
 )
 _SAMPLES = 100
 """Options apply to all rows, so the first rows of this many streams show whether they have changed."""
@@ -191,7 +198,9 @@ class InputCheck:
         self._completeness = Completeness()
         self._in_export = False
         self._last_line = 0
-        self._records = 0
+        self.records = 0
+        """How many were taken without an error."""
+        self.has_derived_ids = False
         self._has_several_parts = False
         self._last: dict[int, Stored] = {}
         self._is_overtaken = False
@@ -199,6 +208,8 @@ class InputCheck:
         self._doubtful: dict[str, bytearray] = {}
         """By stream, the events that may be a fault unless an earlier run has stored them: their partition
         has reached their time, or their ids may have changed."""
+        self._undated: dict[str, bytearray] = {}
+        """The same for the events that have a derived id and no time."""
         self._samples: dict[str, OtherReading] = {}
         self._suspects: dict[str, list[int]] = {}
         """By stream, the offsets of its rows in the temporary file."""
@@ -213,7 +224,7 @@ class InputCheck:
 
     def add(self, records: Iterable[Record]) -> int:
         """Returns how many records there were."""
-        before = self._records
+        before = self.records
         for record in records:
             fields = fields_of(record)
             if "allsource_export" in fields and not self._newest:
@@ -223,15 +234,15 @@ class InputCheck:
                 self._add_record(record, fields)
             except InvalidRequest as error:
                 raise InvalidRequest(f"{record.place}: {error.message}") from None
-            self._records += 1
+            self.records += 1
             self._last_line = record.place.line
-        return self._records - before
+        return self.records - before
 
     def _add_record(self, record: Record, fields: Fields) -> None:
         reader, completeness = self._reader, self._completeness
         if "allsource_export" in fields:
             header_in(record.text)
-            self._in_export, self._has_several_parts, self._last = True, self._records > 0, {}
+            self._in_export, self._has_several_parts, self._last = True, self.records > 0, {}
             if not self._is_partial:
                 completeness.header()
         elif "cursor" in fields and (end := section_end_in(record.text)):
@@ -254,19 +265,17 @@ class InputCheck:
             raise event_too_large(self._bytes_max, size)
         if is_reserved(item.stream):  # that name may change, and so its partition
             return
+        derivation = self._reader.derivation
+        self.has_derived_ids |= derivation is not None
         if self._newest:
             self._add_time(item)
-        elif self._may_be_imported and (derivation := self._reader.derivation) and derivation.is_dated:
-            self._doubt(item)
+        elif self._may_be_imported and derivation is not None:
+            _add_to(self._doubtful if derivation.is_dated else self._undated, item)
 
     def _sample(self, item: Stored, record: Record, fields: Fields) -> None:
         if len(self._samples) < _SAMPLES and item.stream not in self._samples and not self._in_export:
             text = self._reader.derivation.text if self._reader.derivation else b""
             self._samples[item.stream] = OtherReading(item, record, fields, text)
-
-    def _doubt(self, item: Stored) -> None:
-        packed = _DOUBTFUL.pack(item.event.id, content_of(item.event), item.timestamp_us, *item.place)
-        self._doubtful.setdefault(item.stream, bytearray()).extend(packed)
 
     def _add_time(self, item: Stored) -> None:
         if item.timestamp_us > self._latest_us:
@@ -280,7 +289,7 @@ class InputCheck:
             self._decrease = time_decreases(partition, before, item)
         if item.timestamp_us <= self._newest[partition]:
             self._is_overtaken |= item.timestamp_us < self._newest[partition]
-            self._doubt(item)
+            _add_to(self._doubtful, item)
         self._last[partition] = item
 
     async def end(self, destination: Destination, again: Iterable[Iterable[Record]]) -> None:
@@ -294,6 +303,7 @@ class InputCheck:
         if self._decrease is not None:
             raise self._decrease
         await for_each(self._doubtful, partial(self._check_stream, destination))
+        await for_each(self._undated.items(), partial(_check_undated, destination))
         if self._suspects:
             with tempfile.TemporaryFile() as file:
                 await self._collect(again, file)
@@ -303,7 +313,7 @@ class InputCheck:
 
     async def _search(self, destination: Destination, stream: str) -> _Search:
         """If the stream is deleted forever, or the user cannot read it, the cluster decides later."""
-        doubtful = list(map(_Doubtful._make, _DOUBTFUL.iter_unpack(self._doubtful[stream])))
+        doubtful = _unpacked(self._doubtful[stream])
         with suppress(AccessDenied):
             if (head := await destination.head(stream)) is not None:
                 return await _search(destination, stream, head, doubtful)
@@ -359,6 +369,31 @@ class InputCheck:
         if search.may_be_lost:
             with suppress(AccessDenied):  # the append reports that with its line
                 await _check_deleted(destination, rows, is_sorted=self._is_sorted)
+
+
+def _add_to(streams: dict[str, bytearray], item: Stored) -> None:
+    packed = _DOUBTFUL.pack(item.event.id, content_of(item.event), item.timestamp_us, *item.place)
+    streams.setdefault(item.stream, bytearray()).extend(packed)
+
+
+def _unpacked(packed: bytearray) -> list[_Doubtful]:
+    return list(map(_Doubtful._make, _DOUBTFUL.iter_unpack(packed)))
+
+
+async def _check_undated(destination: Destination, of_stream: tuple[str, bytearray]) -> None:
+    """Raise `InvalidRequest` if the stream's rows without a time are those of a changed input."""
+    stream, rows = of_stream[0], _unpacked(of_stream[1])
+    undated = UndatedRows(stream, [row.id for row in rows], [row.content for row in rows])
+    with suppress(AccessDenied):
+        if (head := await destination.head(stream)) is None:
+            return
+        async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
+            async for event in events:
+                undated.add(event)
+                if undated.are_stored:
+                    return
+    if (number := undated.first_in_doubt()) is not None:
+        raise at_line(rows[number].place, InvalidRequest(_UNDATED.format(stream=stream)))
 
 
 def _refusal(item: Stored, message: str) -> Rejected:

@@ -308,6 +308,13 @@ def _version(fields: Fields) -> int:
     return int(raw)
 
 
+def is_same_value(one: bytes, other: bytes) -> bool:
+    """Whether they are equal, or are two ways to write one JSON value."""
+    with suppress(ValueError):
+        return one == other or _canonical(one) == _canonical(other)
+    return False
+
+
 def _canonical(raw: bytes) -> bytes:
     """A text that does not depend on white space, key order or escapes. Numbers count as written."""
     if raw[:1] not in b"[{" and raw.isascii() and b"\\" not in raw:

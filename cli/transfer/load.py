@@ -27,7 +27,7 @@ import os
 import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from io import BufferedReader
@@ -67,6 +67,7 @@ from allsource.cli.transfer.lines import (
     other_bytes,
     section_end_in,
 )
+from allsource.cli.transfer.piped import HeldPipe
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.sorting import SortedInput
 from allsource.cli.transfer.source import ReadAhead, text_of
@@ -83,6 +84,10 @@ _HELD_BYTES_MAX = 1 << 30
 _PAUSE_S = 1.0
 """If a pipe is silent for this long after a finished export, the export is stored. More runs may follow."""
 _MANY_TIMES = 20_000
+_PIPE_UNCHECKED = (
+    "the rest of this pipe is not checked for events that an earlier import has stored under other ids. If"
+    " the input or the options have changed since one, stop this import, and import a file"
+)
 
 
 def _text_encoding(context: click.Context, option: click.Parameter, name: str | None) -> str | None:
@@ -307,7 +312,7 @@ class Import:
         return ", ".join(words)
 
     def report_versions(self) -> None:
-        """Say which events have other versions than in the input."""
+        """Say which events have other versions or other content than in the input."""
         for storing in self._storings:
             for stream, runs in storing.undeleted.items():
                 for original, version, count in runs:
@@ -315,6 +320,11 @@ class Import:
                     say(f"{stream}: {what} undeleted as {_versions(version, count)}")
         if renumbered := sum(writer.renumbered for writer in self._storings):
             note(f"allsource: {pluralize(renumbered, 'event')} got another version than in the input")
+        if edited := [place for storing in self._storings for place in storing.edited]:
+            _warn(
+                f"{min(edited)}: the cluster has this event's id with other content, and keeps that"
+                f" ({pluralize(len(edited), 'such event')}). To store an edited event, give it a new id"
+            )
 
     def missing(self) -> str:
         """The error if the cluster has deleted events that the input does not delete; else empty."""
@@ -394,8 +404,15 @@ class Import:
             file.seek(start)
         splitter = Splitter(bytes_max)
         source = ReadAhead(as_json(text_of(file, self._encoding), self._columns, bytes_max, _warn), notify)
+        is_unchecked = False
+        if self._sorted is None and not stat.S_ISREG(status.st_mode):
+            with closing(HeldPipe(source, readable, bytes_max)) as held:
+                is_unchecked = await self._begin_pipe(client, held, splitter)
         while (text := _taken(source, splitter)) is not None:
             if text:
+                if is_unchecked and not text.isspace():
+                    is_unchecked = False
+                    _warn(f"line {splitter.line}: {_PIPE_UNCHECKED}")
                 await self._receive(client, self._records(splitter, text))
                 self.progress.passed(0, os.lseek(file.fileno(), 0, os.SEEK_CUR) / size if size else None)
             else:
@@ -410,6 +427,26 @@ class Import:
         await self._store_in_order()
         if timers := self._sorted or self._part:
             await self._set_timers(client, timers.timers, self._completeness.events, self._is_own)
+
+    async def _begin_pipe(self, client: Client, held: HeldPipe, splitter: Splitter) -> bool:
+        """Check and store the beginning of a pipe. Returns whether the rest would need that check too."""
+        destination = await _destination(client)
+        if await is_unused(destination):
+            return False
+        check = InputCheck(
+            lambda: EventReader(names=self._names),
+            [],
+            (await limits_of(client)).event_bytes_max,
+            is_unused=False,
+            is_partial=True,
+            is_sorted=False,
+        )
+        await held.fill()
+        await held.check(check, destination)
+        for text in held.texts():
+            await self._receive(client, self._records(splitter, text))
+            self.progress.passed(0, None)
+        return check.has_derived_ids
 
     async def _wait_for(self, readable: asyncio.Event) -> None:
         if self._part is not None and self._part.is_finished:

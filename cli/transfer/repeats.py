@@ -26,6 +26,8 @@ _TRIED = 4
 """Of many rows and events with equal content, this many at each end are compared with all of the others."""
 _LOOKED_BACK = 1 << 16
 """About how many ids are derived for a stream, to find rows with other events between them."""
+_RUN = 3
+"""So many different rows without a time, in the order of stored events, are taken for those events."""
 _NOT_NAMED = {*EVENT_KEYS, "version"} - {"type"}
 _Item = TypeVar("_Item")
 
@@ -125,6 +127,61 @@ def _has_time_of(other: Other, row: Row) -> bool:
         return derivation.is_dated and (
             derivation.is_wrapped or time_in({"timestamp": derivation.time}, "timestamp") == other.time_us
         )
+    return False
+
+
+class UndatedRows:
+    """Compares a stream's events with its rows that have no time. Such a row may recur in another input,
+    so one equal event proves nothing. `ids` and `contents` are those of the rows."""
+
+    def __init__(self, stream: str, ids: Sequence[bytes], contents: Sequence[int]) -> None:
+        self._ids, self._contents = ids, contents
+        self._numbers = {each: number for number, each in enumerate(ids)}
+        self._copies = {copy_key(stream, each): number for number, each in enumerate(ids)}
+        self._next = 0
+        """The index of the row after the last one that the stream has."""
+        self._is_continued = False
+        """Whether another row has followed that last one in an earlier input."""
+        self._others: list[int] = []
+        """The contents of the stream's events with derived ids that the input lacks."""
+
+    @property
+    def are_stored(self) -> bool:
+        return self._next == len(self._ids)
+
+    def add(self, event: Event) -> None:
+        """Take the stream's next event."""
+        if (number := self._numbers.get(event.id, self._copies.get(event.id[:COPY_KEY_BYTES]))) is not None:
+            if number >= self._next:  # an undeleted copy can follow later rows
+                self._next, self._is_continued = number + 1, False
+        elif is_derived(event.id) and not event.erased:
+            self._others.append(content_of(event))
+            if self._next and not self._is_continued:
+                self._is_continued = _follows(event, self._ids[self._next - 1])
+
+    def first_in_doubt(self) -> int | None:
+        """The index of the first missing row at which the input differs from an earlier one with the same
+        beginning, or repeats the events of an earlier one."""
+        if self._is_continued and not self.are_stored:
+            return self._next
+        size = min(_RUN, max(2, len(self._others)))
+        stored = {run for run in _runs(self._others, size) if len(set(run)) == size}
+        runs = enumerate(_runs(self._contents[self._next :], size), self._next)
+        return next((number for number, run in runs if run in stored), None) if stored else None
+
+
+def _runs(contents: Sequence[int], size: int) -> Iterator[tuple[int, ...]]:
+    return zip(*[contents[start:] for start in range(size)], strict=False)
+
+
+def _follows(event: Event, previous: bytes) -> bool:
+    """Whether the event's id was derived from this id, and from a row without a time."""
+    fields = {"stream": json.dumps(event.stream).encode(), "type": json.dumps(event.type).encode()}
+    fields |= {"data": event.data, "metadata": event.metadata or b"null"}
+    fields |= {"labels": json.dumps(list(event.labels)).encode()}
+    with suppress(ValueError):  # binary data
+        texts = [text_for_id({**fields, "version": each}) for each in (b"null", b"%d" % event.version)]
+        return any(derived_id(previous, text) == event.id for text in texts)
     return False
 
 

@@ -28,10 +28,12 @@ from operator import attrgetter
 from typing import Literal, NamedTuple
 
 from allsource.cli.output import note
+from allsource.cli.records import Place
 from allsource.cli.transfer.checking import time_decreases
 from allsource.cli.transfer.deleted import DeletedEvents
 from allsource.cli.transfer.deletions import Removal, Removing
 from allsource.cli.transfer.destination import CALL_S, Destination, StreamMismatch, at_line
+from allsource.cli.transfer.events import is_same_value
 from allsource.cli.transfer.lines import Stored
 from allsource.client import (
     AccessDenied,
@@ -47,7 +49,7 @@ from allsource.client import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.errors import Rejected
-from allsource.storage.model.events import Events
+from allsource.storage.model.events import BINARY, Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.part_labels import label_bytes
@@ -109,6 +111,8 @@ class Storing:
         """How many events were stored now, without the `undeleted` ones."""
         self.renumbered = 0
         """How many of those have another version than in the input."""
+        self.edited: set[Place] = set()
+        """The events that were there already, but with other content."""
         self.undeleted: dict[str, list[Undeleted]] = {}
         self.removed_from: set[str] = set()
         """The streams that the input's deletions have changed."""
@@ -376,11 +380,21 @@ class Storing:
                 position, before = page.next_from, there
                 for event in page.events:
                     if there < len(events) and self._is_stored_as(events[there], event):
+                        self._compare(events[there], event)
                         self._remember(event.stream, event.version)
                         there += 1
                     elif there < len(events):
                         self._pass(event)
         return there
+
+    def _compare(self, incoming: Stored, event: Event) -> None:
+        new = incoming.event
+        is_same = (new.type, set(incoming.labels)) == (event.type, set(event.labels))
+        is_same = (
+            is_same and is_same_value(new.data, event.data) and is_same_value(new.metadata, event.metadata)
+        )
+        if not (is_same or event.erased or (not new.data and new.encoding != BINARY)):  # that is erased too
+            self.edited.add(incoming.place)
 
     def _pass(self, event: Event) -> None:
         if (self._behind or not self._whole) and len(self._passed) < PASSED_MAX:
@@ -420,6 +434,8 @@ class Storing:
             incoming.event.id != event.id for incoming, event in zip(events, existing, strict=False)
         ):
             return None
+        for incoming, event in zip(events, existing, strict=False):
+            self._compare(incoming, event)
         return _Existing(len(existing), existing[-1].version)
 
     async def _anywhere(self, events: Sequence[Stored]) -> _Existing:
@@ -435,6 +451,7 @@ class Storing:
             for event in page:
                 seen = event.version
                 if event.id == events[there].event.id:
+                    self._compare(events[there], event)
                     there += 1
                     if there == len(events):
                         return _Existing(there, seen)

@@ -1,8 +1,12 @@
 """`allsource import` stores no row twice when the order of the rows or the options have changed its id."""
 
+from uuid import UUID
+
 import pytest
 
+from allsource.cli.transfer import piped
 from tests.support.imports import cli, lines
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.long
 
@@ -178,3 +182,79 @@ def test_a_file_that_drops_a_truncated_row_is_refused(cli, rows, options, first)
     remove(cli, "truncate", 2)
     assert "another id" in refused(cli, rows(2, 3), *options, "--new-times")
     assert cli.load(rows(3), *options, "--new-times")[0] == 0
+
+
+def undated(text, **more):
+    return lines(*[{"stream": "s", "type": "T", "data": letter, **more} for letter in text])
+
+
+def objects(text, **more):
+    return lines(*[{"who": "s", "what": "T", "letter": letter, **more} for letter in text])
+
+
+@pytest.mark.parametrize(
+    ("rows", "options", "mark"),
+    [(undated, (), {"metadata": {"file": 2}}), (objects, NAMED, {"file": 2})],
+    ids=["events", "objects"],
+)
+def test_a_changed_file_without_times_is_refused_and_the_advice_works(cli, rows, options, mark):
+    assert cli.load(rows("abcd"), *options)[0] == 0
+    for changed in ("abXcd", "abcXd", "abd", "aXcd", "Xabcd", "Xbcd", "bcde", "abcX", "aY"):
+        assert "only the new events" in refused(cli, rows(changed), *options), changed
+    assert cli.load(rows("abc"), *options) == (0, "0 events imported, 3 were there already\n")
+    assert cli.load(rows("aY", **mark), *options) == (0, "2 events imported\n")
+    assert cli.load(rows("abcdY"), *options) == (0, "1 event imported, 4 were there already\n")
+
+
+def test_files_without_times_cannot_be_joined_after_their_import(cli):
+    for text in ("abc", "def"):
+        assert cli.load(undated(text))[0] == 0
+    assert "line 4" in refused(cli, undated("abcdef"))
+
+
+def test_undeleted_rows_without_times_count_as_imported(cli):
+    assert cli.load(undated("abc"))[0] == 0
+    remove(cli, "delete")
+    assert cli.load(undated("abc"), "--undelete")[0] == 0
+    assert cli.load(undated("abcd")) == (0, "1 event imported, 3 were there already\n")
+
+
+def test_equal_rows_without_times_may_recur(cli):
+    for text in ("aaaa", "aaaaaa", "baaa"):
+        assert cli.load(undated(text))[0] == 0
+    assert len(cli.events()) == 10
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ((days(1, 3),), (days(1, 2, 3), "--new-times")),
+        ((days(1, 3), "--keep-times"), (days(3, 4), "--keep-times")),
+        ((undated("abc"),), (undated("aXbc") + b"{",)),
+        ((lines(WHOLE), *NAMED), (lines(WHOLE), *NAMED, "--time", "at", "--new-times")),
+    ],
+    ids=["inserted", "removed", "undated", "other options"],
+)
+def test_a_pipe_is_checked_for_rows_under_other_ids(cli, monkeypatch, first, second):
+    monkeypatch.setattr(piped, "PAUSE_S", DEADLINE_S)
+    monkeypatch.setattr(piped, "HOLD_S", DEADLINE_S)
+    assert cli.pipe(*first)[0] == 0
+    before = cli.events()
+    assert (cli.pipe(*second)[0], cli.events()) == (1, before)
+    assert (cli.pipe(*first)[0], cli.events()) == (0, before)
+
+
+def test_a_pipe_says_where_its_check_has_ended(cli, monkeypatch):
+    monkeypatch.setattr(piped, "HELD_BYTES_MAX", 1)
+    assert cli.load(undated("a"))[0] == 0
+    status, printed = cli.pipe(undated(map(str, range(3000)), metadata={"padding": "x" * 8000}))
+    assert (status, "not checked" in printed, len(cli.events())) == (0, True, 3001)
+
+
+@pytest.mark.parametrize("change", [{"data": 3}, {"type": "U"}, {"metadata": {"a": 1}}, {"labels": ["a"]}])
+def test_an_edited_event_with_its_own_id_is_reported(cli, change):
+    rows = [{"stream": "s", "type": "T", "data": {"n": n}, "id": str(UUID(int=n))} for n in (1, 2)]
+    assert cli.load(lines(*rows))[0] == 0
+    assert cli.load(lines(*rows).replace(b": ", b":")) == (0, "0 events imported, 2 were there already\n")
+    status, printed = cli.load(lines(rows[0], rows[1] | change))
+    assert (status, "line 2" in printed, "other content" in printed) == (0, True, True), printed
