@@ -97,7 +97,7 @@ class Accounts:
         Requests that carry no events are always admitted: cluster status, consumer heartbeats and marks.
         """
         limits = self.limits_of(name)
-        if limits.events_per_s is None and limits.bytes_per_s is None:
+        if not limits.has_rate:
             return reply
         events, size = _of_request(request)
         if not events and not isinstance(request, PageRead | FindEvents | FindEventId):

@@ -27,6 +27,11 @@ class UserLimits(NamedTuple):
     tag_bytes: int | None = None
     """Bytes stored under one tag, across the whole cluster."""
 
+    @property
+    def has_rate(self) -> bool:
+        """Whether events or bytes per second are limited."""
+        return self.events_per_s is not None or self.bytes_per_s is not None
+
 
 NO_LIMITS = UserLimits()
 

@@ -15,8 +15,11 @@ from allsource.node.http.connection import HttpConnection
 from allsource.node.http.subscriptions import feed, transports
 from allsource.node.http.subscriptions import subscribe as module
 from allsource.storage.model.partition import partition_of
+from allsource.testing.node import MemoryNode
+from tests.node.users import grant, listed, token_of, write_users
 from tests.support.followers import PATIENCE_S, Follower, append, http, node
 from tests.support.nodes import Nodes
+from tests.support.tokens import bearer
 from tests.waiting import until
 
 __all__ = ["http", "node"]
@@ -346,6 +349,18 @@ async def test_only_pages_of_small_events_grow(
     async with http.ws_connect("/v1/subscribe", params={"stream": "s", "after": follower.last_id}) as rest:
         assert await messages(rest, 250) == values[450:]
     assert (limits[0], max(limits)) == (100, 1000 if grows else 100)
+
+
+async def test_pages_do_not_grow_under_a_rate_limit(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    limits, fetch = [], feed.fetch
+    monkeypatch.setattr(feed, "fetch", lambda ask, read: limits.append(read.limit) or fetch(ask, read))
+    user = listed("shop", [grant("append", "read", streams="*")]) | {"limits": {"events_per_s": 1_000_000}}
+    with MemoryNode(users_file=write_users(tmp_path / "users.yaml", user)) as lone:
+        async with aiohttp.ClientSession(lone.http, headers=bearer(token_of("shop").text)) as http:
+            await append(http, "s", *range(700))
+            async with http.get("/v1/subscribe?stream=s") as answer:
+                assert await Follower(answer).events(700) == [*range(700)]
+    assert max(limits) == module.PAGE_EVENTS
 
 
 async def test_partitions_alternate_when_capacity_is_low(
