@@ -22,7 +22,6 @@ export interface Attempt {
   /** The time that the attempt was given, and the `performance.now()` at which it ends. */
   limitMs: number;
   end: number;
-  signal: AbortSignal | undefined;
 }
 
 /** A request with several attempts. */
@@ -59,10 +58,12 @@ const APPENDS_MAX = 256;
 const BUSY_FROM = 4;
 const COLLECT_MS = 1;
 /** An older node, or a proxy that does not pass the route on. The node may be upgraded, so it is tried again. */
-const LACKS_ROUTE = new Set([403, 404, 405]);
+const LACKS_ROUTE = new Set([403, 404, 405, 501]);
 const TRY_AGAIN_MS = 60_000;
 /** Rejections of a whole batch that need not be true of each append. */
-const NOT_AS_BATCH = new Set([400, 413, ...LACKS_ROUTE]);
+const NOT_AS_BATCH = new Set([400, 401, 413, ...LACKS_ROUTE]);
+/** A batch gets this share of the time, so that a slow append leaves enough for the others' results to arrive. */
+const BATCH_SHARE = 0.6;
 
 export class Batcher {
   readonly #post: (request: BatchRequest) => Promise<BatchResponse>;
@@ -77,7 +78,7 @@ export class Batcher {
 
   /** Makes the attempt in a batch, or by calling `alone`, and returns the outcome of this attempt only. */
   async send<T>(attempt: Attempt, alone: () => Promise<T>): Promise<T | Outcome> {
-    const { url, body, signal } = attempt;
+    const { url, body } = attempt;
     if (body.length > BODY_LENGTH_MAX || performance.now() < (this.#aloneUntil.get(url) ?? 0)) return alone();
     const place = await new Promise<[Batch, number] | undefined>((start) => this.#add({ ...attempt, start }));
     if (place) {
@@ -86,7 +87,6 @@ export class Batcher {
       this.#inFlight++;
     }
     try {
-      signal?.throwIfAborted();
       return await alone();
     } finally {
       this.#ended();
@@ -125,7 +125,7 @@ export class Batcher {
     const { url, authorization } = group[0];
     const items = group.map(({ stream, body }) => `{"stream":${JSON.stringify(stream)},"append":${body}}`);
     const after = Math.max(...group.map(({ after }) => after));
-    const limitMs = Math.min(...group.map(({ end }) => end)) - performance.now();
+    const limitMs = BATCH_SHARE * (Math.min(...group.map(({ end }) => end)) - performance.now());
     const body = `{"appends":[${items.join(",")}]}`;
     const posted = this.#post({ url, body, authorization, after, limitMs, signal });
     const response = await within(Infinity, signal, posted); // a `fetch` may ignore its signal
@@ -149,8 +149,8 @@ function groupsOf(attempts: readonly Waiting[]): Group[] {
   const open = new Map<string, { group: Group; length: number }>();
   const now = performance.now();
   for (const attempt of attempts) {
-    const { url, authorization, limitMs, end, signal, stream, body } = attempt;
-    if (signal?.aborted || end - now < limitMs / 2) {
+    const { url, authorization, limitMs, end, stream, body } = attempt;
+    if (end - now < limitMs / 2) {
       groups.push([attempt]);
       continue;
     }
@@ -171,9 +171,9 @@ function groupsOf(attempts: readonly Waiting[]): Group[] {
 
 /** Waits for one attempt's outcome. There is none if the batch had no effect, and the append must go alone. */
 async function outcomeIn(batch: Batch, index: number, attempt: Attempt): Promise<Outcome | undefined> {
-  const { url, limitMs, end, signal } = attempt;
+  const { url, limitMs, end } = attempt;
   try {
-    const reply = await within(end - performance.now(), signal, batch.reply);
+    const reply = await within(end - performance.now(), undefined, batch.reply);
     if (!reply) throw new Error(`timed out after ${Math.round(limitMs)} ms`);
     if (!Array.isArray(reply)) {
       if (NOT_AS_BATCH.has(reply.status)) return undefined;

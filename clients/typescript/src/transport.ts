@@ -254,8 +254,9 @@ export class Transport {
     const authorization = await this.#authorization(limitMs, signal);
     const alone = () => this.#exchange(url, request, { authorization, after, limitMs, end, signal }, read);
     const { body, write: { stream } = {} } = request;
-    if (!mayShare || !this.#batcher || stream === undefined || body === null) return alone();
-    const attempt = { url, stream, body, authorization, after, limitMs, end, signal };
+    // A signal may hide a deadline, which another append of a batch could make this one miss.
+    if (!mayShare || signal || !this.#batcher || stream === undefined || body === null) return alone();
+    const attempt = { url, stream, body, authorization, after, limitMs, end };
     return this.#batcher.send(attempt, alone) as Promise<Success<T> | Failure>;
   }
 
@@ -334,7 +335,7 @@ export class Transport {
   }
 }
 
-type Terms = Omit<Attempt, "url" | "stream" | "body">;
+type Terms = Omit<Attempt, "url" | "stream" | "body"> & { signal: AbortSignal | undefined };
 
 function isSuccess({ status }: FetchResponse): boolean {
   return status >= 200 && status <= 299;

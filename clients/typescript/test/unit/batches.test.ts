@@ -110,49 +110,19 @@ test("after a lost or garbled response, every append may have committed", async 
   }
 });
 
-test("an abort ends only its call, and the last one ends the request", async () => {
-  let respond!: () => void;
-  const released = new Promise<void>((resolve) => {
-    respond = resolve;
-  });
-  const { client, sent } = scripted([(request) => released.then(() => node(request)), hang]);
-  let stop = new AbortController();
-  const aborted = failure(client.append("a", EVENT, { signal: stop.signal }), OutcomeUnknownError);
-  const other = client.append("b", EVENT);
+test("a call with a signal does not wait for a slow append", async (context) => {
+  context.mock.timers.enable({ apis: ["setTimeout"] });
+  const { client, sent } = scripted([(request) => (request.path === BATCH ? hang : node)(request)]);
+  void appendAll(client, "ab");
+  await client.append("c", EVENT, { signal: new AbortController().signal });
   await tick();
-  stop.abort();
-  await aborted;
-  assert.equal(sent[0]?.signal.aborted, false);
-  respond();
-  assert.equal((await other).stream, "b");
-
-  stop = new AbortController();
-  const calls = [..."cd"].map((s) =>
-    failure(client.append(s, EVENT, { signal: stop.signal }), OutcomeUnknownError),
-  );
-  await tick();
-  stop.abort();
-  await Promise.all(calls);
-  assert.deepEqual([shapes(sent), sent[1]?.signal.aborted], [["ab", "cd"], true]);
+  assert.deepEqual(shapes(sent).sort(), ["ab", "c"]);
 });
 
-test("a call that is aborted while it collects is not sent", async (context) => {
-  context.mock.timers.enable({ apis: ["setTimeout"] });
-  const { client, sent } = scripted([hang, hang, hang, hang, node]);
-  for (const stream of "abcd") {
-    void client.append(stream, EVENT);
-    await tick();
-  }
-  const stop = new AbortController();
-  const calls = [
-    failure(client.append("e", EVENT, { signal: stop.signal }), RangeError),
-    appendAll(client, "fg"),
-  ];
-  await tick();
-  stop.abort(new RangeError());
-  context.mock.timers.tick(1);
-  await Promise.all(calls);
-  assert.deepEqual(shapes(sent), [..."abcd", "fg"]);
+test("a node gets less than half of a batch's time", async () => {
+  const { client, sent } = scripted([node], { timeoutMs: 40_000, attemptTimeoutMs: 40_000 });
+  await appendAll(client, "ab");
+  assert(Number(sent[0]?.query.get("timeout")) < 20_000);
 });
 
 test("a call with a short timeout does not shorten that of the others", async () => {
@@ -165,7 +135,7 @@ test("a call with a short timeout does not shorten that of the others", async ()
   const batch = sent.find(({ path }) => path === BATCH);
   assert(batch);
   assert.deepEqual(streamsOf(batch), ["b", "c"]);
-  assert(Number(batch.query.get("timeout")) > 10_000);
+  assert(Number(batch.query.get("timeout")) > 5000);
 });
 
 test("a node without the route gets single appends, and the others get batches", async () => {
@@ -185,6 +155,13 @@ test("a node without the route gets single appends, and the others get batches",
   assert.deepEqual([shapes(sent).at(-1), nodes().at(-1)], ["fg", "b"]);
 });
 
+test("a proxy that does not implement the route gets single appends", async () => {
+  const { client, sent } = scripted([ok("a proxy's page", 501), node]);
+  await appendAll(client, "ab");
+  await appendAll(client, "cd");
+  assert.deepEqual(shapes(sent), ["ab", ..."abcd"]);
+});
+
 test("an upgraded node gets batches again", async (context) => {
   const { client, sent } = scripted([refusal(404, "no_such_route"), node]);
   await appendAll(client, "ab");
@@ -195,15 +172,15 @@ test("an upgraded node gets batches again", async (context) => {
 });
 
 test("a batch that is rejected for one append's sake is sent again in parts", async () => {
-  for (const whole of [refusal(400, "invalid"), refusal(413, "too_large"), ok("a proxy's page", 413)]) {
+  const pages = [401, 413].map((status) => ok("a proxy's page", status));
+  for (const whole of [refusal(400, "invalid"), refusal(413, "too_large"), ...pages]) {
     const { client, sent } = scripted([whole, whole, node]);
     await Promise.all([failure(client.append("a", EVENT), RejectedError), client.append("b", EVENT)]);
     await appendAll(client, "cd");
     assert.deepEqual(shapes(sent), ["ab", "a", "b", "cd"]);
   }
-  const { client, sent } = scripted([refusal(401, "unauthorized")]);
+  const { client } = scripted([refusal(401, "unauthorized")]);
   await Promise.all([..."ab"].map((stream) => failure(client.append(stream, EVENT), UnauthorizedError)));
-  assert.equal(sent.length, 1);
 });
 
 test("calls with different tokens never share a request", async () => {
