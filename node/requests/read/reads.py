@@ -307,6 +307,9 @@ class Reads:
         elif self._may_lack_erasure(context, answer):
             self._leave_to_leader(context)
             return
+        self._respond(context, answer)
+
+    def _respond(self, context: RequestContext, answer: Answer | AllsourceError) -> None:
         if context.follows and isinstance(answer, Page) and answer.deleted:
             self._instruments.passed_over(answer.deleted)
         if context.source is None and isinstance(answer, Page | FoundPage):
