@@ -53,8 +53,8 @@ _BYTE_EFFORT = 2
 """The same for each byte of its body, which is decided in the same loop iteration as it is parsed."""
 _NAME_BYTES_MAX = 1024
 """The size limit of a stream id as written. A character may be a six-byte escape."""
-_BEHIND_UNKNOWN = (
-    "the outcome of an earlier append to this stream is unknown; nothing was written, retry both in order"
+_BEHIND_UNDECIDED = (
+    "an earlier append to this stream must be retried; nothing was written, retry both in order"
 )
 
 
@@ -289,9 +289,10 @@ class _Batch:
     def _finish(self, append: _Append, outcome: Result | AllsourceError) -> None:
         append.outcome, successor = _rendered(append.stream, outcome), append.successor
         append.text, append.conflicting = b"", None
-        if isinstance(outcome, AllsourceError) and not outcome.definite:
-            while successor is not None:  # it could commit before the append that is in doubt
-                successor.outcome = _rendered(append.stream, Unavailable(_BEHIND_UNKNOWN))
+        if isinstance(outcome, AllsourceError) and (not outcome.definite or status_of(outcome) == 503):
+            while successor is not None:  # it could commit before this append or its retry
+                successor.outcome = _rendered(append.stream, Unavailable(_BEHIND_UNDECIDED))
+                successor.outcome["retry_after"] = append.outcome.get("retry_after", 1)
                 successor = successor.successor
         if successor is None:
             self._unanswered -= 1

@@ -36,8 +36,8 @@ from allsource.storage.subscriptions.subscription import Start, Subscription
 PAGE_EVENTS = 100
 PAGE_EVENTS_MAX = 1000
 """Events read at a time. Pages of small events grow, because each read has a fixed cost, and unpacks whole
-chunks. They do not grow under a rate limit: the pages of all partitions are charged together, and the user's
-other requests wait for that debt."""
+chunks. They do not grow under a rate limit: the pages of all partitions are charged together, and the
+user's other requests wait for that debt."""
 RENDER_EVENTS = 256
 """The most events that are rendered at a time."""
 HEARTBEAT_S = 15.0

@@ -21,7 +21,7 @@ from allsource.node.http.batches import APPENDS_MAX
 from allsource.node.http.bodies import COMPACT_RETRIES, MSGPACK, MSGPACK_VALUES
 from allsource.node.http.clock import CLOCK_HEADER
 from allsource.storage.model.chunks import unpack_chunks
-from allsource.storage.model.errors import NoMajority, OutcomeUnknown
+from allsource.storage.model.errors import OutcomeUnknown, Overloaded, WrongExpectedVersion
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.tokens import bearer
@@ -157,13 +157,13 @@ async def test_a_retry_is_also_compared_as_the_first_release_stored_it(service) 
 
 async def test_an_append_waits_only_for_the_previous_one_to_its_stream(http, service) -> None:
     sending = asyncio.create_task(send(http, item("slow"), item("slow"), item("slow"), item("a")))
-    for index, error in enumerate((None, NoMajority("no quorum"), None)):
+    for index, error in enumerate((None, WrongExpectedVersion("slow", 0, 1), None)):
         await until(lambda index=index: service.store.version("a") and len(service.held) > index)
         assert len(service.held) == index + 1
         service.answer(index, error)
     outcomes = await sending
-    assert statuses(outcomes) == [201, 503, 201, 201]
-    assert (outcomes[1]["retry_after"], outcomes[2]["result"]["last_version"]) == (1, 2)
+    assert statuses(outcomes) == [201, 409, 201, 201]
+    assert outcomes[2]["result"]["last_version"] == 2
 
 
 async def test_unordered_appends_to_one_stream_do_not_wait(http, service) -> None:
@@ -181,6 +181,19 @@ async def test_no_append_overtakes_one_with_an_unknown_outcome(http, service) ->
     outcomes = await sending
     assert (statuses(outcomes), len(service.held)) == ([504, 503, 201, 503], 1)
     assert [outcomes[index]["error"]["definite"] for index in (0, 1, 3)] == [False, True, True]
+
+
+async def test_no_append_overtakes_one_that_is_to_be_retried(http, service) -> None:
+    sending = asyncio.create_task(send(http, item("slow"), item("slow"), item("a")))
+    await until(lambda: service.held)
+    service.answer(0, Overloaded("over the limit", retry_after_ms=5000))
+    await until(lambda: sending.done() or len(service.held) > 1)
+    assert len(service.held) == 1
+    outcomes = await sending
+    assert (statuses(outcomes), [one.get("retry_after") for one in outcomes]) == (
+        [503, 503, 201],
+        [5, 5, None],
+    )
 
 
 async def test_an_append_whose_turn_comes_after_the_timeout_is_not_submitted(http, service) -> None:
