@@ -630,18 +630,21 @@ def least_size(timers: StreamTimers) -> int:
 def _records_of(every: Sequence[StreamTimers], spare_bytes: int) -> tuple[TimerRecord, ...] | TooLarge:
     """The records of one append. What they remember of past timers does not count towards its limit. If
     that exceeds the spare room, each record that has more than its share keeps only the newest digests."""
-    contents = list(map(pack, every))
+    sizes = [len(pack(timers)) for timers in every]  # keeping many megabytes costs more than packing twice
+    abridged: dict[int, bytes] = {}
     room = 2 * TIMER_BYTES_MAX - _MARKS_BYTES * len(every)
-    if sum(map(len, contents)) > room:
+    if sum(sizes) > room:
         least = [pack(msgspec.structs.astuple(timers)[:_FIELDS_BEFORE_HISTORY]) for timers in every]
         if (room := room - sum(map(len, least))) < 0:
             return too_many_timer_bytes(2 * TIMER_BYTES_MAX - room)
         room += min(spare_bytes, _SPARE_BYTES_MAX)
-        by_need = sorted(range(len(every)), key=lambda at: len(contents[at]) - len(least[at]))
+        by_need = sorted(range(len(every)), key=lambda at: sizes[at] - len(least[at]))
         for done, at in enumerate(by_need):
-            if len(contents[at]) - len(least[at]) > (share := room // (len(every) - done)):
-                contents[at] = _abridged(every[at], share) or least[at]
-            room -= len(contents[at]) - len(least[at])
+            if sizes[at] - len(least[at]) > (share := room // (len(every) - done)):
+                abridged[at] = _abridged(every[at], share) or least[at]
+                sizes[at] = len(abridged[at])
+            room -= sizes[at] - len(least[at])
+    contents = [abridged.get(at) or pack(timers) for at, timers in enumerate(every)]
     return tuple(map(TimerRecord, [stream_mark(timers.stream) for timers in every], contents))
 
 
