@@ -119,7 +119,7 @@ def test_conditional_appends_are_compared_with_plain_ones(scratch):
 
 
 def test_requests_at_their_limits_are_accepted_and_measured(scratch):
-    table = run(sys.executable, ROOT / "scripts/bench.py", "stalls", "--bound-ms", "1e9", timeout=280)
+    table = run(sys.executable, ROOT / "scripts/bench.py", "stalls", "--bound-ms", "1e9")
     kinds = re.findall(r"^(append|timers|HTTP|subscribe|group|backup)\b.* \d+ *$", table, re.MULTILINE)
     assert len(kinds) >= 40
     assert len(set(kinds)) == 6

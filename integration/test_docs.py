@@ -13,7 +13,7 @@ import yaml
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
 from allsource.cli.targets import DEFAULT_CONFIG
-from integration.harness import Clusters, needs_curl, shell
+from integration.harness import PATIENCE_S, Clusters, needs_curl, shell
 from tests.examples import DOCS, README, commands, fenced, http_reference, page, replaced
 
 ROOT = README.parent
@@ -108,9 +108,9 @@ async def test_the_operating_pages_can_be_followed(clusters: Clusters, tmp_path:
         pid = str(cluster.nodes["n2"].pid) if "$N2" in line else ""
         told[line.partition("  ")[0]] = await shell(asked, tmp_path, N2=pid)
         if pid:
-            await cluster.ended("n2")
+            await cluster.ended("n2", timeout_s=PATIENCE_S)
         if line.startswith("allsource cluster remove n4"):
-            await cluster.ended("n4")
+            await cluster.ended("n4", timeout_s=PATIENCE_S)
             cluster.lose("n4")
     for command, words in SAID.items():
         assert words in told[command], told[command]

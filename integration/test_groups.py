@@ -132,6 +132,8 @@ async def test_effects_are_exactly_once_while_workers_and_leaders_die(
 
         async def is_complete() -> bool:
             assert not following.done(), following
+            if not database.execute("SELECT 1 FROM sqlite_master WHERE name = 'accounts'").fetchall():
+                return False  # no worker has finished starting
             balances = dict(database.execute("SELECT id, balance FROM accounts"))
             return balances == expected and follower.count == events
 

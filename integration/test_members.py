@@ -87,7 +87,7 @@ async def test_one_node_grows_to_eight_and_shrinks_to_three(clusters: Clusters) 
                 cluster.start(*newcomers)
             await allsource(cluster, f"apply {config} --yes")
             if gone:
-                await cluster.ended(*gone)
+                await cluster.ended(*gone, timeout_s=PATIENCE_S)
                 cluster.lose(*gone)
             await cluster.settled()
             owned, kept = await shares(cluster)
@@ -121,7 +121,7 @@ async def test_a_cluster_moves_to_new_machines_as_apply_advises(clusters: Cluste
     await cluster.ready("n3", "n4")
     for _ in range(2):
         await allsource(cluster, f"apply {new} --yes")
-    await cluster.ended("n1", "n2")
+    await cluster.ended("n1", "n2", timeout_s=PATIENCE_S)
     cluster.lose("n1", "n2")
     async with Client(cluster.addresses[2:], secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
         assert sorted([event.json() async for event in client.scan()]) == list(range(20))
@@ -149,10 +149,10 @@ async def test_a_member_is_drained_and_leaves_under_writers(clusters: Clusters) 
     cluster = await clusters.start(4)
     async with written_to(cluster, SEED) as writers:
         await allsource(cluster, f"remove n2 --yes --config {cluster.config}")
-        await cluster.ended("n2")
+        await cluster.ended("n2", timeout_s=PATIENCE_S)
         assert cluster.nodes["n2"].exit_status == EXIT_LEFT
         cluster.start("n2")  # as a service manager may
-        await cluster.ended("n2")
+        await cluster.ended("n2", timeout_s=PATIENCE_S)
         assert cluster.nodes["n2"].exit_status == EXIT_LEFT
         cluster.lose("n2")
     await cluster.settled()

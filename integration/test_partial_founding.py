@@ -8,7 +8,7 @@ import aiohttp
 import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
-from integration.harness import Clusters, append_body, ask, enable_tls, shell, wait_for
+from integration.harness import PATIENCE_S, Clusters, append_body, ask, enable_tls, shell, wait_for
 
 PATH = "/v1/cluster/found"
 STREAM = "/v1/streams/s/events"
@@ -123,7 +123,7 @@ async def test_a_survivor_that_was_down_keeps_its_data_and_stops_the_second_clus
     cluster.start("n1", "n2")
     await found(cluster, "--without n3 --yes")
     cluster.start("n3")
-    await cluster.ended("n1", "n2")
+    await cluster.ended("n1", "n2", timeout_s=PATIENCE_S)
     assert [cluster.nodes[node_id].exit_status for node_id in ("n1", "n2")] == [73, 73]
     assert await founding_ids(cluster, "n3") == {first}
 

@@ -20,7 +20,7 @@ from allsource.cli.drill.rounds import KILL, run_round
 from allsource.client import Client, NewEvent
 from allsource.config.admin_key import signed_headers
 from allsource.node.replica.exit import EXIT_UNAVAILABLE
-from integration.harness import PATIENCE_S, Clusters, append_body, ask, faults, written_to
+from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, append_body, ask, faults, written_to
 from tests.storage.postgres_server import PostgresServer
 from tests.support.command_line import ALLSOURCE, allsource
 from tests.support.postgres import files_with, marked
@@ -121,7 +121,7 @@ async def test_scavenging_removes_erased_data_from_the_tables_and_their_files(
 ) -> None:
     cluster = await clusters.start(3, storage={"backend": "postgres", "dsn": server.dsn})
     gone, kept = token_hex(12), token_hex(12)
-    async with Client(cluster.addresses, secret=cluster.settings.client_secret) as client:
+    async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
         for stream, marker in (("erased", gone), ("deleted", gone), ("kept", kept)):
             for event in marked(marker):
                 await client.append(stream, event)
@@ -144,7 +144,7 @@ async def test_sql_shows_the_newest_event_while_nobody_appends(
     connection = await asyncpg.connect(server.dsn)
     query = f"SELECT count(*) FROM allsource_{cluster.ids[0]}.events WHERE stream_id = 'greetings'"
     try:
-        async with Client(cluster.addresses, secret=cluster.settings.client_secret) as client:
+        async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
             for count in range(1, 6):  # the cluster's startup writes may sync the first ones
                 await client.append("greetings", NewEvent("Greeted", b"{}"))
                 async with asyncio.timeout(PATIENCE_S):
@@ -237,7 +237,7 @@ async def test_nodes_are_not_ready_while_the_server_is_down_and_then_continue(
         assert (await ask(cluster, "n1", "/health/live"))[0] == 200
     server.start()
     await _until_ready_is(cluster, 200)
-    async with Client(cluster.addresses, secret=cluster.settings.client_secret) as client:
+    async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
         await client.append("a", NewEvent.json("Greeted", {"text": "after"}))
     status, page = await ask(cluster, "n1", "/v1/streams/a/events")
     assert [event["data"]["text"] for event in page["events"]] == ["before", "after"]

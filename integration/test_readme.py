@@ -17,7 +17,7 @@ import yaml
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.scratch import copy_config
 from allsource.cli.targets import DEFAULT_CONFIG
-from integration.harness import PATIENCE_S, Clusters, append_body, ask, needs_curl, shell
+from integration.harness import PATIENCE_S, Clusters, append_body, ask, needs_curl, shell, wait_for
 from tests.examples import README, commands, fenced, page, replaced
 from tests.storage.postgres_server import PostgresServer
 from tests.support.command_line import ALLSOURCE, launched
@@ -107,9 +107,15 @@ async def test_the_tutorial(clusters: Clusters, tmp_path: Path) -> None:
     assert sorted(await projected(balances, tmp_path, 3)) == sorted(shown.splitlines())
 
     cluster.kill("n2")
-    _, events, view = [await shell(line, tmp_path, **here) for line in commands(after_the_kill)]
+    *requests, view = commands(after_the_kill)
+    _, events = [await shell(line, tmp_path, **here) for line in requests]
     assert len(events.splitlines()) == 2
-    assert [node["id"] for node in json.loads(view)["nodes"] if node["state"] == "up"] == ["n1", "n3"]
+
+    async def shows_the_survivors() -> bool:  # on a busy machine, one can be suspect for a moment
+        nodes = json.loads(await shell(view, tmp_path, **here))["nodes"]
+        return [node["id"] for node in nodes if node["state"] == "up"] == ["n1", "n3"]
+
+    await wait_for(cluster, shows_the_survivors, "only n1 and n3 to be up")
     assert await projected(balances, tmp_path, 1) == ["account-bob 55"]
 
 

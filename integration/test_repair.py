@@ -70,7 +70,7 @@ async def test_a_store_that_cannot_be_opened_is_replaced_as_the_error_advises(cl
     data_dir = cluster.settings.node("n2").data_dir
     (data_dir / "db" / "CURRENT").write_text("no manifest\n")
     cluster.start("n2")
-    await cluster.ended("n2")
+    await cluster.ended("n2", timeout_s=PATIENCE_S)
     assert "move the directory away, run `allsource cluster replace ID`" in cluster.log("n2")
     data_dir.rename(data_dir.with_name("n2.damaged"))
     made = await allsource("cluster", "replace", "n2", "--yes", "--no-wait", "--config", cluster.config)

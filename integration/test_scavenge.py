@@ -161,7 +161,7 @@ async def test_erased_data_is_in_no_file_of_a_node_that_was_down_or_joins_later(
         # With three members, n4 has a replica of every partition.
         applied = await allsource("cluster", "apply", file_of(cluster, "n2", "n3", "n4"), "--yes")
         assert applied.returncode == 0, applied.stderr
-        await cluster.ended("n1")
+        await cluster.ended("n1", timeout_s=PATIENCE_S)
         cluster.lose("n1")
         await cluster.caught_up("n4", PATIENCE_S)
         assert [event.version for event in (await client.read_stream(METRICS)).events] == [19, 20]

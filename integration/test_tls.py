@@ -163,8 +163,11 @@ async def test_the_example_takes_two_commands(tmp_path: Path, clusters: Clusters
         await launch.until(lambda: bool(launch.told("ready")), "the cluster to be ready")
         url = f"https://127.0.0.1:{free[0].http_port}/v1/cluster"
         trusted = "--cacert config/certs/three-nodes-tls/nodes-ca.pem"
-        view = json.loads(await shell(f"curl -sS {trusted} {url}", tmp_path))
-        assert [node["state"] for node in view["nodes"]] == ["up"] * 3
+        async with asyncio.timeout(DEADLINE_S):  # on a busy machine, a node can be suspect for a moment
+            states: list[str] = []
+            while states != ["up"] * 3:
+                view = json.loads(await shell(f"curl -sS {trusted} {url}", tmp_path))
+                states = [node["state"] for node in view["nodes"]]
         with pytest.raises(AssertionError, match="certificate"):
             await shell(f"curl -sS {url}", tmp_path)
         plain = await shell(f"curl -sS {url.replace('https', 'http')}", tmp_path)

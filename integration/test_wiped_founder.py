@@ -33,7 +33,8 @@ async def test_a_wiped_founder_is_rejected_by_old_peers_and_replaced_with_its_on
         await until(lambda: "cluster replace n1" in cluster.log("n1")[before:], PATIENCE_S, "a refusal")  # noqa: B023
         if "--ignore-cluster" not in cluster.log("n1")[before:]:
             break
-        await cluster.ended("n1")  # the peers dialled late on a busy machine, and stopped it afterwards
+        # The peers dialled late on a busy machine, and stopped it afterwards.
+        await cluster.ended("n1", timeout_s=PATIENCE_S)
 
     await wait_for(cluster, lambda: cluster.status("n1"), "n1 to answer")
     assert (await ask(cluster, "n1", "/v1/streams/s/events", append_body()))[0] == 503

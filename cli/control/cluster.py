@@ -287,13 +287,13 @@ class ClusterProcess:
 
         return await self.until(condition, f"{', '.join(wanted)} to be ready", timeout_s)
 
-    async def ended(self, *node_ids: str) -> None:
+    async def ended(self, *node_ids: str, timeout_s: float = _STOP_GRACE_S) -> None:
         """Wait until the processes of these nodes are gone. Raises `ClusterFault`."""
 
         async def condition() -> bool:
             return not any(self.nodes[node_id].running for node_id in node_ids)
 
-        await self.until(condition, f"{', '.join(node_ids)} to end", _STOP_GRACE_S)
+        await self.until(condition, f"{', '.join(node_ids)} to end", timeout_s)
 
     async def settled(self, timeout_s: float = READY_TIMEOUT_S) -> float:
         """Wait until all nodes are ready and agree on the leaders. Each partition must be led by its

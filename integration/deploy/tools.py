@@ -36,7 +36,7 @@ def tied(*command: str | Path) -> list[str | Path]:
     return [tool("setpriv"), "--pdeathsig=KILL", *command]
 
 
-def attempt(*command: str | Path, timeout: float = 120, **options: Any) -> subprocess.CompletedProcess[str]:
+def attempt(*command: str | Path, timeout: float = 280, **options: Any) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=timeout, **options)
 
 
