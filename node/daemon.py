@@ -353,10 +353,11 @@ _M_MMAP_THRESHOLD = -3
 
 def _tune_memory() -> None:
     """Freeze the objects created at startup, and collect garbage less often. Requests create thousands of
-    objects, hardly any in cycles, and each full collection would pause the node for milliseconds."""
+    objects, hardly any in cycles, and each full collection would pause the node for milliseconds. A higher
+    threshold lets the cycles of closed connections and members add up to a pause of 100 ms."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(50_000, 20, 100)
+    gc.set_threshold(15_000, 20, 100)
     with contextlib.suppress(OSError, AttributeError):  # only glibc has mallopt
         ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, LARGE_BYTES)
 
