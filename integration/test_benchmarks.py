@@ -118,8 +118,9 @@ def test_conditional_appends_are_compared_with_plain_ones(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+@pytest.mark.timeout(900)  # it needs a minute of CPU time
 def test_requests_at_their_limits_are_accepted_and_measured(scratch):
-    table = run(sys.executable, ROOT / "scripts/bench.py", "stalls", "--bound-ms", "1e9")
+    table = run(sys.executable, ROOT / "scripts/bench.py", "stalls", "--bound-ms", "1e9", timeout=880)
     kinds = re.findall(r"^(append|timers|HTTP|subscribe|group|backup)\b.* \d+ *$", table, re.MULTILINE)
     assert len(kinds) >= 40
     assert len(set(kinds)) == 6
