@@ -200,7 +200,6 @@ class InputCheck:
         self._last_line = 0
         self.records = 0
         """How many were taken without an error."""
-        self.has_derived_ids = False
         self._has_several_parts = False
         self._last: dict[int, Stored] = {}
         self._is_overtaken = False
@@ -266,7 +265,6 @@ class InputCheck:
         if is_reserved(item.stream):  # that name may change, and so its partition
             return
         derivation = self._reader.derivation
-        self.has_derived_ids |= derivation is not None
         if self._newest:
             self._add_time(item)
         elif self._may_be_imported and derivation is not None:

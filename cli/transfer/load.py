@@ -27,7 +27,7 @@ import os
 import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from io import BufferedReader
@@ -246,6 +246,7 @@ class Import:
     ) -> None:
         self.progress = ProgressLine("imported")
         self._storing_options = storing
+        self._is_unchecked = False
         self._again = again
         self._partial = partial
         self._undelete = undelete
@@ -404,15 +405,10 @@ class Import:
             file.seek(start)
         splitter = Splitter(bytes_max)
         source = ReadAhead(as_json(text_of(file, self._encoding), self._columns, bytes_max, _warn), notify)
-        is_unchecked = False
         if self._sorted is None and not stat.S_ISREG(status.st_mode):
-            with closing(HeldPipe(source, readable, bytes_max)) as held:
-                is_unchecked = await self._begin_pipe(client, held, splitter)
+            await self._begin_pipe(client, HeldPipe(source, readable, bytes_max), splitter)
         while (text := _taken(source, splitter)) is not None:
             if text:
-                if is_unchecked and not text.isspace():
-                    is_unchecked = False
-                    _warn(f"line {splitter.line}: {_PIPE_UNCHECKED}")
                 await self._receive(client, self._records(splitter, text))
                 self.progress.passed(0, os.lseek(file.fileno(), 0, os.SEEK_CUR) / size if size else None)
             else:
@@ -428,11 +424,26 @@ class Import:
         if timers := self._sorted or self._part:
             await self._set_timers(client, timers.timers, self._completeness.events, self._is_own)
 
-    async def _begin_pipe(self, client: Client, held: HeldPipe, splitter: Splitter) -> bool:
-        """Check and store the beginning of a pipe. Returns whether the rest would need that check too."""
+    async def _begin_pipe(self, client: Client, held: HeldPipe, splitter: Splitter) -> None:
+        """Check and store the beginning of a pipe. That text has left the pipe, so the first signal ends
+        the import only after it is stored."""
+        beginning = asyncio.create_task(self._store_held(client, held, splitter))
+        try:
+            await asyncio.wait([beginning])
+        except asyncio.CancelledError:
+            held.stop()
+            if held.texts:
+                note("allsource: storing what was read from the pipe; interrupt again to discard it")
+            else:
+                beginning.cancel()
+            await beginning
+            raise
+        beginning.result()
+
+    async def _store_held(self, client: Client, held: HeldPipe, splitter: Splitter) -> None:
         destination = await _destination(client)
         if await is_unused(destination):
-            return False
+            return
         check = InputCheck(
             lambda: EventReader(names=self._names),
             [],
@@ -443,10 +454,10 @@ class Import:
         )
         await held.fill()
         await held.check(check, destination)
-        for text in held.texts():
+        for text in held.texts:
             await self._receive(client, self._records(splitter, text))
             self.progress.passed(0, None)
-        return check.has_derived_ids
+        self._is_unchecked = not held.has_ended
 
     async def _wait_for(self, readable: asyncio.Event) -> None:
         if self._part is not None and self._part.is_finished:
@@ -594,6 +605,13 @@ class Import:
         self._completeness.event()
         if event is not None:
             part.add(event)
+            self._warn_if_unchecked(record)
+
+    def _warn_if_unchecked(self, record: Record) -> None:
+        """Warn at the first derived id after the checked part of a pipe."""
+        if self._is_unchecked and self._reader.derivation is not None:
+            self._is_unchecked = False
+            _warn(f"{record.place}: {_PIPE_UNCHECKED}")
 
     def _pass_over(self, record: Record, part: _Part, imported: _Section) -> None:
         """Skip a line that was imported earlier, unless its stream has lost events."""

@@ -1,4 +1,4 @@
-"""Holds the beginning of a pipe in a temporary file, so that `import` can check its derived ids.
+"""Holds the beginning of a pipe in memory, so that `import` can check its derived ids.
 
 A pipe may never end, so the wait is bounded. Its text may exist nowhere else, so only an event that would
 be stored twice rejects it: any other fault stops the import at its line, as if nothing had been held.
@@ -7,7 +7,6 @@ be stored twice rejects it: any other fault stops the import at its line, as if 
 from __future__ import annotations
 
 import asyncio
-import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -21,8 +20,7 @@ from allsource.client import InvalidRequest
 
 PAUSE_S = 1.0
 HOLD_S = 10.0
-HELD_BYTES_MAX = 1 << 30
-_BLOCK_BYTES = 1 << 20
+HELD_BYTES_MAX = 128 << 20
 _EXPORT = b'{"allsource_export"'
 
 
@@ -31,33 +29,31 @@ class HeldPipe:
 
     def __init__(self, source: ReadAhead, readable: asyncio.Event, bytes_max: int) -> None:
         self._source, self._readable, self._bytes_max = source, readable, bytes_max
-        self._file = tempfile.TemporaryFile()  # noqa: SIM115
-        self._has_ended = False
+        self.texts: list[bytes] = []
+        """What is held."""
+        self.has_ended = self._is_stopped = False
 
-    def close(self) -> None:
-        self._file.close()
+    def stop(self) -> None:
+        """Let `fill` return with the text that has arrived."""
+        self._is_stopped = True
+        self._readable.set()
 
     async def fill(self) -> None:
         """Hold the text until the pipe ends or pauses, or a limit is reached. An export needs no check."""
-        ends = 0.0
+        ends, size = 0.0, 0
         with suppress(TimeoutError, InvalidRequest):  # the source raises its error again after the text
-            while not ends or (time.monotonic() < ends and self._file.tell() < HELD_BYTES_MAX):
+            while not ends or (time.monotonic() < ends and size < HELD_BYTES_MAX):
                 self._readable.clear()
                 if (text := self._source.take()) is None:
-                    self._has_ended = True
+                    self.has_ended = True
+                    return
+                if text:
+                    self.texts.append(text)
+                    ends, size = ends or time.monotonic() + HOLD_S, size + len(text)
+                if self._is_stopped or text.startswith(_EXPORT):
                     return
                 if not text:
                     await asyncio.wait_for(self._readable.wait(), PAUSE_S if ends else None)
-                    continue
-                self._file.write(text)
-                if text.startswith(_EXPORT):
-                    return
-                ends = ends or time.monotonic() + HOLD_S
-
-    def texts(self) -> Iterator[bytes]:
-        """What is held."""
-        self._file.seek(0)
-        return iter(lambda: self._file.read(_BLOCK_BYTES), b"")
 
     async def check(self, check: InputCheck, destination: Destination) -> None:
         """Raise `InvalidRequest` if the cluster has a held event under another id."""
@@ -72,5 +68,5 @@ class HeldPipe:
 
     def _batches(self) -> Iterator[Iterator[Record]]:
         splitter = Splitter(self._bytes_max)
-        yield from map(splitter.feed, self.texts())
-        yield splitter.feed(b"", last=self._has_ended)
+        yield from map(splitter.feed, self.texts)
+        yield splitter.feed(b"", last=self.has_ended)

@@ -1,10 +1,12 @@
 """`allsource import` stores no row twice when the order of the rows or the options have changed its id."""
 
+import signal
 from uuid import UUID
 
 import pytest
 
 from allsource.cli.transfer import piped
+from allsource.cli.transfer.source import ReadAhead
 from tests.support.imports import cli, lines
 from tests.waiting import DEADLINE_S
 
@@ -249,6 +251,33 @@ def test_a_pipe_says_where_its_check_has_ended(cli, monkeypatch):
     assert cli.load(undated("a"))[0] == 0
     status, printed = cli.pipe(undated(map(str, range(3000)), metadata={"padding": "x" * 8000}))
     assert (status, "not checked" in printed, len(cli.events())) == (0, True, 3001)
+
+
+def test_a_pipe_warns_of_derived_ids_after_rows_with_their_own(cli, monkeypatch):
+    monkeypatch.setattr(piped, "HELD_BYTES_MAX", 1)
+    assert cli.load(undated("a"))[0] == 0
+    rows = [
+        {"stream": "s", "type": "T", "data": "x" * 8000, "id": str(UUID(int=n + 1))} for n in range(3000)
+    ]
+    assert "not checked" not in cli.pipe(lines(*rows))[1]
+    assert "line 3001: the rest of this pipe is not checked" in cli.pipe(lines(*rows) + undated("b"))[1]
+
+
+def test_a_signal_ends_the_import_after_what_it_holds_of_a_pipe(cli, monkeypatch):
+    take, texts = ReadAhead.take, []
+
+    def take_and_stop(source):
+        """The pipe never ends, and a signal follows its text."""
+        if texts:
+            return b""
+        texts.extend(filter(None, iter(lambda: take(source), None)))
+        signal.raise_signal(signal.SIGTERM)
+        return b"".join(texts)
+
+    assert cli.load(undated("a"))[0] == 0
+    monkeypatch.setattr(piped, "PAUSE_S", DEADLINE_S)
+    monkeypatch.setattr(ReadAhead, "take", take_and_stop)
+    assert (cli.pipe(undated("bcd"))[0], len(cli.events())) == (130, 4)
 
 
 @pytest.mark.parametrize("change", [{"data": 3}, {"type": "U"}, {"metadata": {"a": 1}}, {"labels": ["a"]}])
