@@ -129,6 +129,11 @@ class UserAdmission:
         self._origin = origin
         self._queue = admission.queue_of(user)
 
+    @property
+    def has_rate_limit(self) -> bool:
+        """Whether the user's events or bytes per second are limited now."""
+        return self._admission.accounts.limits_of(self._user.name).has_rate
+
     def allows(self, request: Request) -> bool:
         """Whether the user may make this request."""
         return refusal(self._user, request) is None

@@ -127,7 +127,9 @@ class ServiceFeed(ClusterFeed):
         waits: bool,
         history: int,
     ) -> Span:
-        limit = min(limit, max(self._least_page, self._fitting.get(source, 0)))
+        # The pages of all partitions are charged together, and the user's other requests wait for the debt.
+        fitting = 0 if self._user_admission.has_rate_limit else self._fitting.get(source, 0)
+        limit = min(limit, max(self._least_page, fitting))
         asked = read_of(source, first, selection, limit, waits=waits, history=history)
         ask = partial(self._ask, timeout_ms=WAIT_MS, place=(source, first) if self._is_charged else None)
         began = monotonic()

@@ -36,8 +36,7 @@ from allsource.storage.subscriptions.subscription import Start, Subscription
 PAGE_EVENTS = 100
 PAGE_EVENTS_MAX = 1000
 """Events read at a time. Pages of small events grow, because each read has a fixed cost, and unpacks whole
-chunks. They do not grow under a rate limit: the pages of all partitions are charged together, and the
-user's other requests wait for that debt."""
+chunks."""
 RENDER_EVENTS = 256
 """The most events that are rendered at a time."""
 HEARTBEAT_S = 15.0
@@ -143,7 +142,7 @@ class Subscriptions:
             selection,
             after=after,
             start="beginning" if after else start_of(query.text("from") or "start", "query parameter"),
-            page=PAGE_EVENTS if selection.ordered or caller.user.limits.has_rate else PAGE_EVENTS_MAX,
+            page=PAGE_EVENTS if selection.ordered else PAGE_EVENTS_MAX,
             on_deleted="skip" if query.choice("on_deleted", "skip", "raise") else "raise",
             prefetch_bytes=feed.prefetch_bytes,
         )
