@@ -10,8 +10,12 @@ partitions, and `causes` stores that one after the others.
 
 from __future__ import annotations
 
+import asyncio
+from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
 from uuid import UUID
 
 from allsource.cli.transfer.destination import Destination
@@ -27,6 +31,15 @@ from allsource.storage.model.times import as_datetime
 _PAGE_MAX = 1000
 
 
+@dataclass(slots=True)
+class _Search:
+    """The times for which a partition was searched, in order, and the last event up to each."""
+
+    times: list[int] = field(default_factory=list)
+    events: list[Event | None] = field(default_factory=list)
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
 class ExportedEvents:
     """Finds events of an export that ends at these `positions`, by partition."""
 
@@ -39,6 +52,7 @@ class ExportedEvents:
     ) -> None:
         self._client, self._selection, self._has_stream = client, selection, has_stream
         self._positions = positions
+        self._searches: defaultdict[int, _Search] = defaultdict(_Search)
 
     def lacks_event_of(self, reaches: bytes) -> bool:
         """Whether one of these events was appended after the export's end."""
@@ -61,6 +75,19 @@ class ExportedEvents:
         return tuple(found)
 
     async def _last_until(self, partition: int, timestamp_us: int) -> Event | None:
+        """The last exported event up to this time. No part of the partition is searched twice."""
+        search = self._searches[partition]
+        async with search.lock:
+            times, events = search.times, search.events
+            at = bisect_left(times, timestamp_us)
+            if at < len(times) and ((later := events[at]) is None or later.timestamp_us <= timestamp_us):
+                return later
+            found = await self._last_between(partition, times[at - 1] + 1 if at else 0, timestamp_us)
+            times.insert(at, timestamp_us)
+            events.insert(at, found or (events[at - 1] if at else None))
+            return events[at]
+
+    async def _last_between(self, partition: int, since_us: int, timestamp_us: int) -> Event | None:
         position, limit, selection = self._positions.get(partition, 0), 1, self._selection
         while position > 0:
             page = await self._client.read_partition(
@@ -71,11 +98,12 @@ class ExportedEvents:
                 prefix=selection.prefix,
                 types=selection.types,
                 not_types=selection.not_types,
+                since=as_datetime(since_us),
                 until=as_datetime(timestamp_us),
             )
             for event in page.events:
                 if event.stream[:1] != SYSTEM_PREFIX and self._has_stream(event.stream):
-                    return event
+                    return event._replace(data=b"", metadata=b"")
             position, limit = page.next_from, min(8 * limit, _PAGE_MAX)
         return None
 

@@ -238,7 +238,7 @@ class Storing:
                     index = "first"
                 else:  # it would fail again, as if an id is in another stream
                     cause = error if isinstance(error, EventIdConflict) else StreamMismatch(error.message)
-                    if self._whole and isinstance(cause, EventIdConflict):
+                    if events[0].version and isinstance(cause, EventIdConflict):
                         cause = EventIdConflict(f"{cause.message}. {_REUSED_ID}", **cause.details)
                     events = await self._append_first_half(events, cause)
             else:

@@ -73,15 +73,17 @@ class Plan:
             action = row.cancellation(self._cause, current, has_events=self._has_events)
             if action is not Action.SKIP and self._may_end_other(row, current):
                 by_others = cancellation_by_others(self._timers.causes, row, self._cause)
-                action = action if by_others is Action.MAKE else by_others
+                if by_others is Action.SKIP or (by_others is Action.DIVIDE and current.exists):
+                    action = by_others
         if action is Action.MAKE:
             self.cancelled.append(name)
             self.rows.append(row.after_change(self._cause, current))
         return action is not Action.DIVIDE
 
     def _may_end_other(self, row: Row, current: Current) -> bool:
-        """Whether a cancellation without events meets a timer that the consumer has not set before it."""
-        return current.exists and not (self._has_events or row.may_end_own(self._cause, current))
+        """Whether a cancellation without events meets no timer that the consumer has set before it. That
+        includes no timer at all, because a second row for the name could evict one that is still needed."""
+        return not (self._has_events or (current.exists and row.may_end_own(self._cause, current)))
 
     def follows_own_timer(self, name: str) -> bool:
         """Whether the name has a pending timer that the consumer may have set before this append."""
