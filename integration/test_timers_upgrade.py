@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client, Event, NewEvent, Timer, TimerFired
 from allsource.storage.subscriptions.causes import HandlerCall
 from allsource.storage.subscriptions.outputs import batch_handler
@@ -93,3 +94,79 @@ async def test_a_longer_batch_knows_the_timers_that_were_pending_at_the_upgrade(
             await client.append("order", [], timers=[*old, Timer("new", timedelta(days=2), old[0].event)])
         *after, new = await client.timers("order")
         assert (after, new.name) == (before, "new")
+
+
+@pytest.mark.parametrize(
+    "is_by_release", [True, False], ids=["imported by 0.4", "imported after the upgrade"]
+)
+async def test_a_new_export_ends_the_copies_of_timers_that_release_04_has_set(
+    clusters: Clusters, tmp_path: Path, is_by_release: bool
+) -> None:
+    release, this = build_of(FORMAT_4), [sys.executable, "-m", "allsource.node.cli"]
+    source, target = [
+        await clusters.adopt(clusters.config(1, name, partitions=1)) for name in ("old", "new")
+    ]
+    for cluster in (source, target):
+        release.put_into(cluster, "n1")
+        await cluster.start_all()
+
+    def client_of(cluster: ClusterProcess) -> Client:
+        return Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S)
+
+    async def run(program: list[str], verb: str, name: str, cluster: ClusterProcess) -> str:
+        words = *program, verb, str(tmp_path / name), "--config", str(cluster.config)
+        command = await asyncio.create_subprocess_exec(*words, stderr=asyncio.subprocess.PIPE)
+        printed = (await command.communicate())[1].decode()
+        assert command.returncode == 0, printed
+        return printed
+
+    async def upgraded(cluster: ClusterProcess) -> None:
+        assert await end(cluster, "n1") == 0
+        upgrade(cluster)
+        await cluster.start_all()
+
+    def timers(*names: str) -> list[Timer]:
+        return [Timer(name, timedelta(days=1), NewEvent.json("Due", name)) for name in names]
+
+    async with client_of(source) as client:
+        await client.append("order", [], timers=timers("stays", "cancelled", "cancelled by 0.4"))
+        await run(release.command, "export", "old.jsonl", source)
+        await client.append("order", [], timers=[Timer("fires", timedelta(0), NewEvent.json("Due", 1))])
+
+        async def has_fired() -> bool:
+            return len(await client.timers("order")) == 3
+
+        await wait_for(source, has_fired, "the timer to fire")
+        (fired,) = [each async for each in client.stream("order")]
+    # The old export gets that timer too, with a copy that cannot fire during the test.
+    *lines, last = map(json.loads, (tmp_path / "old.jsonl").read_text().splitlines())
+    event = {"id": str(fired.uuid), "type": "Due", "data": 1}
+    lines.append(
+        {"timer": {"stream": "order", "name": "fires", "due": "2300-01-01T00:00:00Z", "event": event}}
+    )
+    lines.append(last | {"timers": 4})
+    (tmp_path / "old.jsonl").write_text(
+        "".join(json.dumps(each, separators=(",", ":")) + "\n" for each in lines)
+    )
+    if not is_by_release:
+        await upgraded(target)
+    await run(release.command if is_by_release else this, "import", "old.jsonl", target)
+    async with client_of(source) as client:
+        await client.append("order", [], cancel_timers=["cancelled by 0.4"])
+    for cluster in (source, target) if is_by_release else (source,):
+        await upgraded(cluster)
+    async with client_of(source) as client:
+        await client.append("order", [], cancel_timers=["cancelled"])
+    await run(this, "export", "new.jsonl", source)
+    async with client_of(target) as client:
+        await client.append("order", [], timers=timers("own"))
+        for _ in range(2):
+            printed = await run(this, "import", "new.jsonl", target)
+            assert {each.name for each in await client.timers("order")} == {
+                "stays",
+                "own",
+                "cancelled by 0.4",
+            }
+            assert "1 pending timer that the export lacks, such as 'cancelled by 0.4'" in printed
+            with pytest.raises(TimerFired):
+                await client.append("order", [], cancel_timers=["fires"])

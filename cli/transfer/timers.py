@@ -42,6 +42,7 @@ from allsource.cli.transfer.lines import (
     TimerLine,
     founding_digest,
 )
+from allsource.cli.transfer.old_copies import end_fired, possible_copies
 from allsource.client import AppendResult, Client, PendingTimer, Timer
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import AppendRequest, ReadTimers, TimersPage
@@ -77,6 +78,11 @@ _ENDED_LEFT_OUT = (
 _CANCELLATIONS_DENIED = (
     "allsource: the cancellations of timers that consumer groups have made are left out, because this user"
     " may not read all streams with the export's prefix. After an import, start those groups at the end"
+)
+_UNKNOWN_ORIGIN = (
+    "allsource: the cluster keeps {} that the export lacks, such as {!r} of stream {!r}. If an earlier"
+    " import from this source has set such a timer, its original may have ended: cancel it, or continue the"
+    " earlier export and import that"
 )
 _MAY_CANCEL_AGAIN = (
     "allsource: a consumer group that handles the imported events again may cancel newer timers of {},"
@@ -378,6 +384,7 @@ class InputTimers:
         partitions = len((await client.cluster())["partitions"]) if self._ended or self._earlier else 0
         destination = Destination(client, partitions)
         events = await self._events_of_cancellations(destination, is_unordered=is_unordered)
+        unlisted = await self._unlisted(client)
 
         async def store_stream(stream: str) -> None:
             timers = self._newest.get(stream, {})
@@ -386,6 +393,7 @@ class InputTimers:
             if stream in self._ended and not self._is_too_old:
                 ended, place = self._ended[stream]
                 ended = self._with_cancelled(ended)._replace(source=self._source)
+                ended = await end_fired(client, ended, unlisted.get(stream, ()))
                 ended = ended._replace(reaches=events.reaches(self._cancellations[stream]))
                 await self._store_ended(destination, ended, place, keep_times=keep_times)
             every = [timer for timer, _ in timers.values()]
@@ -402,6 +410,32 @@ class InputTimers:
         await for_each(sorted({*self._newest, *self._earlier, *self._ended}), store_stream)
         if self._is_too_old:
             note(_ENDED_LEFT_OUT.format("import"))
+        if not self._partial:
+            await self._warn_of_copies(destination, unlisted)
+
+    async def _unlisted(self, client: Client) -> dict[str, list[PendingTimer]]:
+        """By stream with ended timers, the cluster's pending timers whose names have no line."""
+        found: dict[str, list[PendingTimer]] = {}
+        if self._ended:
+            with suppress(UpgradeRequired):
+                async for timer in client.scan_timers():
+                    if timer.stream in self._ended and timer.name not in self._newest.get(timer.stream, ()):
+                        found.setdefault(timer.stream, []).append(timer)
+        return found
+
+    async def _warn_of_copies(
+        self, destination: Destination, unlisted: dict[str, list[PendingTimer]]
+    ) -> None:
+        """Name the timers that may be copies, and that nothing in the export has ended."""
+        found: list[tuple[str, str]] = []
+
+        async def examine(stream: str) -> None:
+            names = await possible_copies(destination.client, destination.partitions, unlisted[stream])
+            found.extend((name, stream) for name in names)
+
+        await for_each(unlisted, examine)
+        if found:
+            note(_UNKNOWN_ORIGIN.format(pluralize(len(found), "pending timer"), *min(found)))
 
     async def _events_of_cancellations(
         self, destination: Destination, *, is_unordered: bool

@@ -444,13 +444,25 @@ def remembers_timers(timers: StreamTimers) -> bool:
 
 def ended_in(timers: StreamTimers) -> tuple[bytes, ...]:
     """The `FiredTimers.ended` of a stream. It omits the pending copies that an import has set, whose
-    originals are `former` timers."""
+    originals are `former` timers. A cancelled timer of release 0.4 has the setting of its copy."""
     pending = {key_of(timer.name) for timer in timers.pending} if timers.imported else set()
-    return tuple(
+    every = settings_in(timers.history)
+    ended = [
         setting
-        for setting in settings_in(timers.history)
+        for setting in every
         if setting[:KEY_BYTES] not in pending or _digest_of(setting) not in timers.imported
-    )
+    ]
+    if not timers.inherited:
+        return tuple(ended)
+    others = {*timers.fired, *(key_of(each.name) for each in timers.pending)}
+    others.update(setting[:KEY_BYTES] for setting in every)
+    rows = [row for row in _INHERITED.iter_unpack(timers.inherited) if row[0] not in others]
+    return (*[setting_of_copy(*row) for row in rows[: HISTORY_MAX - len(ended)]], *ended)
+
+
+def setting_of_copy(name_key: bytes, stored_id: bytes, due_us: int) -> bytes:
+    """The setting with which an import copies the timer whose stored event has this id."""
+    return name_key + key_of(stored_id) + key_of(due_us, False)
 
 
 def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
@@ -463,7 +475,8 @@ def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
     here = {life.name_key: life for life in lives_in(timers.history)}
     copies = {key for key in sources if key in over and key in here and _is_copy(timers, here[key])}
     names = {key_of(timer.name): timer.name for timer in timers.pending}
-    timers = _ended(timers, {names.pop(key) for key in copies & names.keys()})
+    old = _inherited_copies(timers, sources) & over
+    timers = _ended(timers, {names.pop(key) for key in (copies | old) & names.keys()})
     for key in copies:  # the row keeps the copy's identity, which an export of this stream has passed on
         if sources[key].has_fired or not here[key].has_fired:
             sources[key] = life_in(timers.history, key)._replace(has_fired=sources[key].has_fired)
@@ -510,6 +523,17 @@ def _without_deleted_copies(timers: StreamTimers, imported: FiredTimers) -> Stre
         return timers
     timers = _ended(timers, names)
     return timers if timers.pending else _cleared(timers)
+
+
+def _inherited_copies(timers: StreamTimers, sources: dict[bytes, Life]) -> set[bytes]:
+    """The names whose pending timer release 0.4 has set, with the due time of the source's. That release
+    has not recorded what it imported, and itself takes such a timer for the copy."""
+    pending = {timer.event[0] for timer in timers.pending} if timers.inherited else set()
+    return {
+        key
+        for key, own_id, due_us in _INHERITED.iter_unpack(timers.inherited)
+        if own_id in pending and key in sources and sources[key].due_key == key_of(due_us, False)
+    }
 
 
 def _no_longer_fired(timers: StreamTimers, imported: FiredTimers) -> set[bytes]:
