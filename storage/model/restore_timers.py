@@ -14,11 +14,12 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from allsource.storage.model import timer_records
+from allsource.storage.model import timer_causes, timer_records
 from allsource.storage.model.entry import Entry, NewAppend, Place
 from allsource.storage.model.timer_history import Life, lives_in, packed
 from allsource.storage.model.timer_records import (
     NOWHERE,
+    Salvaged,
     StreamTimers,
     key_of,
     timers_in,
@@ -116,12 +117,17 @@ class ScavengedTimers:
             is_same = NOWHERE != set_at(key, lives) == set_at(key, earlier)
             has_ended_later = is_same and lives[key].ended_at.index > self._end
             is_doubtful |= not (has_ended_later or timer.event[0] in later_ids)
+        settled = [life for life in lives.values() if is_settled(life.name_key)]
         timers = replace(
             timer_records.without_history(before),
             revision=later.revision,
             pending=tuple(sorted(pending, key=attrgetter("due_us"))),
             fired=tuple(fired[-FIRED_MAX:]),
-            history=packed(life for life in lives.values() if is_settled(life.name_key)),
+            history=packed(settled),
+            causes=timer_causes.with_imported(
+                before.causes, timer_causes.salvaged(later.causes, is_settled)
+            ),
+            salvaged=Salvaged(later.former, b"".join([life.name_key for life in settled])),
         )
         return timers, is_doubtful
 

@@ -17,7 +17,7 @@ The rows are a string of fixed-size values, oldest first, as in `timer_history`.
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from hashlib import blake2b
 from typing import NamedTuple
@@ -27,16 +27,20 @@ from allsource.storage.model.timers import GROUP_KEY_BYTES, HISTORY_MAX, KEY_BYT
 
 _STAMP = struct.Struct(f">{POINT_BYTES}s{POINT_BYTES}sI")
 _STATE = f"{KEY_BYTES + 1}s"
-_ROW = struct.Struct(f">{KEY_BYTES}s{_STAMP.size}s{KEY_BYTES}s{_STAMP.size}s{POINT_BYTES}s{_STATE}{_STATE}")
+_ROW = struct.Struct(
+    f">{KEY_BYTES}s{_STAMP.size}s{KEY_BYTES}s{_STAMP.size}s{POINT_BYTES}s{_STATE}{_STATE}{KEY_BYTES}s"
+)
 _NEVER = bytes(_STAMP.size)
 NO_TIMER = bytes(KEY_BYTES)
+_NO_NAME = bytes(KEY_BYTES)
 _NO_STATE = bytes(KEY_BYTES + 1)
 _REACH = struct.Struct(f">{GROUP_KEY_BYTES}sH{POINT_BYTES}s")
 
 ALL_PARTITIONS = 0x7FFF
 """The partition of an ordered group, and of any group after an import into other partitions."""
 _IMPORTED = 0x8000
-"""Added to the partition in the key of an imported row, so that it is the own row of no consumer."""
+"""Added to the partition in the key of a row that an import or a restore has made, so that it is the own
+row of no consumer."""
 
 
 class Action(Enum):
@@ -119,6 +123,8 @@ class Row(NamedTuple):
     displaced_other: bytes = _NO_STATE
     """The same for a timer that the row did not know. This consumer may have set it before an import or an
     upgrade."""
+    name_key: bytes = _NO_NAME
+    """Unknown in an imported row."""
 
     def cancellation(self, cause: Cause, current: Current, *, has_events: bool) -> Action:
         """The action for a cancellation that may be a repetition. `has_events` says that its append has new
@@ -232,7 +238,8 @@ def _is_covered(cause: Cause, stamp: bytes) -> bool:
 def row_in(rows: bytes, cause: Cause, name_key: bytes) -> Row:
     """The row of a name and a consumer, or an empty one."""
     group, partition = cause.consumer[:GROUP_KEY_BYTES], cause.consumer[GROUP_KEY_BYTES:]
-    return _row_of(rows, blake2b(group + name_key, digest_size=GROUP_KEY_BYTES).digest() + partition)
+    row = _row_of(rows, blake2b(group + name_key, digest_size=GROUP_KEY_BYTES).digest() + partition)
+    return row._replace(name_key=name_key)
 
 
 def _row_of(rows: bytes, key: bytes) -> Row:
@@ -271,6 +278,15 @@ def reaches_in(packed: bytes) -> list[Reach]:
 def exported(rows: bytes) -> bytes:
     """The packed reaches of all rows."""
     return packed_reaches(_reaches_of(Row(*each) for each in _ROW.iter_unpack(rows)))
+
+
+def salvaged(rows: bytes, is_settled: Callable[[bytes], bool]) -> bytes:
+    """The packed reaches that a restore can take from later rows: those of the names that have not changed
+    since. A later cancellation of such a name has found no timer, so it may count as made."""
+    every = (Row(*each) for each in _ROW.iter_unpack(rows))
+    return packed_reaches(
+        _reaches_of(row for row in every if row.name_key == _NO_NAME or is_settled(row.name_key))
+    )
 
 
 def with_imported(rows: bytes, reaches: bytes) -> bytes:

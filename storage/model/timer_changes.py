@@ -55,8 +55,8 @@ class Asked:
                 timers = timer_records.with_imported(timers, self.imported)
         if self.repeated:
             made |= timer_records.was_set(timers, self.repeated.values(), is_repetition=self.has_events)
-        if self.cause is not None and timers.imported and not self.has_events:
-            # The keys by which the source has recognized a handler's appends are not imported.
+        if self.cause is not None and (timers.imported or timers.salvaged) and not self.has_events:
+            # The stream lacks the keys of the appends that preceded an import, or that were scavenged.
             made |= timer_records.was_set(timers, self.new.values(), is_repetition=False)
         cancelled = [name for name in self.cancelled if name not in made]
         new = [timer for name, timer in self.new.items() if name not in made]

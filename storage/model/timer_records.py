@@ -91,6 +91,17 @@ class StoredTimer(NamedTuple):
     labels: tuple[str, ...]
 
 
+class Salvaged(NamedTuple):
+    """What a restore has taken from the record after its point, because the one before was scavenged."""
+
+    former: bytes
+    name_keys: bytes
+    """The names whose `former` timers were all set before the restore point."""
+
+    def has(self, name_key: bytes, digest: bytes) -> bool:
+        return name_key in self.name_keys and digest in self.former
+
+
 class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The content of a timer record."""
 
@@ -122,6 +133,7 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The revision at which a deletion last removed all timers. An import of it ends their copies."""
     copies: bytes = b""
     """Where the imported timers come from, as rows of `_COPY`. Some may no longer be pending."""
+    salvaged: Salvaged | None = None
 
 
 _FIELDS_BEFORE_HISTORY = StreamTimers.__struct_fields__.index("history")
@@ -257,7 +269,9 @@ def was_set(timers: StreamTimers, candidates: Collection[SetTimer], *, is_repeti
         new = life_of(timer)
         life = life_in(timers.history, new.name_key)
         is_same = (life.id_key, life.due_key) == (new.id_key, new.due_key)
-        is_former = digest_of(new) in timers.former
+        digest = digest_of(new)
+        is_former = digest in timers.former
+        is_former = is_former or bool(timers.salvaged and timers.salvaged.has(new.name_key, digest))
         if is_same or is_former or (not life.id_key and new.name_key in fired):
             names.add(timer.name)
     return names
@@ -680,6 +694,7 @@ def _abridged(timers: StreamTimers, room: int) -> bytes:
     former = (timers.former + newest)[-KEY_BYTES * min(count, TIMERS_MAX) :]
     imported = timers.imported[max(0, len(timers.imported) + len(former) - KEY_BYTES * count) :]
     timers = replace(without_history(timers), causes=b"", inherited=b"", originals=b"", copies=b"")
+    timers = replace(timers, salvaged=None)
     return pack(replace(timers, former=former, imported=imported))
 
 

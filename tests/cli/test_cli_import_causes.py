@@ -1,16 +1,13 @@
 """After an export and an import, a group that handles its events again repeats no change of a timer."""
 
 import asyncio
-from contextlib import nullcontext, suppress
-from uuid import uuid5
 
 import pytest
 
-from allsource import EventIdConflict, NewEvent, Timer
 from allsource.storage.model.partition import partition_of
-from allsource.storage.subscriptions.causes import HandlerCall
-from allsource.storage.subscriptions.outputs import batch_handler
-from tests.storage.timer_contract import NEVER, timer
+from tests.storage.timer_contract import timer
+from tests.support import timer_handlers
+from tests.support.timer_handlers import command
 from tests.support.transfers import starting
 
 pytestmark = pytest.mark.long
@@ -22,37 +19,10 @@ def start(tmp_path, capsys):
         yield start
 
 
-def command(type_, order):
-    return NewEvent.json(type_, order)
-
-
-async def deliver(client, events, group, *, is_ordered, is_batch):
-    call = HandlerCall(group, None if is_ordered else events[0].partition, events)
-    with call, batch_handler() if is_batch else nullcontext(), suppress(EventIdConflict):
-        for each in events:
-            if each.type == "Close":
-                await client.append(each.json(), [], cancel_timers=["t"])
-            elif each.type == "Open":
-                due = NewEvent.json("Due", "own", id=uuid5(each.uuid, "due"))
-                await client.append(each.json(), [], timers=[Timer("t", NEVER, due)])
-        return
-    assert call.must_divide
-    for each in events:
-        await deliver(client, [each], group, is_ordered=is_ordered, is_batch=is_batch)
-
-
-def handle_all(cluster, group="g", *, is_ordered=False, is_batch=False):
-    """Deliver every event of the streams `in...`, as a group that starts at the beginning gets them."""
-
+def handle_all(cluster, *group, **mode):
     async def run():
         async with cluster.node.client() as client:
-            partitions = range(len((await client.cluster())["partitions"]))
-            lanes = [(await client.read_partition(each, prefix="in")).events for each in partitions]
-            if is_ordered:
-                lanes = [sorted((each for lane in lanes for each in lane), key=lambda e: e.timestamp_us)]
-            for lane in filter(None, lanes):
-                for events in [lane] if is_batch else [[each] for each in lane]:
-                    await deliver(client, events, group, is_ordered=is_ordered, is_batch=is_batch)
+            await timer_handlers.handle_all(client, *group, **mode)
 
     asyncio.run(run())
 
