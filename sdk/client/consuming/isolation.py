@@ -16,7 +16,7 @@ from collections import deque
 from allsource.client.consuming.retry import RetryAbandoned
 
 
-class Turn:
+class LockRequest:
     """The place of a handler call that holds the lock or waits for it."""
 
     __slots__ = ("admitted", "is_alone", "loop")
@@ -37,14 +37,14 @@ class Isolation:
     def reset(self) -> None:
         """Forget all calls, as a forked child must."""
         self._mutex = threading.Lock()
-        self._running: set[Turn] = set()
-        self._waiting: deque[Turn] = deque()
+        self._running: set[LockRequest] = set()
+        self._waiting: deque[LockRequest] = deque()
         self.unchecked: set[object] = set()
         """The partition workers that may still have an event to try alone for the first time."""
 
-    async def acquire(self, given_up: asyncio.Event, *, is_alone: bool) -> Turn:
+    async def acquire(self, given_up: asyncio.Event, *, is_alone: bool) -> LockRequest:
         """Wait until a call may start. Raises `RetryAbandoned` if `given_up` is set first."""
-        call = Turn(is_alone=is_alone)
+        call = LockRequest(is_alone=is_alone)
         with self._mutex:
             if not self._waiting and self._fits(call):
                 self._running.add(call)
@@ -66,7 +66,7 @@ class Isolation:
                 wait.cancel()
         return call
 
-    def release(self, call: Turn) -> None:
+    def release(self, call: LockRequest) -> None:
         """End a call, or its wait."""
         if call.loop.is_closed():  # by the garbage collector, perhaps while this thread holds the mutex
             return
@@ -77,7 +77,7 @@ class Isolation:
                 self._waiting.remove(call)
             self._admit()
 
-    def _fits(self, call: Turn) -> bool:
+    def _fits(self, call: LockRequest) -> bool:
         return not self._running or not (call.is_alone or next(iter(self._running)).is_alone)
 
     def _admit(self) -> None:
