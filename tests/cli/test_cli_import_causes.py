@@ -142,3 +142,16 @@ def test_an_unordered_import_into_other_partitions_says_that_it_cannot_place_can
     handle_all(source)
     source.export()
     assert "may cancel" in target.load("--unordered")
+
+
+def test_import_warns_if_a_handler_may_repeat_an_append_with_deleted_events(start):
+    source = start()
+    source.db.append("in-a", command("Close", "a"))
+    handle_all(source)
+    set_by_another(source, "a")
+    source.add("a", 1, 2)
+    source.export()
+    assert "may cancel" not in start().load()
+    source.db.truncate("a", before=2)
+    source.export()
+    assert "whose events were deleted. Start such a group at the end" in start().load()
