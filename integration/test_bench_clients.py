@@ -31,7 +31,11 @@ async def test_concurrent_workloads_run_in_every_process(clusters: Clusters) -> 
     results = json.loads(done.stdout)["results"]
     assert [result["clients"] for result in results] == [1, 3, 3]
     for result, events in zip(results, (1, 1, 10), strict=True):
-        assert result["events_per_second"] == events * result["per_second"] > 0
+        assert result["per_second"] > 0
+        # Each rate is rounded to a tenth.
+        assert result["events_per_second"] == pytest.approx(
+            events * result["per_second"], abs=events / 10 + 0.01
+        )
         per_core = result["events_per_second"] / result["server_cores"]
         assert result["events_per_second_per_server_core"] == pytest.approx(per_core, rel=0.1)
 
