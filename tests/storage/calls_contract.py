@@ -252,7 +252,7 @@ class CallsContract(OrderingContract, TimerContract):
         assert records[-1].position == stored[-1].position + 1
 
     async def test_limit_none_reads_every_page(self, api: Any, names: Names) -> None:
-        await api.append(names.a, new(1100))
+        done = await api.append(names.a, new(1100))
         every = list(range(1, 1101))
         for backward, limit in product((False, True), (None, 3)):
             wanted, options = (
@@ -261,6 +261,8 @@ class CallsContract(OrderingContract, TimerContract):
             )
             assert await versions(api.read_stream(names.a, **options)) == wanted
             assert await versions(api.read_tag(names.tag, **options)) == wanted
+            if limit:  # a filtered page may end early among the events and deletions of other tests
+                options["from_position"] = done.last_position if backward else done.first_position
             assert await versions(api.read_partition(names.partition, prefix=names.a, **options)) == wanted
 
     async def test_streams_are_listed_by_partition_and_prefix(self, api: Any, names: Names) -> None:
