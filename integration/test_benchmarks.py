@@ -15,8 +15,9 @@ from xml.etree import ElementTree
 import pytest
 
 from integration.deploy.tools import ROOT, attempt, run, unavailable, wait_for
+from scripts.benchmarks.manual.blocks import markers
 from scripts.benchmarks.peers.command import SYSTEMS
-from scripts.benchmarks.peers.report import BEGIN, CHART, END
+from scripts.benchmarks.peers.report import BLOCK, CHART
 from scripts.benchmarks.peers.system import Unavailable
 from scripts.benchmarks.peers.workloads import WORKLOADS
 from tests.support.toolchains import node
@@ -60,7 +61,7 @@ def system_of(name: str):
 @pytest.mark.parametrize("name", SYSTEMS)
 def test_a_system_is_measured_and_published(name, scratch, tmp_path):
     system, page = system_of(name), tmp_path / "page.md"
-    page.write_text(f"{BEGIN}\n{END}\n")
+    page.write_text("\n".join([*markers(BLOCK), ""]))
     keys = [key for key in WORKLOADS if (name, key) != ("nats", "failover")]  # its election takes seconds
     done = attempt(*PEERS, "--seconds", "0.1", "--only", name, "--page", page, "--workload", *keys)
     assert done.returncode == 0, done.stderr

@@ -11,9 +11,10 @@ from xml.etree import ElementTree
 import pytest
 
 from allsource.cli.bench.events import Events
+from scripts.benchmarks.manual.blocks import markers
 from scripts.benchmarks.peers import command, report, workloads
 from scripts.benchmarks.peers.redis import Connection
-from scripts.benchmarks.peers.report import BEGIN, END, Results
+from scripts.benchmarks.peers.report import BLOCK, Results
 from scripts.benchmarks.peers.system import Conflict, System
 from scripts.benchmarks.peers.workloads import WORKLOADS, WrongResult
 from scripts.benchmarks.shared import command_line
@@ -167,6 +168,9 @@ def test_the_bars_are_proportional_to_the_medians_and_labelled():
 def test_a_chart_of_zeros_has_empty_bars():
     chart = ElementTree.fromstring(report.chart([Results("stalled", "", {"writer": [0.0]})]))
     assert chart.find(f"{SVG}g/{SVG}rect").get("width") == "0.0"
+
+
+BEGIN, END = markers(BLOCK)
 
 
 @pytest.mark.parametrize("text", [None, "", BEGIN, END, END + BEGIN])

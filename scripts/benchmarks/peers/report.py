@@ -9,12 +9,10 @@ from html import escape
 from statistics import median
 
 from allsource.cli.output import markdown_table
-from scripts.benchmarks.manual.blocks import markers
 from scripts.benchmarks.manual.tables import shown
 from scripts.benchmarks.peers.workloads import WORKLOADS
 
 BLOCK = "peers"
-BEGIN, END = markers(BLOCK)
 CHART = "peers.svg"
 
 _PANEL_WIDTH, _LABEL_WIDTH, _BAR_WIDTH, _ROW_HEIGHT, _MARGIN = 400, 125, 195, 20, 16
