@@ -35,13 +35,15 @@ ALLOWED = frozenset(
     }
 )
 """SPDX identifiers of licences that require only a notice."""
+FOR_TESTS = {"psycopg": "LGPL-3.0-only", "psycopg-binary": "LGPL-3.0-only"}
+"""Packages with another licence, which only the extra `dev` may name: allsource accepts their objects."""
 _BY_CLASSIFIER = {
     "License :: OSI Approved :: Apache Software License": "Apache-2.0",
     "License :: OSI Approved :: MIT License": "MIT",
     "License :: OSI Approved :: Mozilla Public License 2.0 (MPL 2.0)": "MPL-2.0",
 }
 """For packages that declare no SPDX expression. Other classifiers do not identify a single licence."""
-_BY_PACKAGE = {"jinja2": "BSD-3-Clause"}
+_BY_PACKAGE = {"jinja2": "BSD-3-Clause", "sqlparse": "BSD-3-Clause"}
 """For packages whose metadata is ambiguous, the licence that their licence file contains."""
 
 
@@ -58,6 +60,9 @@ class Material(NamedTuple):
     def is_allowed(self) -> bool:
         """Whether each licence that it names is allowed."""
         named = set(re.findall(r"[^\s()]+", self.licence)) - {"AND", "OR"}
+        if FOR_TESTS.get(self.name) == self.licence:
+            extras = set(distribution("allsource").metadata.get_all("Provides-Extra") or ()) - {"dev"}
+            return self.name not in needed_by("allsource", extras)
         return bool(named) and named <= ALLOWED
 
 
