@@ -35,6 +35,7 @@ nav:
       - Subscriptions: guides/subscriptions.md
       - Read in order: guides/ordering.md
       - Consumer groups: guides/consumer-groups.md
+      - Read models: guides/read-models.md
       - TypeScript and JavaScript: guides/typescript.md
       - Workers in any language: guides/http-workers.md
       - Delete events: guides/deleting.md

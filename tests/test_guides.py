@@ -174,7 +174,8 @@ async def consume(consumer: Any, client: Client, group: str) -> None:
 
 
 async def test_consumer_groups(names: dict[str, Any], tmp_path: Path) -> None:
-    billing, ordered, totals, rebuild = snippets("consumer-groups")
+    billing, ordered = snippets("consumer-groups")
+    totals, rebuild = snippets("read-models")[:2]
     client = names["client"]
     await client.append("order-1", [NewEvent.json("OrderPaid", {"amount": 21}) for _ in range(2)])
     await run(replaced(billing, {"await bill.run()": ""}), names)
