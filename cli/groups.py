@@ -20,13 +20,22 @@ from allsource.cli.options import (
 from allsource.cli.output import echo_json, echo_table, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.selection import start_of
-from allsource.client import Client, ConsumerGroup, GroupPartition, GroupState, NotFound, ParkedEvent
+from allsource.client import (
+    Client,
+    ConsumerGroup,
+    GroupPartition,
+    GroupRetry,
+    GroupState,
+    NotFound,
+    ParkedEvent,
+)
 from allsource.storage.model.groups import check_group, group_exists, group_of_stream
 from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.printable import pluralize, printable
 from allsource.storage.subscriptions.group_records import newest_type
 
 _T = TypeVar("_T")
+_UNITS = ((86_400, "d"), (3600, "h"), (60, "min"))
 
 
 @click.group()
@@ -66,7 +75,7 @@ def _say_if_idle(state: GroupState) -> None:
 @target_options
 @json_option()
 def list_(target: Target, as_json: bool) -> int:
-    """List the groups with their state, member count, lag and last error."""
+    """List the groups with their state, members, lag, parked events and errors."""
     states = run_loop(_states(target))
     if as_json:
         echo_json([_as_json(state) for state in states])
@@ -77,8 +86,18 @@ def list_(target: Target, as_json: bool) -> int:
 
 def echo_groups(states: Sequence[GroupState]) -> None:
     """Print one table row per group."""
-    columns = ["group", "state", "members", "events behind"]
-    rows = [[state.name, state.status, str(len(state.members)), _lag_of(state)] for state in states]
+    columns = ["group", "state", "members", "events behind", "oldest", "parked"]
+    rows = [
+        [
+            state.name,
+            state.status,
+            str(len(state.members)),
+            _lag_of(state),
+            _age_of(state),
+            f"{state.parked:,}",
+        ]
+        for state in states
+    ]
     if any(state.ordered for state in states):
         columns.append("ordered")
         rows = [[*row, "yes" if state.ordered else "no"] for row, state in zip(rows, states, strict=True)]
@@ -86,6 +105,28 @@ def echo_groups(states: Sequence[GroupState]) -> None:
         columns.append("last error")
         rows = [[*row, state.last_error or "-"] for row, state in zip(rows, states, strict=True)]
     echo_table("", columns, rows)
+    for state in states:
+        for retry in state.retries[:1]:
+            say(f"group {state.name} {_retry_text(retry)}")
+
+
+def _age_of(progress: GroupState | GroupPartition) -> str:
+    """The age of the oldest unhandled event."""
+    if (age_s := progress.oldest_unhandled_age_s) is None:
+        return "unknown"
+    unit_s, unit = next((each for each in _UNITS if age_s >= 2 * each[0]), (1, "s"))
+    return f"{age_s // unit_s:,.0f} {unit}" if progress.lag else "-"
+
+
+def _retry_text(retry: GroupRetry) -> str:
+    what = f"in partition {retry.partition}"
+    if retry.stream:
+        what = f"version {retry.version} of stream {retry.stream}"
+    if retry.events > 1:
+        what = f"a batch of {retry.events:,} events from {what}"
+    return (
+        f"is retrying {what} since {retry.since:%Y-%m-%dT%H:%M:%SZ}; attempt {retry.attempt}: {retry.error}"
+    )
 
 
 def _lag_of(progress: GroupState | GroupPartition) -> str:
@@ -110,7 +151,7 @@ async def states_of_groups(client: Client) -> list[GroupState]:
 @click.argument("name")
 @json_option()
 def show(target: Target, name: str, as_json: bool) -> int:
-    """Show a group's filter, its failures, and each partition's member, position and lag."""
+    """Show a group's filter, failures and retries, and each partition's member, position and lag."""
     state = _ask(target, name, lambda group: group.state())
     if as_json:
         echo_json(_as_json(state))
@@ -121,6 +162,12 @@ def show(target: Target, name: str, as_json: bool) -> int:
     say(f"filter: {state.filter or 'not stored yet'}")
     if state.ordered:
         say("ordered: one member handles all partitions, and any others stand by")
+    if state.lag and state.oldest_unhandled_age_s is not None:
+        say(f"the oldest unhandled event is {_age_of(state)} old")
+    if state.parked:
+        say(f"{pluralize(state.parked, 'parked event')}; see `{to_type('groups', 'parked', name)}`")
+    for retry in state.retries:
+        say(f"the group {_retry_text(retry)}")
     for failure in state.failures:
         say(f"partition {failure.partition} failed at {failure.time:%Y-%m-%dT%H:%M:%SZ}: {failure.error}")
         if failure.position:
@@ -150,7 +197,15 @@ def _preview(target: Target, name: str, outcome: str, partition: int | None = No
 
 
 def _as_json(state: GroupState) -> dict[str, Any]:
-    partitions = [{**part._asdict(), "lag": part.lag} for part in state.partitions]
+    partitions = [
+        {
+            **part._asdict(),
+            "lag": part.lag,
+            "oldest_unhandled_age_s": part.oldest_unhandled_age_s,
+            "parked": part.parked,
+        }
+        for part in state.partitions
+    ]
     return {
         "group": state.name,
         "paused": state.paused,
@@ -158,6 +213,9 @@ def _as_json(state: GroupState) -> dict[str, Any]:
         "ordered": state.ordered,
         "lag": state.lag,
         "lag_is_exact": state.lag_is_exact,
+        "oldest_unhandled_age_s": state.oldest_unhandled_age_s,
+        "parked": state.parked,
+        "retries": [{**retry._asdict(), "since": retry.since.isoformat()} for retry in state.retries],
         "partitions": partitions,
         "status": state.status,
         "last_error": state.last_error or None,

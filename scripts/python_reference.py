@@ -65,7 +65,7 @@ PAGES = {
         "[subscriptions](../../guides/subscriptions.md) and "
         "[consumer groups](../../guides/consumer-groups.md).",
         """Subscription Batch Notice Consumer Context Backoff SqliteTable PostgresTable ConsumerGroup
-        GroupState GroupPartition GroupFailure GroupFilter ParkedEvent""",
+        GroupState GroupPartition GroupFailure GroupRetry GroupFilter ParkedEvent""",
     ),
     "repository": Page(
         "repository",

@@ -305,6 +305,8 @@ class Lag(NamedTuple):
     last_position: Natural
     events: Natural
     is_exact: bool
+    oldest_us: Natural = 0
+    """The timestamp of the first counted event; 0 if there is none, or if it is unknown."""
 
 
 @dataclass(slots=True, frozen=True)

@@ -2,8 +2,8 @@
 
 An error can be stored before or after its event is removed, so a partition's leader checks both ways: each
 new error of the partition, and after a deletion all errors about its events. Links are in the partition of
-their events, and come from the local log. Failures can be in any partition, and come from linearizable
-reads, so one of the two checks sees both records.
+their events, and come from the local log. Failures and retries can be in any partition, and come from
+linearizable reads, so one of the two checks sees both records.
 
 Nothing is stored about the progress. A node checks everything once after it has started.
 """
@@ -31,7 +31,7 @@ from allsource.storage.model.append import deletion_request
 from allsource.storage.model.deletions import RANGES_MAX, Deletion, DeletionView, merged
 from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.events import new_event_id
-from allsource.storage.model.groups import PARKED, failures_stream, group_owning
+from allsource.storage.model.groups import PARKED, has_failures
 from allsource.storage.model.log import StreamHead
 from allsource.storage.model.partition import GROUPS, SYSTEM_PREFIX, deletions_stream
 from allsource.storage.model.retention_sizes import RetentionLog
@@ -79,8 +79,8 @@ class StoredErrors:
         """By stream, the last version that was checked."""
         self._due_partitions: set[int] = set()
         """The partitions whose deletions the failures of all groups must be checked against."""
-        self._due_streams: set[str] = set()
-        """The streams that have new failures."""
+        self._due_streams: dict[str, int] = {}
+        """The streams that have new failures or retries, each with the first new version."""
 
     def poll(self) -> None:
         """Start a round if one is due."""
@@ -137,8 +137,9 @@ class StoredErrors:
         view = DeletionView(store, partition, bound)
         for stream, head in self._group_streams(partition):
             known = self._versions.get(stream, 0)
-            if _has_failures(stream):
-                self._due_streams.update([stream] if head.version > known else [])
+            if has_failures(stream):
+                if head.version > known:
+                    self._due_streams.setdefault(stream, known + 1)
             elif newest is not None:
                 outdated: list[int] = []
                 for versions in self._outdated_links(partition, stream, 0 if has_deleted else known, view):
@@ -194,7 +195,8 @@ class StoredErrors:
         for stream in sorted(streams):
             is_gone: dict[tuple[int, int], bool] = {}  # a member that keeps failing repeats its event
             outdated = []
-            async for version, stored in self._errors_of(stream):
+            first = 1 if self._due_partitions else self._due_streams[stream]
+            async for version, stored in self._errors_of(stream, first):
                 if stream in self._due_streams or stored.partition in self._due_partitions:
                     place = stored.partition, stored.position
                     if place not in is_gone:
@@ -209,13 +211,12 @@ class StoredErrors:
         streams, request = [], ListStreams(partition, GROUPS, limit=_PAGE)
         while True:
             page = await call(self._submit, request, StreamsPage)
-            streams += [info.stream for info in page.streams if _has_failures(info.stream)]
+            streams += [info.stream for info in page.streams if has_failures(info.stream)]
             if not page.next_after:
                 return streams
             request = request._replace(after=page.next_after)
 
-    async def _errors_of(self, stream: str) -> AsyncIterator[tuple[int, StoredError]]:
-        version = 1
+    async def _errors_of(self, stream: str, version: int) -> AsyncIterator[tuple[int, StoredError]]:
         while version:
             page = await call(self._submit, ReadStream(stream, version, _PAGE), StreamPage)
             for event in page.events():
@@ -239,7 +240,3 @@ class StoredErrors:
             ranges = merged((version, version) for version in versions[start : start + RANGES_MAX])
             command, partitions = Deletion("erase", stream, versions=ranges), self._storage.partition_count
             await call(self._submit, deletion_request(command, new_event_id(), partitions), AppendResult)
-
-
-def _has_failures(stream: str) -> bool:
-    return stream == failures_stream(group_owning(stream))

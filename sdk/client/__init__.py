@@ -82,7 +82,7 @@ from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.notices import Notice
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.model.timers import PendingTimer, Timer
-from allsource.storage.subscriptions.group_records import GroupFailure
+from allsource.storage.subscriptions.group_records import GroupFailure, GroupRetry
 from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import Batch, Subscription
 
@@ -112,6 +112,7 @@ __all__ = [
     "GroupFailure",
     "GroupFilter",
     "GroupPartition",
+    "GroupRetry",
     "GroupState",
     "HandlerFailed",
     "HistoryChanged",

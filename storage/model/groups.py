@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
+from functools import lru_cache
 
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
@@ -27,7 +28,8 @@ PARKED, REPLAYED, REPLAY_ASKED, REPLAY_BEGUN = "EventParked", "EventReplayed", "
 """Event types in a group's parked streams, which can also contain `DELETED`. A replay that began and never
 ended may have crashed its process, so it restarts only on request."""
 FAILED = "MemberFailed"
-"""The type of the events in a group's stream of failures."""
+"""The type of the events in a group's streams of failures and of retries. Members of earlier releases would
+pass a new type to their handlers."""
 
 
 _TYPES = frozenset(
@@ -166,6 +168,11 @@ def parking_mark(name: str) -> str:
     return f"{_MARKS}{name}/parking"
 
 
+def retries_mark(name: str) -> str:
+    """The name of the mark that counts a claim's records of retries, and fences those of earlier claims."""
+    return f"{_MARKS}{name}/retries"
+
+
 def claim_mark(name: str) -> str:
     """The mark that each claim sets to position 0 of its generation. A mark cannot be set twice to the same
     value, so only one claim gets a generation."""
@@ -184,8 +191,27 @@ def failures_stream(name: str) -> str:
 
 
 def parked_stream(name: str, partition: int, partitions: int) -> str:
-    """The group's parked stream in a partition: the first candidate name that hashes to that partition."""
+    """The group's parked stream in a partition."""
+    return _streams_by_partition(f"{GROUPS}{name}/parked/", partitions)[partition]
+
+
+def retries_stream(name: str, partition: int, partitions: int) -> str:
+    """The stream that records the retries of the member that holds a partition."""
+    return _streams_by_partition(f"{GROUPS}{name}/retries/", partitions)[partition]
+
+
+def has_failures(stream: str) -> bool:
+    """Whether this is a group's stream of failures, or one of its streams of retries."""
+    name = group_owning(stream)
+    return stream == failures_stream(name) or stream.startswith(f"{GROUPS}{name}/retries/")
+
+
+@lru_cache(maxsize=512)
+def _streams_by_partition(prefix: str, partitions: int) -> dict[int, str]:
+    """For each partition, the first name of this prefix and a number that hashes to it."""
+    streams: dict[int, str] = {}
     number = 0
-    while partition_of(stream := f"{GROUPS}{name}/parked/{number}", partitions) != partition:
+    while len(streams) < partitions:
+        streams.setdefault(partition_of(f"{prefix}{number}", partitions), f"{prefix}{number}")
         number += 1
-    return stream
+    return streams

@@ -29,6 +29,9 @@ class BacklogCount(NamedTuple):
 
     events: int
     is_exact: bool
+    oldest_us: int
+    """The timestamp of the first; 0 if there is none. If only the estimated part has events, that of its
+    start."""
 
 
 class Backlog:
@@ -43,23 +46,27 @@ class Backlog:
 
     def count(self, position: int, last: int) -> BacklogCount:
         """Count the events from `position` to `last`, the newest. An estimate is never 0."""
-        log, events, entries = self._log, 0, 0
+        log, events, entries, oldest_us = self._log, 0, 0, 0
         budget = min(PARTITION_WORK_BYTES, WORK_BYTES // log.partition_count)
         while position <= last and self._work < budget:
             for entry in log.entries(self._partition, self._index_of(position), self._bound, budget // 32):
                 events += self._in_entry(entry, position)
+                if events and not oldest_us:
+                    oldest_us = entry.timestamp_us
                 position, entries = entry.next_position, entries + 1
                 if self._work >= budget:
                     break
         rest = last + 1 - position
         if rest <= 0:
-            return BacklogCount(events, True)
+            return BacklogCount(events, True, oldest_us)
+        if not events:
+            oldest_us = log.entries_at(self._partition, [self._index_of(position)])[0].timestamp_us
         samples, share = min(SAMPLES_MAX, max(2, entries)), 0.0
         for sample in range(samples):
             index = self._index_of(position + rest * (2 * sample + 1) // (2 * samples))
             (entry,) = log.entries_at(self._partition, [index])
             share += self._in_entry(entry, 0) / entry.count
-        return BacklogCount(max(1, events + round(rest * share / samples)), False)
+        return BacklogCount(max(1, events + round(rest * share / samples)), False, oldest_us)
 
     def _index_of(self, position: int) -> int:
         index = self._log.index_of_position(self._partition, position)

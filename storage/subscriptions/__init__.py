@@ -6,7 +6,8 @@ Modules
     repository_feed  the `Feed` of a repository; the cluster client has its own
     searches         `find`, a tag's query and erasure by label, over any source of pages
     group_control    inspects and changes a consumer group, for the client and the HTTP API
-    group_records    reads a consumer group's parked events and failures
+    group_records    reads a consumer group's parked events, failures and retries
+    parked_index     counts and pages parked events, without reading their links twice
 
 Selections, cursors and spans are in `storage.model.subscriptions`.
 """

@@ -10,6 +10,7 @@ skip is also stored in a mark of its own, which the next claim applies to the ta
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -29,6 +30,7 @@ from allsource.storage.model.groups import (
     check_group,
     mark_of_group,
     parked_stream,
+    retries_stream,
     skip_mark,
     stream_of_group,
 )
@@ -36,14 +38,17 @@ from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.subscriptions.group_records import (
     GroupFailure,
     GroupReader,
+    GroupRetry,
     ParkedEvent,
     apply_link,
     current_failures,
+    current_retry,
     defining,
     links_that_count,
     parked_event,
     read_definition,
 )
+from allsource.storage.subscriptions.parked_index import ParkedIndex
 
 ABOVE_CLAIMS = 1000
 """A change raises the generation by this much. A member that read the mark earlier claims the next
@@ -98,6 +103,9 @@ class CountedLag(Protocol):
     @property
     def is_exact(self) -> bool: ...
 
+    @property
+    def oldest_us(self) -> int: ...
+
 
 CountLag = Callable[[int, int, GroupFilter], Awaitable[CountedLag]]
 """Counts a partition's events after a position that pass a filter."""
@@ -117,6 +125,11 @@ class GroupPartition(_PartitionFields):
     """A group's progress in one partition."""
 
     _counted: CountedLag | None = None
+    parked: int = 0
+    """The number of parked events."""
+    oldest_unhandled_age_s: float | None = 0.0
+    """The age of the oldest event that `lag` counts; 0 if there is none. None if it is unknown, because the
+    user may not read the events, or a node runs release 0.4 or earlier."""
 
     @property
     def lag(self) -> int:
@@ -140,6 +153,9 @@ class GroupState(_GroupFields):
 
     failures: tuple[GroupFailure, ...] = ()
     """The failures that the group has not got past, at most one for each partition, newest first."""
+    retries: tuple[GroupRetry, ...] = ()
+    """The retries in progress: the longest of each partition, the longest first. A retry appears about a
+    second after its first failure."""
     filter: GroupFilter | None = None
     """The stored filter; None if no member has stored one."""
     ordered: bool = False
@@ -175,10 +191,22 @@ class GroupState(_GroupFields):
         """False if the lag of any partition is an estimate."""
         return all(partition.lag_is_exact for partition in self.partitions)
 
+    @property
+    def parked(self) -> int:
+        """The number of parked events in all partitions."""
+        return sum(partition.parked for partition in self.partitions)
+
+    @property
+    def oldest_unhandled_age_s(self) -> float | None:
+        """The age of the oldest event that `lag` counts; 0 if there is none. None if it is unknown in any
+        partition."""
+        ages = [partition.oldest_unhandled_age_s for partition in self.partitions]
+        return None if None in ages else max(filter(None, ages), default=0.0)
+
 
 class GroupControl:
     """One consumer group. `beat` asks the coordinator of the named group for its assignment. `retry` runs
-    each write, which is idempotent."""
+    each write, which is idempotent. Controls that share an `index` count parked events faster."""
 
     def __init__(
         self,
@@ -188,37 +216,57 @@ class GroupControl:
         beat: Callable[[str], Awaitable[Assignment]],
         count_lag: CountLag,
         retry: Callable[[Write], Awaitable[object]] = lambda write: write(),
+        *,
+        index: ParkedIndex | None = None,
     ) -> None:
         check_group(name)
         self.name = name
         self._store, self._ends, self._beat, self._retry = store, ends, beat, retry
-        self._count_lag = count_lag
+        self._count_lag, self._index = count_lag, index or ParkedIndex()
 
     @property
     def _partitions(self) -> range:
         return range(self._ends.partition_count)
 
     async def state(self) -> GroupState:
-        """Return the member and the position of each partition, and the group's failures."""
-        share = await self._beat(self.name)
+        """Return the member and the progress of each partition, and the group's failures and retries."""
+        share, count = await self._beat(self.name), len(self._partitions)
         holders, stored = dict(share.holders), await read_definition(self._store, self.name)
+        parked = await self._index.counts(self._store, self.name, count)
+        retries: list[GroupRetry] = []
 
         async def state_of(partition: int) -> GroupPartition:
-            position = (await self._store.read_mark(partition, mark_of_group(self.name))).position
-            try:
-                counted = await self._count_lag(partition, position, stored.filter or EVERYTHING)
-                newest = counted.last_position
-            except AccessDenied:  # a user who may not read the events
-                counted, newest = None, await self._ends.newest(EventSource("partition", partition))
-            progress = GroupPartition(partition, holders.get(partition, ""), position, newest)
-            progress._counted = counted
+            mark = await self._store.read_mark(partition, mark_of_group(self.name))
+            member = holders.get(partition, "")
+            progress = await self._progress(partition, member, mark.position, stored.filter or EVERYTHING)
+            progress.parked = parked[partition]
+            records = retries_stream(self.name, partition, count)
+            if member and (retry := await current_retry(self._store, records, mark.generation)):
+                retries.append(retry)
             return progress
 
         states = await asyncio.gather(*[state_of(partition) for partition in self._partitions])
-        failures = await current_failures(self._store, self.name, len(self._partitions))
+        failures = await current_failures(self._store, self.name, count)
         state = GroupState(self.name, share.paused, tuple(states))
         state.failures, state.filter, state.ordered = failures, stored.filter, stored.ordered
+        state.retries = tuple(sorted(retries, key=lambda retry: retry.since))
         return state
+
+    async def _progress(
+        self, partition: int, member: str, position: int, wanted: GroupFilter
+    ) -> GroupPartition:
+        try:
+            counted = await self._count_lag(partition, position, wanted)
+            newest = counted.last_position
+        except AccessDenied:  # a user who may not read the events
+            counted, newest = None, await self._ends.newest(EventSource("partition", partition))
+        progress = GroupPartition(partition, member, position, newest)
+        progress._counted = counted
+        if counted is not None and counted.oldest_us:
+            progress.oldest_unhandled_age_s = round(max(0.0, time.time() - counted.oldest_us / 1e6), 3)
+        elif progress.lag:
+            progress.oldest_unhandled_age_s = None
+        return progress
 
     async def pause(self) -> None:
         """Make all members finish their events in progress and then wait until `resume`."""

@@ -1,4 +1,4 @@
-"""Reads what a consumer group records in its streams: its definition, its parked events and its failures.
+"""Reads what a consumer group records in its streams: its definition, parked events, failures and retries.
 
 Any consumer of a group may append to these streams. A malformed record is ignored, so that it cannot hide
 the state of this group or of others in a list.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing, suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Annotated, NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -61,7 +61,9 @@ class GroupReader(Protocol):
 
     async def read_mark(self, partition: int, name: str) -> StoredMark: ...
 
-    async def read_stream(self, stream: str, *, limit: int = 100, backward: bool = False) -> RecordPage: ...
+    async def read_stream(
+        self, stream: str, *, from_version: int | None = None, limit: int = 100, backward: bool = False
+    ) -> RecordPage: ...
 
     def stream(
         self,
@@ -97,6 +99,38 @@ class GroupFailure(NamedTuple):
     """The stream of the event; empty if no event was the cause."""
     error: str
     time: datetime
+
+
+class GroupRetry(NamedTuple):
+    """A call that has failed, and that its member keeps attempting."""
+
+    partition: int
+    position: int
+    """The position of the event; 0 if no event is the cause, as when the member waits for its database."""
+    stream: str
+    """The stream of the event; empty if no event is the cause."""
+    version: int
+    events: int
+    """How many events can be the cause. Of a batch, the fields above name the first."""
+    attempt: int
+    """The number of the last recorded attempt."""
+    error: str
+    since: datetime
+    """When the first attempt failed."""
+
+
+class RetryRecord(msgspec.Struct, omit_defaults=True):
+    """The data of an event in a stream of retries. Without an `attempt`, no call is failing."""
+
+    generation: _Number
+    attempt: _Number = 0
+    error: str = ""
+    elapsed_ms: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)] = 0
+    events: _Number = 0
+    partition: _Number = 0
+    position: _Number = 0
+    stream: str = ""
+    version: _Number = 0
 
 
 class _Link(msgspec.Struct):
@@ -186,6 +220,18 @@ def apply_link(parked: dict[int, _T], link: Event, value: _T) -> None:
         parked.clear()
     elif link.type == REPLAYED and (record := _record(link, _Link)):
         parked.pop(record.position, None)
+
+
+async def current_retry(store: GroupReader, retries: str, generation: int) -> GroupRetry | None:
+    """The newest record in a stream of retries, if the claim with this generation is still retrying."""
+    with suppress(NotFound):
+        for event in (await store.read_stream(retries, limit=1, backward=True)).events:
+            said = _record(event, RetryRecord)
+            if said is not None and said.attempt and said.generation == generation:
+                since = event.timestamp - timedelta(milliseconds=said.elapsed_ms)
+                place = said.partition, said.position, said.stream, said.version
+                return GroupRetry(*place, said.events, said.attempt, said.error, since)
+    return None
 
 
 async def current_failures(store: GroupReader, group: str, partitions: int) -> tuple[GroupFailure, ...]:

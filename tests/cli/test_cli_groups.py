@@ -139,9 +139,9 @@ def test_the_status_shows_the_progress_of_groups(
         for number in range(3):
             client.append("parcel-1", NewEvent.json("T", number))
     lines = status().splitlines()
-    assert lines[-2].split() == ["group", "state", "members", "events", "behind"]
-    name, _, members, behind = lines[-1].split()
-    assert (name, members) == ("shipping", "0")
+    assert lines[-2].split() == ["group", "state", "members", "events", "behind", "oldest", "parked"]
+    name, _, members, behind, _, unit, parked = lines[-1].split()
+    assert (name, members, unit, parked) == ("shipping", "0", "s", "0")
     assert int(behind) >= 3
     assert json.loads(status("--json"))["groups_behind"] == {"shipping": int(behind)}
     monkeypatch.setattr(ask, "GROUPS_S", 0.0)

@@ -3,7 +3,6 @@ over the service, so every read and write is admitted with the caller's grants.
 
     routes    parses the requests, finds the groups that the caller may see, and builds the responses
     store     the caller's access to the service
-    parked    counts and pages parked events without reading all their links each time
     shapes    the types of the bodies
 
 A worker in any language joins a group through a member that a node runs for it: the Python client's

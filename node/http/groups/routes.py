@@ -25,7 +25,6 @@ from allsource.node.http.bodies import read_bytes, read_object
 from allsource.node.http.callers import caller_of
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.groups import shapes
-from allsource.node.http.groups.parked import ParkedIndex
 from allsource.node.http.groups.store import ServiceStore
 from allsource.node.http.operations import APPENDS, NEEDS_LEADER, WITH_BODY, Operation, Parameter, Returns
 from allsource.node.http.queries import CONSISTENCY, ID, LIMIT, PREFIX, TIMEOUTS, Query, group_in
@@ -45,10 +44,11 @@ from allsource.storage.model.groups import (
 from allsource.storage.model.partition import check_stream_id
 from allsource.storage.model.times import as_microseconds, rfc3339
 from allsource.storage.subscriptions.group_control import GroupControl, GroupState
-from allsource.storage.subscriptions.group_records import GroupFailure, newest_type
+from allsource.storage.subscriptions.group_records import GroupFailure, GroupRetry, newest_type
+from allsource.storage.subscriptions.parked_index import ParkedIndex
 
 GROUPS_MAX = 100
-"""The most groups in one page. Each takes two reads in every partition."""
+"""The most groups in one page. Each takes several reads in every partition."""
 PARKED_MAX = 500
 """The most parked events in one page. Each takes a read."""
 BODY_BYTES_MAX = 4 << 10
@@ -97,10 +97,7 @@ class GroupRoutes(ServiceRoutes):
         prefix, after = query.beginning("prefix"), query.beginning("after")
         limit, store = query.limit(GROUPS_MAX), self._store(request)
         names = await _visible_groups(store, caller_of(request).user, prefix, after, limit + 1)
-        groups = [
-            _summary(await _control(store, name).state(), await self.parked.counts(store, name))
-            for name in names[:limit]
-        ]
+        groups = [_summary(await _control(store, name, self.parked).state()) for name in names[:limit]]
         body: shapes.GroupList = {
             "next_after": names[limit - 1] if names[limit:] else None,
             "groups": groups,
@@ -118,8 +115,8 @@ class GroupRoutes(ServiceRoutes):
     async def describe(self, request: web.Request) -> web.Response:
         """Read a consumer group's progress in each partition, and its failures."""
         store = self._store(request)
-        group = await _existing(store, group_in(request))
-        return _respond(request, _details(await group.state(), await self.parked.counts(store, group.name)))
+        group = await _existing(store, group_in(request), self.parked)
+        return _respond(request, _details(await group.state()))
 
     @Operation(
         "GET /v1/groups/{name}/parked",
@@ -140,7 +137,7 @@ class GroupRoutes(ServiceRoutes):
         after, limit = query.place("after") or (0, -1), query.limit(PARKED_MAX)
         store = self._store(request)
         group = await _existing(store, group_in(request))
-        events = await self.parked.page(store, group.name, after, limit + 1)
+        events = await self.parked.page(store, group.name, self.partitions, after, limit + 1)
         last = events[limit - 1][0] if events[limit:] else None
         body = {
             "next_after": last and f"{last.partition}:{last.position}",
@@ -274,15 +271,15 @@ class GroupRoutes(ServiceRoutes):
             ) from error
 
 
-def _control(store: ServiceStore, name: str) -> GroupControl:
-    return GroupControl(name, store, store, store.beat, store.count_lag)
+def _control(store: ServiceStore, name: str, index: ParkedIndex | None = None) -> GroupControl:
+    return GroupControl(name, store, store, store.beat, store.count_lag, index=index)
 
 
-async def _existing(store: ServiceStore, name: str) -> GroupControl:
+async def _existing(store: ServiceStore, name: str, index: ParkedIndex | None = None) -> GroupControl:
     """The group. Raises `NotFound`, because a mistyped name would look like a group without progress."""
     if not group_exists(await newest_type(store, name)):
         raise NotFound(f"no consumer group {name!r}; GET /v1/groups lists them", group=name)
-    return _control(store, name)
+    return _control(store, name, index)
 
 
 async def check_empty(request: web.Request) -> None:
@@ -296,7 +293,7 @@ def _respond(request: web.Request, body: Mapping[str, Any]) -> web.Response:
     return respond(request, body)
 
 
-def _summary(state: GroupState, parked: list[int]) -> shapes.GroupSummary:
+def _summary(state: GroupState) -> shapes.GroupSummary:
     return {
         "group": state.name,
         "status": state.status,
@@ -305,12 +302,14 @@ def _summary(state: GroupState, parked: list[int]) -> shapes.GroupSummary:
         "ordered": state.ordered,
         "lag": state.lag,
         "lag_is_exact": state.lag_is_exact,
-        "parked": sum(parked),
+        "oldest_unhandled_age_s": state.oldest_unhandled_age_s,
+        "parked": state.parked,
+        "retries": list(map(_retry, state.retries)),
         "last_error": state.last_error or None,
     }
 
 
-def _details(state: GroupState, parked: list[int]) -> shapes.GroupDetails:
+def _details(state: GroupState) -> shapes.GroupDetails:
     partitions: list[shapes.GroupProgress] = [
         {
             "partition": progress.partition,
@@ -318,14 +317,28 @@ def _details(state: GroupState, parked: list[int]) -> shapes.GroupDetails:
             "position": progress.position,
             "newest": progress.newest,
             "lag": progress.lag,
-            "parked": parked[progress.partition],
+            "oldest_unhandled_age_s": progress.oldest_unhandled_age_s,
+            "parked": progress.parked,
         }
         for progress in state.partitions
     ]
     return {
-        **_summary(state, parked),
+        **_summary(state),
         "partitions": partitions,
         "failures": list(map(_failure, state.failures)),
+    }
+
+
+def _retry(retry: GroupRetry) -> shapes.RetryInProgress:
+    return {
+        "partition": retry.partition,
+        "position": retry.position or None,
+        "stream": retry.stream or None,
+        "version": retry.version or None,
+        "events": retry.events,
+        "attempt": retry.attempt,
+        "error": retry.error,
+        "since": rfc3339(as_microseconds(retry.since)),
     }
 
 

@@ -18,6 +18,24 @@ _Time = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
 _Lag = Annotated[
     int, Meta(ge=0, description="The stored events that pass the group's filter and are not handled yet.")
 ]
+_Age = Annotated[
+    float | None,
+    Meta(description="Seconds since the oldest event that `lag` counts; 0 without one, null if unknown."),
+]
+
+
+class RetryInProgress(TypedDict):
+    """A call that has been failing `since` a time. Of a batch of `events`, it names the first. `position`,
+    `stream` and `version` are null if no event is the cause, as when a member waits for its database."""
+
+    partition: _Count
+    position: _Count | None
+    stream: str | None
+    version: _Count | None
+    events: _Count
+    attempt: _Count
+    error: str
+    since: _Time
 
 
 class StoredFilter(TypedDict):
@@ -42,7 +60,9 @@ class GroupSummary(TypedDict):
     ordered: Annotated[bool, Meta(description="Whether one member handles all partitions in one order.")]
     lag: _Lag
     lag_is_exact: Annotated[bool, Meta(description="False if the lag is an estimate.")]
+    oldest_unhandled_age_s: _Age
     parked: _Count
+    retries: Annotated[list[RetryInProgress], Meta(description="The longest of each partition.")]
     last_error: str | None
 
 
@@ -61,6 +81,7 @@ class GroupProgress(TypedDict):
     position: _Count
     newest: _Count
     lag: _Lag
+    oldest_unhandled_age_s: _Age
     parked: _Count
 
 

@@ -89,7 +89,7 @@ class Pages(LogReader):
         backlog = Backlog(self._log, partition, bound, self.deletions.at(partition, bound), wanted)
         last = self.last_position(partition, bound)
         count = backlog.count(request.position + 1, last)
-        return Lag(partition, last, count.events, count.is_exact)
+        return Lag(partition, last, count.events, count.is_exact, count.oldest_us)
 
     def _with_id(self, request: FindEventId, bound: int) -> PartitionPage:
         partition, position = request.partition, request.from_position

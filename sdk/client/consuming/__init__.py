@@ -14,6 +14,7 @@ ordered_worker    passes the events of all partitions to their workers in one or
 attempts          retries the handler; parking keeps dead letters
 isolation         runs one handler call alone in the process, to find the event that crashes it
 failures          records why a member stopped; log has its logger
+retry_reports     records the retry that a partition is in
 tables            store the group's position in the user's database; table_parking adds dead letters to it
 rebuild           empties a projection and its table's positions together
 group             inspects and changes a group from outside

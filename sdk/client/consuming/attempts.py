@@ -20,6 +20,7 @@ from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import BatchContext, Context, Handle, Options, ReplayContext
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, Parking
 from allsource.client.consuming.retry import RetryAbandoned, pause
+from allsource.client.consuming.retry_reports import Report, RetryReports
 from allsource.client.consuming.table_parking import TableParking
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.model.errors import EventsDeleted
@@ -81,7 +82,10 @@ class Attempts:
         record: Record,
         given_up: asyncio.Event,
         member_slots: asyncio.Semaphore,
+        *,
+        reports: RetryReports,
     ) -> None:
+        self._reports = reports
         self._member_slots = member_slots
         self._options = options
         self._handle = handle
@@ -237,6 +241,17 @@ class Attempts:
         With `crashes`, the number counted so far, each call runs alone, as does the replay of an event
         that crashed members. Raises `RetryAbandoned` instead of calling the handler once
         the partition is being released."""
+        with self._reports.retrying() as report:
+            return await self._repeat(events, report, crashes, is_replay, parts)
+
+    async def _repeat(
+        self,
+        events: list[Event],
+        report: Report,
+        crashes: int | None,
+        is_replay: bool,
+        parts: Sequence[Context],
+    ) -> BaseException | None:
         retry, claim = self._options.retry, self._claim
         position = events[-1].position
         kind = ReplayContext if is_replay else Context
@@ -273,6 +288,7 @@ class Attempts:
             )
             if attempt >= retry.attempts or self._given_up.is_set() or isinstance(error, LastAttempt):
                 return error
+            report(_text_of(error), attempt, *events)
             wait_s = retry.wait_s(attempt)
             await (pause(wait_s, self._given_up) if is_replay else self._delay(wait_s))
             attempt += 1
@@ -307,7 +323,7 @@ class Attempts:
             await table.move_past(event)
 
     async def _give_in(self, event: Event, error: BaseException, attempts: int) -> bool:
-        text = str(error) if isinstance(error, ReportedError) else repr(error)
+        text = _text_of(error)
         stored = text if isinstance(error, HandlerFailed) else await redact(text, event)
         parks = self._options.poison == "park"
         if isinstance(error, LastAttempt):
@@ -331,6 +347,10 @@ class Attempts:
         failure.__cause__ = error
         self._given_up.set()  # other events in progress still finish
         return False
+
+
+def _text_of(error: BaseException) -> str:
+    return str(error) if isinstance(error, ReportedError) else repr(error)
 
 
 def _is_cancelled() -> bool:

@@ -25,7 +25,7 @@ from functools import partial
 from typing import Any
 
 from allsource.client.consuming.attempts import AHEAD as AHEAD
-from allsource.client.consuming.attempts import Attempts
+from allsource.client.consuming.attempts import Attempts, redact
 from allsource.client.consuming.claim import (
     AlreadyStarted,
     Claim,
@@ -40,6 +40,7 @@ from allsource.client.consuming.options import Handle, Options, ParkingTable
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.prefetch import BoundedFeed, size_of, stage_bytes
 from allsource.client.consuming.retry import FIRST_S, RetryAbandoned, pause, persist, unless_given_up
+from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.table_parking import TableParking
 from allsource.client.consuming.tables import RetryingTable, ahead_of_store
@@ -136,6 +137,9 @@ class PartitionWorker:
         self._isolation = access.isolation
         self._crash_updates = 0
         self._table: RetryingTable | None = None
+        self._reports = RetryReports(
+            access.store, options.group, partition, access.feed.partition_count, redact
+        )
 
     @property
     def behind(self) -> int:
@@ -171,6 +175,7 @@ class PartitionWorker:
             await record_failure(self._store, self._options.group, self.source.partition, failure)
             raise
         finally:
+            self._reports.close()
             self._isolation.unchecked.discard(self)
 
     async def fence(self) -> None:
@@ -211,6 +216,7 @@ class PartitionWorker:
     async def _hold(self) -> None:
         options = self._options
         self._claim = await self._claimed()
+        self._reports.generation = self._claim.generation
         # After the claim, because a member that widens the filter fences only the claims before it.
         stored = await persist(lambda: read_definition(self._store, options.group), self._given_up)
         if not stored.admits(options.filter, is_ordered=options.ordered):
@@ -238,6 +244,7 @@ class PartitionWorker:
             self._record_attempt,
             self._given_up,
             self._member_slots,
+            reports=self._reports,
         )
         self._update_unchecked()
         self.progress = HandledPositions(self._claim.position)
@@ -285,7 +292,9 @@ class PartitionWorker:
         self.lineage = await persist(lambda: self._feed.lineage(self.source), self._given_up)
         table = options.table
         if table is not None:
-            table = self._table = RetryingTable(table, options.retry, self._given_up, self.lineage)
+            table = self._table = RetryingTable(
+                table, options.retry, self._given_up, self.lineage, self._reports
+            )
 
         async def begin() -> int:
             return await first_of(self._feed, self.source, options.start) - 1

@@ -38,6 +38,7 @@ from allsource.client.consuming.options import (
     Table,
 )
 from allsource.client.consuming.retry import RetryAbandoned, pause
+from allsource.client.consuming.retry_reports import Report, RetryReports
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest, StorageFault
 from allsource.storage.model.history import Lineage, common_end, founding_of, lineage_of, pairs_of
@@ -113,10 +114,13 @@ class RetryingTable:
     """Retries a table's calls with the handler's backoff. Raises `HandlerFailed` after the last attempt,
     and `RetryAbandoned` if the partition is being released."""
 
-    def __init__(self, table: Table, retry: Backoff, given_up: asyncio.Event, lineage: Lineage) -> None:
+    def __init__(
+        self, table: Table, retry: Backoff, given_up: asyncio.Event, lineage: Lineage, reports: RetryReports
+    ) -> None:
         """`lineage`: of the partition that will be claimed."""
         self._table = table
         self._lineage = lineage
+        self._reports = reports
         self._retry = retry
         self._given_up = given_up
 
@@ -132,6 +136,7 @@ class RetryingTable:
 
     async def fence(self, name: str, partition: int, generation: int) -> int | None:
         """Claim a row without checking its history."""
+        self._reports.generation = generation
         return await self._with_retries(
             lambda: self._table.claim(name, partition, generation), name, partition
         )
@@ -179,6 +184,12 @@ class RetryingTable:
         )
 
     async def _with_retries(self, call: Callable[[], Awaitable[_T]], group: str, partition: int) -> _T:
+        with self._reports.retrying() as report:
+            return await self._repeat(call, group, partition, report)
+
+    async def _repeat(
+        self, call: Callable[[], Awaitable[_T]], group: str, partition: int, report: Report
+    ) -> _T:
         attempt = 1
         while True:
             try:
@@ -192,6 +203,7 @@ class RetryingTable:
                 if attempt >= self._retry.attempts:
                     raise HandlerFailed(why, partition=partition) from error
                 LOG.get().warning("%s (attempt %d)", why, attempt)
+                report(f"the member waits for its database: {error!r}", attempt)
             await pause(self._retry.wait_s(attempt), self._given_up)
             attempt += 1
 

@@ -24,7 +24,9 @@ from allsource.client import (
     PostgresTable,
     SqliteTable,
 )
+from allsource.client.consuming.attempts import redact
 from allsource.client.consuming.claim import claim
+from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.consuming.tables import RetryingTable
 from allsource.storage.model.groups import mark_of_group
 from allsource.storage.model.history import Fork
@@ -326,6 +328,12 @@ async def test_a_role_that_may_not_add_the_lineage_column_needs_it_only_for_a_lo
 
     with closing(sqlite3.connect(":memory:")) as connection:
         table = Unalterable(connection)
-        assert await RetryingTable(table, Backoff(), asyncio.Event(), ()).claim("totals", 0, 1) is None
+        reports = RetryReports(None, "totals", 0, 1, redact)
+        assert (
+            await RetryingTable(table, Backoff(), asyncio.Event(), (), reports).claim("totals", 0, 1)
+            is None
+        )
         with pytest.raises(HandlerFailed):
-            await RetryingTable(table, Backoff(), asyncio.Event(), (Fork(4, 7),)).claim("totals", 0, 2)
+            await RetryingTable(table, Backoff(), asyncio.Event(), (Fork(4, 7),), reports).claim(
+                "totals", 0, 2
+            )

@@ -11,10 +11,11 @@ import pytest
 from allsource.client import Backoff, HandlerFailed, NewEvent, SqliteTable
 from allsource.client.consuming import consumer
 from allsource.node.consumer_groups import coordinator
-from allsource.node.http.groups import parked, routes
+from allsource.node.http.groups import routes
 from allsource.node.http.groups.store import ServiceStore
 from allsource.storage.model import groups
 from allsource.storage.model.errors import NoOwner
+from allsource.storage.subscriptions import parked_index as parked
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.consumers import Running
@@ -135,6 +136,7 @@ async def test_a_group_is_shown_as_the_client_sees_it_and_skip_gets_past_its_fai
     assert failure.items() >= {**failed, "stream": "s", "error": state.last_error}.items()
     assert "not today" in shown["last_error"]
     [summary] = (await api.get(consistency=consistency))["groups"]
+    assert min(summary.pop("oldest_unhandled_age_s"), shown.pop("oldest_unhandled_age_s")) >= 0
     assert summary == {key: shown[key] for key in shown.keys() - {"partitions", "failures"}}
 
     assert (await api.post("/g/skip", failed))["skipped"] >= 1

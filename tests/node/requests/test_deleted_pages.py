@@ -68,7 +68,7 @@ def check_reads(writer, pages, limit):
     for prefix in ("", A):
         after = writer.random.randrange(reads[0][2] + 1)
         left = sum(event.position > after and event.stream.startswith(prefix) for event in live)
-        assert pages.answer(ReadLag(P, after, prefix), P, bound) == (P, reads[0][2], left, True)
+        assert pages.answer(ReadLag(P, after, prefix), P, bound)[:4] == (P, reads[0][2], left, True)
     for event in writer.random.sample(writer.appended, min(5, len(writer.appended))):
         found = pages.answer(FindEventId(P, event.id), P, bound)
         assert (found.events(), found.next_from) == ([e for e in live if e.id == event.id], 0)

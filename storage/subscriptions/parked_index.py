@@ -1,6 +1,6 @@
 """Counts and pages a group's parked events.
 
-What is parked follows from all links in the group's parked streams, and there can be millions. So the node
+What is parked follows from all links in the group's parked streams, and there can be millions. So an index
 remembers the parked positions of each stream, and reads only the links that are new. Each request still
 reads every stream with the caller's grants, starting at the last known link. If that link has changed, as
 after a restore, the positions are discarded.
@@ -12,13 +12,12 @@ import asyncio
 import heapq
 from contextlib import aclosing
 from datetime import datetime
-from functools import lru_cache
 from typing import NamedTuple
 
-from allsource.node.http.groups.store import ServiceStore
 from allsource.storage.model.errors import NotFound
 from allsource.storage.model.groups import parked_stream
 from allsource.storage.subscriptions.group_records import (
+    GroupReader,
     ParkedEvent,
     apply_link,
     links_that_count,
@@ -26,7 +25,7 @@ from allsource.storage.subscriptions.group_records import (
 )
 
 POSITIONS_MAX = 500_000
-"""How many positions the node remembers. Each takes about 100 bytes."""
+"""How many positions an index remembers. Each takes about 100 bytes."""
 _STREAM_POSITIONS = 5
 """The memory that a stream takes besides its positions, in positions."""
 
@@ -47,17 +46,17 @@ class ParkedIndex:
         self._known: dict[str, _Known] = {}
         self._size = 0
 
-    async def counts(self, store: ServiceStore, group: str) -> list[int]:
+    async def counts(self, store: GroupReader, group: str, partitions: int) -> list[int]:
         """The number of parked events in each partition."""
-        streams = _streams_of(group, store.partition_count)
+        streams = _streams_of(group, partitions)
         return list(map(len, await asyncio.gather(*[self._parked(store, stream) for stream in streams])))
 
     async def page(
-        self, store: ServiceStore, group: str, after: tuple[int, int], limit: int
+        self, store: GroupReader, group: str, partitions: int, after: tuple[int, int], limit: int
     ) -> list[tuple[ParkedEvent, datetime]]:
         """The first `limit` parked events after a partition and position, in that order, each with the
         time when it was parked."""
-        streams = _streams_of(group, store.partition_count)
+        streams = _streams_of(group, partitions)
         by_partition = await asyncio.gather(*[self._parked(store, stream) for stream in streams])
         links: list[tuple[str, int]] = []
         for partition, parked in enumerate(by_partition):
@@ -71,7 +70,7 @@ class ParkedIndex:
         stored = (link for page in pages for link in page.events)
         return [(event, link.timestamp) for link in stored if (event := parked_event(link))]
 
-    async def _parked(self, store: ServiceStore, stream: str) -> dict[int, int]:
+    async def _parked(self, store: GroupReader, stream: str) -> dict[int, int]:
         known = self._known.get(stream)
         try:
             known = (known and await _updated(store, stream, known)) or await _read(store, stream)
@@ -91,7 +90,7 @@ class ParkedIndex:
             self._size -= _STREAM_POSITIONS + len(known.parked)
 
 
-async def _read(store: ServiceStore, stream: str) -> _Known | None:
+async def _read(store: GroupReader, stream: str) -> _Known | None:
     """Read all links that count. None if there are none."""
     parked: dict[int, int] = {}
     last = None
@@ -100,7 +99,7 @@ async def _read(store: ServiceStore, stream: str) -> _Known | None:
     return last and _Known(last.version, last.id, parked)
 
 
-async def _updated(store: ServiceStore, stream: str, known: _Known) -> _Known | None:
+async def _updated(store: GroupReader, stream: str, known: _Known) -> _Known | None:
     """Apply the links after the known one. None if the stream no longer has that link."""
     parked = known.parked
     async with aclosing(store.stream(stream, from_version=known.version)) as links:
@@ -114,7 +113,6 @@ async def _updated(store: ServiceStore, stream: str, known: _Known) -> _Known | 
     return _Known(last.version, last.id, parked)
 
 
-@lru_cache(maxsize=256)
 def _streams_of(group: str, partitions: int) -> tuple[str, ...]:
-    """The group's parked streams by partition. Finding their names takes a thousand hashes."""
+    """The group's parked streams by partition."""
     return tuple(parked_stream(group, partition, partitions) for partition in range(partitions))

@@ -1,0 +1,131 @@
+"""A group's state shows the work that is stuck: old events, parked events and retries."""
+
+import asyncio
+import sqlite3
+import time
+from contextlib import closing
+
+import pytest
+
+from allsource import Backoff, NewEvent, SqliteTable
+from allsource.client.consuming import retry_reports
+from allsource.client.consuming.attempts import PLACEHOLDER
+from allsource.node.retention import stored_errors
+from allsource.storage.model.groups import retries_stream
+from allsource.storage.model.stored_errors import REMOVED
+from allsource.testing.node import MemoryNode
+from tests.client.consuming.members import caught_up, running, until_state
+
+FOREVER = Backoff(attempts=100_000, first_s=0.02, most_s=0.02)
+ONE_LONG_WAIT = Backoff(attempts=2, first_s=600, most_s=600)
+EMAIL = "ada@marker.example"
+
+
+@pytest.fixture
+async def client(monkeypatch):
+    monkeypatch.setattr(retry_reports, "QUIET_S", 0.02)
+    for name in ("PAUSE_US", "IDLE_PAUSE_US"):
+        monkeypatch.setattr(stored_errors, name, 20_000)
+    with MemoryNode(partitions=2) as node:
+        async with node.client() as client:
+            yield client
+
+
+async def place(client, stream, *types):
+    await client.append(stream, [NewEvent.json(kind, {"email": EMAIL}) for kind in types or ["Placed"]])
+
+
+@pytest.mark.parametrize("options", [{}, {"concurrency": 4}, {"ordered": True}], ids=str)
+async def test_a_retry_is_shown_until_it_succeeds(client, options):
+    await place(client, "order-1", "Placed", "Paid")
+    fixed = asyncio.Event()
+
+    @client.consumer("g", retry=FOREVER, **options)
+    async def handle(event, context):
+        if event.type == "Paid" and not fixed.is_set():
+            raise ValueError(f"refused {event.json()['email']}")
+
+    async with running(handle):
+        state = await until_state(client, lambda state: state.retries and state.retries[0].attempt > 2)
+        (retry,) = state.retries
+        assert (retry.stream, retry.version, retry.events) == ("order-1", 2, 1)
+        assert retry.error == f"ValueError('refused {PLACEHOLDER}')"
+        assert (state.status, state.failures) == ("running", ())
+        fixed.set()
+        state = await until_state(client, lambda state: not (state.retries or state.lag))
+        assert state.oldest_unhandled_age_s == 0
+
+
+async def test_a_retry_of_a_batch_names_its_first_event_and_ends_with_its_member(client):
+    await place(client, "order-1", "Placed", "Paid")
+
+    @client.consumer("g", retry=ONE_LONG_WAIT, batch=10)
+    async def handle(events, context):
+        raise ValueError("refused")
+
+    async with running(handle):
+        (retry,) = (await until_state(client, lambda state: state.retries)).retries
+        assert (retry.stream, retry.version, retry.events, retry.attempt) == ("order-1", 1, 2, 1)
+    assert (await client.group("g").state()).retries == ()
+
+    @client.consumer("g")
+    async def successor(event, context): ...
+
+    async with running(successor):
+        assert (await caught_up(client)).retries == ()
+
+
+async def test_the_error_of_a_retry_goes_with_its_event(client):
+    await place(client, "order-1")
+
+    @client.consumer("g", retry=ONE_LONG_WAIT)
+    async def handle(event, context):
+        raise ValueError("pin 1111")
+
+    async with running(handle):
+        (retry,) = (await until_state(client, lambda state: state.retries)).retries
+        await client.erase("order-1", [1])
+        await until_state(client, lambda state: [each.error for each in state.retries] == [REMOVED])
+    records = await client.read_stream(retries_stream("g", retry.partition, 2))
+    assert [record.json()["error"] for record in records.events] == [REMOVED]
+
+
+async def test_a_member_that_waits_for_its_database_says_so(client):
+    is_back = asyncio.Event()
+
+    class Away(SqliteTable):
+        async def claim(self, group, partition, generation):
+            if not is_back.is_set():
+                raise sqlite3.OperationalError("database is locked")
+            return await super().claim(group, partition, generation)
+
+    with closing(sqlite3.connect(":memory:")) as database:
+
+        @client.consumer("g", retry=FOREVER, table=Away(database))
+        async def handle(event, context): ...
+
+        async with running(handle):
+            retry, _ = (await until_state(client, lambda state: len(state.retries) == 2)).retries
+            assert (retry.stream, retry.position, retry.events) == ("", 0, 0)
+            assert "database is locked" in retry.error
+            is_back.set()
+            await until_state(client, lambda state: not state.retries)
+
+
+async def test_without_a_member_the_state_has_the_parked_count_and_the_oldest_event(client):
+    await place(client, "order-1", "Paid", "Paid")
+
+    @client.consumer("g", types=["Paid"], retry=Backoff(attempts=1), poison="park")
+    async def handle(event, context):
+        raise ValueError("refused")
+
+    async with running(handle):
+        await caught_up(client)
+    await place(client, "order-2", "Viewed")
+    state = await client.group("g").state()
+    assert (state.parked, state.oldest_unhandled_age_s) == (2, 0)
+    for stream in ("order-2", "order-2", "order-3"):
+        await place(client, stream, "Paid")
+    oldest = (await client.read_stream("order-2")).events[1].timestamp.timestamp()
+    before, state, after = time.time(), await client.group("g").state(), time.time()
+    assert before - oldest - 0.001 <= state.oldest_unhandled_age_s <= max(0, after - oldest) + 0.001
