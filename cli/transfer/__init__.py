@@ -8,6 +8,7 @@
 - `source` reads a file or a pipe as text, with bounded read-ahead. `csv_rows` converts CSV to JSON (pure).
 - `sorting` orders the input by time, and `checking` checks it before the first write.
 - `repeats` recognizes the rows that an earlier import has stored under other ids (pure).
+- `reused_ids` finds the ids that an export has twice.
 - `causes` stores an export in the order of causes and effects.
 - `events` turns imported objects into events with ids, and `completeness` detects missing lines (pure).
 - `foreign` finds the stream, type and time in other programs' objects (pure).

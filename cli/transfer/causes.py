@@ -16,6 +16,7 @@ from itertools import groupby
 from allsource.cli.records import Place
 from allsource.cli.transfer.deletions import Removal
 from allsource.cli.transfer.lines import Stored
+from allsource.cli.transfer.reused_ids import ReusedIds
 from allsource.cli.transfer.sorting import explaining_disk_errors
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.packing import new_tuple
@@ -34,6 +35,7 @@ class CausalOrder:
     def __init__(self, sources: int, partitions: int) -> None:
         self.times = 0
         """About how many distinct times the waiting items have."""
+        self.reused = ReusedIds(partitions)
         self._sources = max(sources, 1)
         self._partitions = partitions
         self._reached: dict[int, int] = {}
@@ -42,8 +44,9 @@ class CausalOrder:
         self._database.execute("CREATE TABLE runs (time, items)")
         self._database.execute("CREATE INDEX by_time ON runs (time)")
 
-    def add(self, items: Iterable[Stored | Removal]) -> None:
+    def add(self, items: Step) -> None:
         """Take items that have their original times. They lose these times."""
+        self.reused.add([item for item in items if isinstance(item, Stored)])
         with explaining_disk_errors():
             for time_us, run in groupby(items, self._time_of):
                 self._database.execute("INSERT INTO runs VALUES (?, ?)", (time_us, _packed(run)))
@@ -73,6 +76,7 @@ class CausalOrder:
 
     def close(self) -> None:
         self._database.close()
+        self.reused.close()
 
 
 def _packed(items: Iterable[Stored | Removal]) -> bytes:

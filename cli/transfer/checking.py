@@ -37,6 +37,7 @@ from allsource.cli.transfer.repeats import (
     is_derived,
     shifted_ids,
 )
+from allsource.cli.transfer.reused_ids import ReusedIds
 from allsource.cli.transfer.timers import check_timer_line
 from allsource.client import AccessDenied, InvalidRequest
 from allsource.storage.concurrency.tasks import for_each
@@ -187,6 +188,9 @@ class InputCheck:
     ) -> None:
         self.is_done = False
         """Whether the rest needs no check. An export with new times is checked while it is put in order."""
+        self.unindexed: set[Place] = set()
+        """After `end`, the exported events whose ids later ones have too."""
+        self._reused: ReusedIds | None = None
         self._new_reader = new_reader
         self._reader = new_reader()
         self._newest = newest
@@ -241,6 +245,8 @@ class InputCheck:
         reader, completeness = self._reader, self._completeness
         if "allsource_export" in fields:
             header_in(record.text)
+            self._end_export()
+            self._reused = ReusedIds(len(self._newest))
             self._in_export, self._has_several_parts, self._last = True, self.records > 0, {}
             if not self._is_partial:
                 completeness.header()
@@ -259,11 +265,24 @@ class InputCheck:
                 self._sample(item, record, fields)
             completeness.event()
 
+    def _end_export(self) -> None:
+        if self._reused is not None:
+            self.unindexed |= self._reused.take()
+        self.close()
+
+    def close(self) -> None:
+        """Remove the temporary file."""
+        if self._reused is not None:
+            self._reused.close()
+            self._reused = None
+
     def _add_event(self, item: Stored) -> None:
         if (size := len(item.event.data) + len(item.event.metadata)) > self._bytes_max:
             raise event_too_large(self._bytes_max, size)
         if is_reserved(item.stream):  # that name may change, and so its partition
             return
+        if self._reused is not None:
+            self._reused.add([item])
         derivation = self._reader.derivation
         if self._newest:
             self._add_time(item)
@@ -292,6 +311,7 @@ class InputCheck:
 
     async def end(self, destination: Destination, again: Iterable[Iterable[Record]]) -> None:
         """The input has ended. `again` yields it once more, if that is needed."""
+        self._end_export()
         try:
             self._completeness.end()
         except InvalidRequest as error:
@@ -451,10 +471,10 @@ async def _search(destination: Destination, stream: str, head: Head, doubtful: l
                 others.append(Other(event.id, previous, content, event.timestamp_us, len(ids)))
             if is_derived(event.id):
                 ids.append(previous := event.id)
-            if len(found) == len(doubtful):
+            if len(found) == len(wanted):
                 break
     start = max(found, default=0) if has_lost else 0
-    missing = [doubtful[index] for index in range(start, len(doubtful)) if index not in found]
+    missing = [each for each in doubtful[start:] if wanted[each.id] not in found]  # an id may recur
     contents = {None, *(each.content for each in missing)}
     others = [each for each in others if each.content in contents]
     return _Search(missing, others, has_lost and not found, ids, has_lost)

@@ -283,6 +283,8 @@ class Import:
 
     def close(self) -> None:
         self.progress.end()
+        if self._check is not None:
+            self._check.close()
         if self._sorted is not None:
             self._sorted.close()
         if self._part is not None and self._part.order is not None:
@@ -563,6 +565,8 @@ class Import:
             **self._storing_options,
         )
         self._storings.append(storing)
+        if self._check is not None:
+            storing.unindexed |= self._check.unindexed
         self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))
         timers = InputTimers(header, partial=self._partial)
         part = _Part(header, storing, InputStreams(keeps_all=storing.renumbers), whole, timers)
@@ -668,6 +672,7 @@ class Import:
                 f"storing up to {part.order.times:,} appends one after the other, to keep causes before"
                 " their effects. If no reader needs that order, --unordered is much faster"
             )
+        part.storing.unindexed |= part.order.reused.take()
         for steps in part.order.batches():
             # An earlier run that has stored the last event has stored its causes too.
             is_repeated = len(steps) > 1 and await part.storing.has(steps[-1][-1])

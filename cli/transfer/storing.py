@@ -12,7 +12,7 @@ events:
 The cluster indexes only the first id of each part of an append. An exported event whose id a handler may
 have derived therefore begins a part, so that the handler's append is still recognized as a retry. That is
 any id except those that allsource has generated, because a hash or a field of the handled event can look
-like a random id.
+like a random id. An event whose id a later one has too stays in the part before it (`reused_ids`).
 
 `deleted` sorts out the events that the cluster has deleted, and `deletions` applies those of the input.
 """
@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
@@ -69,7 +69,8 @@ _GENERATED_MIN = 8
 """So many such ids in a row are no coincidence, even if each is a hash with the same time before it."""
 _REUSED_ID = (
     "If the source has reused the id of a deleted event, export into a new file, and import that into a"
-    " cluster without this stream. If the source still has both events, pass --index first to that import"
+    " cluster without this stream. If the source still has both events, do not pass --unordered to that"
+    " import"
 )
 _ONLY_MISSING = "to append the missing events, import only their lines"
 
@@ -116,6 +117,8 @@ class Storing:
         self.undeleted: dict[str, list[Undeleted]] = {}
         self.removed_from: set[str] = set()
         """The streams that the input's deletions have changed."""
+        self.unindexed: set[Place] = set()
+        """The events whose ids later events have too."""
         self.renumbers = behind or undelete or not whole
         """Whether events may be stored at other versions than in the input."""
         self._destination = destination = Destination(client, partitions)
@@ -210,7 +213,7 @@ class Storing:
         await self._store_events(events)
 
     async def _store_events(self, events: Sequence[Stored]) -> None:
-        for some in appends_of(events, whole=self._whole):
+        for some in appends_of(events, whole=self._whole, unindexed=self.unindexed):
             left = await self.deleted.without_stored(some)
             # A reserved stream refuses an append that expects version 0.
             if any(is_reserved(incoming.stream) or self._was_passed(incoming) for incoming in left):
@@ -219,7 +222,8 @@ class Storing:
 
     async def _append(self, events: Sequence[Stored]) -> None:
         """Append the missing events, in one request if the size limit allows."""
-        are_distinct = len({incoming.event.id for incoming in events}) == len(events)
+        indexed = [run[0].event.id for run in _runs(events, self._index, self.unindexed)]
+        are_distinct = len(set(indexed)) == len(indexed)
         index: Index = self._index if are_distinct else "first"
         while events:
             parts = self._parts(events, index)
@@ -301,7 +305,7 @@ class Storing:
         """Build a multi-stream append that keeps the event order, so a stream may appear several times."""
         parts: list[tuple[str, Events, Expectation]] = []
         places: dict[str, int] = {}
-        for own in _runs(events, index):
+        for own in _runs(events, index, self.unindexed):
             stream, labels = own[0].stream, own[0].labels
             before = places[stream] if stream in places else self._before(own[0])
             is_deleted = stream not in places and before == self.deleted.state_of(stream).deleted_at
@@ -467,7 +471,7 @@ class Storing:
                 return _Existing(there, head)
 
 
-def _runs(events: Sequence[Stored], index: Index) -> list[list[Stored]]:
+def _runs(events: Sequence[Stored], index: Index, unindexed: Container[Place]) -> list[list[Stored]]:
     """The events of each part."""
     runs: list[list[Stored]] = []
     for _, same in groupby(events, attrgetter("stream", "labels")):
@@ -478,13 +482,20 @@ def _runs(events: Sequence[Stored], index: Index) -> list[list[Stored]]:
         for prefix, alike in groupby(own, lambda each: each.event.id[:_SHARED_BYTES]):
             some = list(alike)
             is_generated = len(some) >= _GENERATED_MIN and prefix[6] >> 4 == 7
-            runs += [some] if is_generated and index == "auto" else [[each] for each in some]
+            for run in [some] if is_generated and index == "auto" else [[each] for each in some]:
+                if run[0].place in unindexed and run[0] is not own[0]:
+                    runs[-1] += run
+                else:
+                    runs.append(run)
     return runs
 
 
-def appends_of(events: Sequence[Stored], *, whole: bool) -> Iterator[list[Stored]]:
+def appends_of(
+    events: Sequence[Stored], *, whole: bool, unindexed: Container[Place] = ()
+) -> Iterator[list[Stored]]:
     """Split a partition's events into appends, in order. An event whose version does not follow its
-    stream's previous one, or that has another time, starts a new append."""
+    stream's previous one, or that has another time, starts a new append. An `unindexed` event stays with
+    the one before it, even in an append that is full."""
     some: list[Stored] = []
     versions: dict[str, int] = {}
     size = 0
@@ -493,10 +504,10 @@ def appends_of(events: Sequence[Stored], *, whole: bool) -> Iterator[list[Stored
         if incoming.labels:
             weight += label_bytes([incoming.labels])
         before = versions.get(incoming.stream)
+        is_full = len(some) >= APPEND_EVENTS_MAX or size + weight > APPEND_BYTES_MAX
         if some and (
-            len(some) >= APPEND_EVENTS_MAX
+            (is_full and not (incoming.place in unindexed and incoming.stream == some[-1].stream))
             or incoming.timestamp_us != some[0].timestamp_us
-            or size + weight > APPEND_BYTES_MAX
             or (before is not None and not _follows(before, incoming.version, whole=whole))
         ):
             yield some

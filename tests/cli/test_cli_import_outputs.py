@@ -85,6 +85,31 @@ def test_an_import_takes_a_derived_id_that_the_source_has_twice(start, is_contin
     assert target.state("out") == source.state("out")
 
 
+@pytest.mark.parametrize("options", [(), ("--keep-times",), ("--sort",)], ids=str)
+@pytest.mark.parametrize("before", [0, 999], ids=["at the start", "at the end of an append"])
+def test_an_import_takes_an_id_that_begins_a_later_append_of_the_source(start, before, options):
+    source, target = start(1), start(1)
+    source.db.append("out", [NewEvent.json("Other", 0) for _ in range(before)] + outputs(1, 2))
+    source.add("other", *range(1000))
+    source.db.append("out", outputs(2))
+    source.db.append("out", outputs(3))
+    source.export()
+    for _ in range(2):
+        target.load("--again", *options)
+        assert target.state("out") == source.state("out")
+    assert all(handle(target, outputs(number)).duplicate for number in (2, 3))
+
+
+def test_an_id_of_two_partitions_is_indexed_in_both(start):
+    source, target = start(8), start(8)
+    source.db.append("out", outputs(1))
+    source.db.append("out", outputs(2))
+    assert source.db.append("other", outputs(2)).partition != source.db.stream_info("out").partition
+    source.export()
+    target.load()
+    assert handle(target, outputs(2)).duplicate
+
+
 def like_version_4(cause):
     return UUID(bytes=sha256(cause).digest()[:16], version=4).bytes
 
