@@ -1,4 +1,5 @@
-"""A handler that sets a stream's timer `t` for an event `Open`, and cancels it for `Close`."""
+"""A handler that sets a stream's timer `t` for an event `Open`, and cancels it for `Close`. For `Pay`,
+it cancels the timer in an append with an event."""
 
 from contextlib import nullcontext, suppress
 from uuid import uuid5
@@ -19,6 +20,9 @@ async def deliver(client, events, group, *, is_ordered, is_batch):
         for each in events:
             if each.type == "Close":
                 await client.append(each.json(), [], cancel_timers=["t"])
+            elif each.type == "Pay":
+                paid = NewEvent.json("Paid", {}, id=uuid5(each.uuid, "paid"))
+                await client.append(each.json(), paid, cancel_timers=["t"])
             elif each.type == "Open":
                 due = NewEvent.json("Due", "own", id=uuid5(each.uuid, "due"))
                 await client.append(each.json(), [], timers=[Timer("t", NEVER, due)])
