@@ -108,6 +108,7 @@ class Parts:
         join_addresses: Sequence[str] = (),
         stop: Callable[[str], None] = lambda reason: None,
         obsolete: str = "",
+        wall_clock: Callable[[], int] | None = None,
     ) -> None:
         """Build the components.
 
@@ -115,6 +116,7 @@ class Parts:
         - `join_addresses`: HTTP addresses of the cluster to join, besides those in the settings.
         - `stop` is called with the reason when this node must stop because of another cluster or founder.
         - `obsolete`: the founding id of a cluster whose claim on this node's name is to be ignored.
+        - `wall_clock` replaces `wall_us`.
 
         Raises `NodeRemoved` if the cluster has already removed this data directory, `TooFewDescriptors` if
         the limit on open files is too low, and `ConfigFault` if the users file is invalid.
@@ -124,6 +126,7 @@ class Parts:
         self._me = settings.node(node_id)
         self._log = log
         self._left = left
+        self._wall_us = wall_clock or wall_us
         self.certificates = _certificates(settings, node_id, log)
         self._dials_with = self.certificates if settings.tls.is_dialled else None
         self._metrics = LockFreeMetrics()
@@ -170,7 +173,7 @@ class Parts:
             lambda: member.service.submit if (member := self._member()) else None,
             log,
             steady_us=clock_us,
-            wall_us=wall_us,
+            wall_us=self._wall_us,
         )
         self._audit = Audit(log, self.trail.take)
         users_file = settings.auth.users_file
@@ -186,7 +189,7 @@ class Parts:
             bootstrap,
             self._incarnation_check,
             self._build_status(),
-            partial(self._build_member, Clocks(clock_us, wall_us)),
+            partial(self._build_member, Clocks(clock_us, self._wall_us)),
             log,
             asks_to_join=self.joining.ask,
             stop=stop,
@@ -429,7 +432,7 @@ class Parts:
             administration=Administration(
                 checkpoints=checkpoints,
                 scavenging=ScavengeControl(node_id, self._member, checkpoints),
-                backups=Backups(self.storage, self._member, wall_us),
+                backups=Backups(self.storage, self._member, self._wall_us),
                 secrets=secrets,
                 controller=lambda: member.controller if (member := self._member()) else None,
                 retention=lambda: member.retention if (member := self._member()) else None,

@@ -244,13 +244,14 @@ async def start_node(
     obsolete: str = "",
     listen_first_s: float = 0.0,
     while_opening: Callable[[], AbstractContextManager[None]] = nullcontext,
+    wall_clock: Callable[[], int] | None = None,
 ) -> RunningNode:
     """Start a node.
 
     `left` is called when the cluster removes this node, and `refused` when the node must stop because of
     another cluster or founder. `join` and `obsolete` are as for `run_node`. `listen_first_s` is how long a
     founder waits for the members of an existing cluster to connect to it. `while_opening` is entered while
-    the store opens, which blocks the event loop.
+    the store opens, which blocks the event loop. `wall_clock` replaces the time in microseconds since 1970.
 
     On failure, undoes everything and raises `AllsourceError` with a message for the operator.
     """
@@ -265,7 +266,15 @@ async def start_node(
         _recheck_quarantined(storage, settings, log)
         _log_forced_recoveries(storage, settings, log)
         parts = Parts(
-            settings, node_id, storage, log, left=left, join_addresses=join, stop=refused, obsolete=obsolete
+            settings,
+            node_id,
+            storage,
+            log,
+            left=left,
+            join_addresses=join,
+            stop=refused,
+            obsolete=obsolete,
+            wall_clock=wall_clock,
         )
         undo.callback(parts.stop_serving)  # in case the node joins during shutdown
         parts.trail.start()

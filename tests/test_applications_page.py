@@ -44,7 +44,7 @@ def test_the_shop_prints_the_documented_output(project: Path) -> None:
 
 
 def test_the_tests_of_the_page_pass(project: Path) -> None:
-    assert "2 passed" in run(project, "-m", "pytest", "-q", "-p", "pytest_asyncio.plugin")
+    assert "3 passed" in run(project, "-m", "pytest", "-q", "-p", "pytest_asyncio.plugin")
 
 
 def test_the_recipes_are_code_of_the_booking_service() -> None:

@@ -11,6 +11,7 @@ import logging
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import datetime, timedelta
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
@@ -23,9 +24,11 @@ from allsource.cli.control.ports import LOOPBACK, free_ports
 from allsource.client import BlockingClient, Client
 from allsource.config.schema import AuthSettings, NodeSettings, Settings, StorageSettings
 from allsource.storage.concurrency.loop_thread import LoopThread
-from allsource.storage.model.arguments import seconds
-from allsource.storage.model.errors import AllsourceError
+from allsource.storage.model.arguments import describe_value, seconds
+from allsource.storage.model.errors import AllsourceError, InvalidRequest
+from allsource.storage.model.times import as_datetime
 from allsource.storage.platform import require_posix
+from allsource.testing.clock import AdjustableClock
 from allsource.testing.faults import Faults
 
 if TYPE_CHECKING:
@@ -33,6 +36,7 @@ if TYPE_CHECKING:
 
 _ID = "test"
 _DELAY_S_MAX = 60.0
+_ADVANCE_MAX = timedelta(days=100 * 366)
 _ATTEMPTS = 10
 """Another process may take a free port before the node binds it."""
 
@@ -53,6 +57,7 @@ class MemoryNode:
         self._thread = LoopThread()
         self._node: RunningNode | None = None
         self._faults = Faults()
+        self._clock = AdjustableClock()
         self._away = 0
         """The number of open `away` blocks."""
 
@@ -78,6 +83,19 @@ class MemoryNode:
     def blocking_client(self, **options: Any) -> BlockingClient:
         """A client without `await`, to be opened with `with`."""
         return BlockingClient(self.address, secret=self.secret, **options)
+
+    def now(self) -> datetime:
+        """The node's time, which `advance` moves ahead of the machine's."""
+        return as_datetime(self._clock.now_us())
+
+    def advance(self, delta: timedelta) -> None:
+        """Move the node's clock forward, and return when the timers that are due by then have fired, in
+        the order of their due times. It does not wait for consumers."""
+        if not isinstance(delta, timedelta) or not timedelta() <= delta <= _ADVANCE_MAX:
+            raise InvalidRequest(
+                f"advance takes a timedelta of 0 to 100 years, not {describe_value(delta)}"
+            )
+        self._thread.wait(self._advance(delta // timedelta(microseconds=1)))
 
     # -- faults: each `with` may stand in another one, also of its own kind
 
@@ -131,7 +149,7 @@ class MemoryNode:
         for attempt in range(1, _ATTEMPTS + 1):
             settings = self._settings()
             try:
-                self._node = await start_node(settings, _ID, _log())
+                self._node = await start_node(settings, _ID, _log(), wall_clock=self._clock.now_us)
                 break
             except AllsourceError:
                 if attempt == _ATTEMPTS:
@@ -142,6 +160,12 @@ class MemoryNode:
             await asyncio.sleep(0.001)
         assert part.member is not None
         self._faults.intercept(part.member)
+
+    async def _advance(self, delta_us: int) -> None:
+        assert self._node is not None
+        parts = self._node.parts
+        assert parts.participation.member is not None
+        await self._clock.advance(delta_us, parts.participation.member, parts.storage)
 
     def _settings(self) -> Settings:
         port, http_port = free_ports(2)
