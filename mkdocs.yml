@@ -43,6 +43,7 @@ nav:
       - Search and analytics: guides/analytics.md
       - Threads, forks and gevent: guides/threads-and-processes.md
       - Typed events: guides/typed-events.md
+      - The outbox: guides/outbox.md
       - Test your application: guides/testing.md
       - Tracing: guides/tracing.md
       - The eventsourcing library: guides/eventsourcing-library.md
@@ -89,6 +90,7 @@ nav:
       - Subscriptions and consumer groups: reference/python/subscriptions.md
       - Repository: reference/python/repository.md
       - Typed events: reference/python/typed.md
+      - Outbox: reference/python/outbox.md
       - Testing: reference/python/testing.md
       - Tracing: reference/python/telemetry.md
   - HTTP API:

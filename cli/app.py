@@ -49,6 +49,10 @@ _SECTIONS = {
         "tail": "transfer.tail:tail",
         "groups": "groups:groups",
     },
+    "Relay an outbox": {
+        "relay": "outbox:relay",
+        "outbox": "outbox:outbox",
+    },
     "Export and import": {
         "export": "transfer.export:export",
         "import": "transfer.load:load",

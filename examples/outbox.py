@@ -1,4 +1,6 @@
-"""An outbox: events are sent to another system, which acts on each one once.
+"""The store as an outbox: events are sent to another system, which acts on each one once.
+
+`allsource.outbox` is for the opposite direction, from a transaction of your own database into the store.
 
 The events are the outbox: they exist if and only if the decision was committed, and a consumer group
 records how far they have been sent. Exactly-once *delivery* is impossible: a response can be lost after the

@@ -29,6 +29,7 @@ WIDTH = 100
 MODULES = (
     "allsource",
     "allsource.typed",
+    "allsource.outbox",
     "allsource.testing",
     "allsource.testing.node",
     "allsource.telemetry",
@@ -80,6 +81,11 @@ PAGES = {
         "guide.",
         """EventTypes Typed Recorded TypedSubscription TypedBatch Snapshots Loaded Decision Codec
         UnreadableEvent ErasedEvent""",
+    ),
+    "outbox": Page(
+        "outbox",
+        "Import these names from `allsource.outbox`. [The outbox](../../guides/outbox.md) is the guide.",
+        "Outbox Relay HeldRows HeldRow",
     ),
     "testing": Page(
         "testing",

@@ -84,6 +84,12 @@ MAY_IMPORT = {
         "allsource.config.text_file",
         "allsource.storage",
     ),
+    "allsource.outbox": (
+        "allsource.outbox",
+        "allsource.client",
+        "allsource.cluster.protocol",
+        "allsource.storage",
+    ),
     "allsource.telemetry": ("allsource.telemetry", "allsource.storage.model"),
     "allsource.testing": ("allsource",),
     "allsource.typed": ("allsource.typed", "allsource.client", "allsource.storage"),

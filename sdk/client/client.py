@@ -1019,6 +1019,16 @@ async def search_id(client: Client, event_id: bytes, *, local: bool) -> AsyncGen
         yield search
 
 
+async def send_append(client: Client, request: AppendRequest, timeout_s: float) -> AppendResult:
+    """Send an append that was built earlier, such as a row of an outbox."""
+    return await client._append_reserved(request, timeout_s)
+
+
+def partition_count(client: Client) -> int:
+    """The number of partitions of an open client's cluster."""
+    return client._partition_count()
+
+
 async def limits_of(client: Client) -> WireLimits:
     """The limits that a connected node announced in its handshake."""
     while True:

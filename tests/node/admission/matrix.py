@@ -397,6 +397,7 @@ COMMANDS = [
     Command("groups parked billing", CONSUME_BILLING | OPS),
     Command("groups replay billing", CONSUME_BILLING | OPS),  # nothing is parked, so it only reads
     Command("groups delete billing --yes", CONSUME_BILLING),
+    Command("relay OUTBOX --once", CONSUME_ALL),  # it has no rows, so the relay only moves its marks
     Command("backup DEST", ADMIN),
     Command("backup create DEST --full", ADMIN),
     Command("retention list", DELETE_ORDERS | OPS),
@@ -422,6 +423,7 @@ COMMANDS = [
 
 WITH_FILES_ALONE = frozenset(
     {
+        "outbox",
         *("launch", "node", "drill", "bench"),  # they run nodes, with the secrets from the config file
         *("config check", "config secret", "config client-secret", "verify", "restore", "unsafe-recover"),
         *("init", "compile", "backup list", "backup verify", "backup prune"),

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import click
@@ -11,6 +13,7 @@ import pytest
 from allsource.cli.app import cli, run
 from allsource.cli.targets import SECRET_VARIABLE
 from allsource.client import NewEvent
+from allsource.outbox import Outbox
 from allsource.storage.model.errors import AccessDenied, CheckpointsUnsupported
 from allsource.testing.node import MemoryNode
 from tests.node.admission.matrix import COMMANDS, USERS, WITH_FILES_ALONE, Command
@@ -75,6 +78,9 @@ class Shop:
         self._files["LINES"].write_text(
             f'{{"id": "{cluster_id}", "stream": "order-9", "type": "T", "data": 1}}\n'
         )
+        with closing(sqlite3.connect(folder / "outbox.db")) as database:
+            Outbox().create(database)
+        self._outbox = f"sqlite:///{folder}/outbox.db"
         assert self.run("reader", "export ORDERS --prefix order-") == 0
 
     def run(self, user: str, line: str) -> int:
@@ -83,6 +89,7 @@ class Shop:
         token = token_of(user).text
         self._files["token"].write_text(token)
         words = [str(self._files.get(word, word)) for word in line.split()]
+        words = [self._outbox if word == "OUTBOX" else word for word in words]
         if words[0] != "cluster":
             return run([*words, "--node", self._address, "--secret-file", str(self._files["token"])])
         with pytest.MonkeyPatch.context() as patch:

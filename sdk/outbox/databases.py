@@ -1,0 +1,163 @@
+"""The relay's own connection to the application's database.
+
+A connection opens at its first use, and again after a failure. Its methods raise `Unavailable` if a later
+attempt may succeed, and otherwise `StorageFault`. No message has the password.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sqlite3
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Protocol
+
+from allsource.storage.model.errors import AllsourceError, InvalidRequest, StorageFault, Unavailable
+from allsource.storage.postgres.driver import dial, quoted
+from allsource.storage.postgres.failures import connection_errors, explain, is_lost
+from allsource.storage.postgres.target import parse_target
+
+Statement = tuple[str, Sequence[str]]
+
+_URL = re.compile(r"(postgres|postgresql|sqlite)(?:\+\w+)?://(.*)", re.DOTALL)
+_STATEMENT_S = 60.0
+_NO_TABLES = "has no outbox; call `Outbox().create(connection)` and commit, or run Django's `migrate`"
+_SQLITE_TRANSIENT = ("BUSY", "LOCKED", "FULL", "IOERR", "NOMEM", "PROTOCOL")
+
+
+class Database(Protocol):
+    """PostgreSQL or SQLite."""
+
+    now_ms: str
+    """SQL for the database's time."""
+
+    async def run(self, *statements: Statement) -> list[Any]:
+        """Run the statements in one transaction. The last may be a SELECT, which returns the rows and may
+        run after the commit."""
+        ...
+
+    async def close(self) -> None:
+        """Close the connection."""
+        ...
+
+
+def database_of(url: str) -> Database:
+    """The database with this URL, which may name a driver as SQLAlchemy's do. Raises `InvalidRequest`."""
+    match = _URL.fullmatch(url) if isinstance(url, str) else None
+    if match and match[1] != "sqlite":
+        try:
+            return _Postgres(f"postgresql://{match[2]}")
+        except StorageFault as error:
+            raise InvalidRequest(error.message) from None
+    if match and match[2].startswith("/") and match[2] not in ("/", "/:memory:"):
+        return _Sqlite(Path(match[2][1:]).absolute())
+    raise InvalidRequest(
+        "the URL of an outbox is postgresql://USER@HOST/DATABASE, sqlite:///RELATIVE/FILE or"
+        " sqlite:////ABSOLUTE/FILE"
+    )
+
+
+class _Postgres:
+    """It keeps no state in its session, so a pooler in any mode may be in between."""
+
+    now_ms = "CAST(extract(epoch FROM clock_timestamp()) * 1000 AS BIGINT)"
+
+    def __init__(self, url: str) -> None:
+        self._target = parse_target(url, "public")
+        self._schema = f"{quoted(self._target.schema)}." if re.search(r"[?&]schema=", url) else ""
+        self._connection: Any = None
+        self._lock = asyncio.Lock()
+
+    async def run(self, *statements: Statement) -> list[Any]:
+        async with self._lock:
+            if self._connection is None:
+                self._connection, _ = await dial(self._target, {}, statement_cache_size=0)
+            try:
+                async with asyncio.timeout(_STATEMENT_S):
+                    return await self._run(statements)
+            except BaseException as error:
+                await self.close()  # which also rolls back
+                if isinstance(error, connection_errors()):
+                    raise self._explained(error) from None
+                raise
+
+    async def _run(self, statements: Sequence[Statement]) -> list[Any]:
+        texts = [self._inlined(*statement) for statement in statements]
+        query = texts.pop() if texts[-1].startswith("SELECT") else None
+        if texts:  # in one message, so that a relay that is paused or cut off never keeps a lock
+            await self._connection.execute(
+                f"BEGIN ISOLATION LEVEL READ COMMITTED; {'; '.join(texts)}; COMMIT"
+            )
+        return [] if query is None else list(await self._connection.fetch(query))
+
+    def _inlined(self, text: str, values: Sequence[str]) -> str:
+        first, *rest = text.split("?")
+        for value, following in zip(values, rest, strict=True):
+            first += f"convert_from(decode('{value.encode().hex()}', 'hex'), 'UTF8'){following}"
+        return first.replace(" allsource_outbox", f" {self._schema}allsource_outbox")
+
+    def _explained(self, error: BaseException) -> AllsourceError:
+        where, state = self._target.description, getattr(error, "sqlstate", "")
+        if state == "42P01":
+            return StorageFault(f"{where} {_NO_TABLES}")
+        if state == "42501":
+            return StorageFault(
+                f"{where}: {error}; grant this user SELECT, INSERT, UPDATE and DELETE on the tables"
+                " allsource_outbox and allsource_outbox_relay"
+            )
+        if is_lost(error):
+            return Unavailable(f"{where}: the connection was lost ({str(error) or 'no response in time'})")
+        return explain(error, self._target)
+
+    async def close(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.terminate()
+
+
+class _Sqlite:
+    """Its connection lives in a thread of its own, because a statement may wait for a lock."""
+
+    now_ms = "CAST((julianday('now') - 2440587.5) * 86400000 AS BIGINT)"
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._connection: sqlite3.Connection | None = None
+        self._thread: ThreadPoolExecutor | None = None
+
+    async def run(self, *statements: Statement) -> list[Any]:
+        self._thread = self._thread or ThreadPoolExecutor(1, "allsource-outbox")
+        return await asyncio.wrap_future(self._thread.submit(self._run, statements))
+
+    def _run(self, statements: Sequence[Statement]) -> list[Any]:
+        try:
+            connection = self._connection or self._connect()
+            connection.execute("BEGIN" if statements[0][0].startswith("SELECT") else "BEGIN IMMEDIATE")
+            found = [connection.execute(text, values).fetchall() for text, values in statements]
+            connection.execute("COMMIT")
+        except sqlite3.Error as error:
+            self._disconnect()  # which also rolls back
+            if "no such table" in str(error):
+                raise StorageFault(f"{self._path} {_NO_TABLES}") from None
+            is_transient = any(name in getattr(error, "sqlite_errorname", "") for name in _SQLITE_TRANSIENT)
+            raise (Unavailable if is_transient else StorageFault)(f"{self._path}: {error}") from None
+        return found[-1]
+
+    def _connect(self) -> sqlite3.Connection:
+        self._connection = sqlite3.connect(f"{self._path.as_uri()}?mode=rw", isolation_level=None, uri=True)
+        self._connection.execute("PRAGMA secure_delete = ON")  # an erasure cannot reach the free pages
+        return self._connection
+
+    def _disconnect(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
+
+    async def close(self) -> None:
+        thread, self._thread = self._thread, None
+        if thread is not None:
+            closed = thread.submit(self._disconnect)
+            thread.shutdown(wait=False)
+            await asyncio.shield(asyncio.wrap_future(closed))

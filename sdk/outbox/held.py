@@ -1,0 +1,83 @@
+"""The rows that the store has rejected, and what an operator can do with them."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from allsource.outbox.databases import Statement, database_of
+from allsource.outbox.schema import HELD, READY
+from allsource.outbox.table import LOCK, RELEASE
+from allsource.storage.model.arguments import flag, whole_number
+from allsource.storage.model.errors import NotFound
+from allsource.storage.model.times import as_datetime
+
+_HELD = f"""SELECT id, stream, created_us, error_code, error, (
+    SELECT count(*) - 1 FROM allsource_outbox AS other WHERE other.stream = own.stream
+) FROM allsource_outbox AS own WHERE state = {HELD}"""
+
+
+class HeldRow(NamedTuple):
+    """An append that the store has rejected with this `error`. `waiting` counts the other rows of its
+    stream, which are held back too."""
+
+    id: int
+    stream: str
+    created: datetime
+    error_code: str
+    error: str
+    waiting: int
+
+
+class HeldRows:
+    """Lists and resolves the held rows of the outbox at `url`, as `allsource outbox` does. It needs no
+    connection to the cluster, and a relay may be running. The methods raise `Unavailable` or `StorageFault`
+    if the database cannot be used."""
+
+    def __init__(self, url: str) -> None:
+        database_of(url)
+        self._url = url
+
+    async def list(self) -> list[HeldRow]:
+        """The held rows, oldest first."""
+        return [_held_row(row) for row in await self._run((f"{_HELD} ORDER BY id", ()))]
+
+    async def retry(self, row: int, *, force: bool = False) -> HeldRow:
+        """Let the relay send a held row again, and then the rest of its stream. With `force`, the relay
+        ignores the row's expected version, and its cancellations of timers that have fired. Raises
+        `NotFound` if the row is not held."""
+        held = await self._find(row)
+        retry = (
+            f"UPDATE allsource_outbox SET state = {READY}, forced = {flag('force', force):d},"
+            f" error_code = NULL, error = NULL WHERE id = {row:d} AND state = {HELD}"
+        )
+        await self._run(LOCK, (retry, ()), RELEASE)
+        return held
+
+    async def discard(self, row: int, *, waiting: bool = False) -> HeldRow:
+        """Delete a held row, so that its events are never stored and its stream continues. `waiting` also
+        deletes the other rows of the stream. Raises `NotFound` if the row is not held."""
+        held = await self._find(row)
+        own = f"FROM allsource_outbox WHERE id = {row:d} AND state = {HELD}"
+        every = f"FROM allsource_outbox WHERE stream = (SELECT stream {own})"
+        await self._run(LOCK, (f"DELETE {every if flag('waiting', waiting) else own}", ()), RELEASE)
+        return held
+
+    async def _find(self, row: int) -> HeldRow:
+        found = await self._run((f"{_HELD} AND id = {whole_number('row', row):d}", ()))
+        if not found:
+            raise NotFound(
+                f"row {row} of the outbox is not held; `allsource outbox list` shows those that are"
+            )
+        return _held_row(found[0])
+
+    async def _run(self, *statements: Statement) -> Any:
+        database = database_of(self._url)
+        try:
+            return await database.run(*statements)
+        finally:
+            await database.close()
+
+
+def _held_row(row: Any) -> HeldRow:
+    return HeldRow(row[0], row[1], as_datetime(row[2]), row[3], row[4], row[5])

@@ -1,0 +1,155 @@
+"""`Relay`: runs one term after another, while it has the outbox's lease.
+
+The lease only keeps two relays from fencing each other in turns. Correctness does not depend on it, or on a
+clock (`term`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+
+from allsource.client.client import Client
+from allsource.client.errors import ClientClosed, ConnectionRefused
+from allsource.outbox.databases import database_of
+from allsource.outbox.table import OutboxTable
+from allsource.outbox.term import LOG, Term
+from allsource.storage.model.arguments import flag
+from allsource.storage.model.errors import (
+    AccessDenied,
+    AllsourceError,
+    InvalidRequest,
+    MarkRefused,
+    StorageFault,
+    Unavailable,
+)
+
+LEASE_S = 3.0
+_STANDBY_S = 0.25
+_BUSY_POLL_S, _IDLE_POLL_S = 0.005, 0.04
+"""The relay polls, because PostgreSQL's NOTIFY would make the application's commits wait for each other."""
+_FIRST_RETRY_S, _LAST_RETRY_S = 0.05, 1.0
+_REMINDER_S = 30.0
+_PERMANENT = (AccessDenied, ClientClosed, ConnectionRefused, InvalidRequest, StorageFault)
+
+
+class Relay:
+    """Moves the committed rows of an outbox into the store, each exactly once, and deletes them.
+
+    `client` is an open `Client`. `url` is `postgresql://...`, which needs asyncpg, or `sqlite:///...`.
+    Several relays may run: one is active, and another takes over within about three seconds of its death.
+    They log to the logger `allsource.relay`. With `once`, a relay stops when it finds no row to send.
+
+    `is_active` is whether this relay is the one that moves the rows. `last_error` is the failure that it is
+    waiting out, or None.
+    """
+
+    def __init__(self, client: Client, url: str, *, once: bool = False) -> None:
+        if not isinstance(client, Client):
+            raise InvalidRequest(f"a relay needs an asynchronous Client, not a {type(client).__name__}")
+        self.is_active = False
+        self.last_error: AllsourceError | None = None
+        self._client = client
+        self._once = flag("once", once)
+        self._database = database_of(url)
+        self._table = OutboxTable(self._database)
+        self._stop = asyncio.Event()
+        self._is_running = False
+        self._retry_s = _FIRST_RETRY_S
+        self._reported_at = 0.0
+
+    def stop(self) -> None:
+        """Finish the appends in flight and let `run` return, even if it has not started yet."""
+        self._stop.set()
+
+    async def run(self) -> None:
+        """Relay until `stop`. It waits out outages of the database and the cluster, and is safe to cancel.
+
+        Raises `StorageFault` if the database rejects the login or has no outbox, and `ConnectionRefused` or
+        `AccessDenied` if the cluster rejects the relay itself.
+        """
+        if self._is_running:
+            raise InvalidRequest("this relay is already running")
+        self._is_running = True
+        try:
+            while not self._stop.is_set():
+                try:
+                    await self._lead_or_stand_by()
+                except _PERMANENT:
+                    raise
+                except AllsourceError as error:
+                    self._report(error)
+                    await self._pause(self._retry_s)
+                    self._retry_s = min(2 * self._retry_s, _LAST_RETRY_S)
+        finally:
+            self._is_running = False
+            await self._database.close()
+
+    async def _lead_or_stand_by(self) -> None:
+        outbox = await self._table.lease(LEASE_S)
+        if outbox is None:
+            self._recovered()
+            if self._once and not await self._table.page():
+                self.stop()
+            await self._pause(_STANDBY_S)
+            return
+        renewing = asyncio.create_task(self._renew(outbox))
+        try:
+            await self._lead(Term(self._client, self._table, outbox), renewing)
+        finally:
+            self.is_active = False
+            renewing.cancel()
+            await asyncio.gather(renewing, return_exceptions=True)
+            with suppress(AllsourceError, TimeoutError):  # the lease then expires
+                async with asyncio.timeout(LEASE_S):
+                    await self._table.end_lease()
+
+    async def _lead(self, term: Term, renewing: asyncio.Task[None]) -> None:
+        def must_end() -> bool:
+            return self._stop.is_set() or renewing.done()
+
+        await term.begin()
+        if self.last_error is None:
+            LOG.info("this relay is active")
+        self.is_active = True
+        poll_s = _BUSY_POLL_S
+        while not must_end():
+            found = await term.relay_page(must_end)
+            self._recovered()
+            if found:
+                poll_s = _BUSY_POLL_S
+            elif self._once:
+                self.stop()
+            else:
+                await asyncio.sleep(poll_s)
+                poll_s = min(1.2 * poll_s, _IDLE_POLL_S)
+        if renewing.done():
+            renewing.result()
+
+    async def _renew(self, outbox: str) -> None:
+        """Return when the lease is lost."""
+        while True:
+            await asyncio.sleep(LEASE_S / 4)
+            if await self._table.lease(LEASE_S) != outbox:
+                LOG.info("another relay has taken over")
+                return
+
+    def _report(self, error: AllsourceError) -> None:
+        if isinstance(error, MarkRefused):
+            error = Unavailable(
+                "another relay has fenced this one; if that repeats, it serves a copy of the database"
+            )
+        if self.last_error is None or time.monotonic() - self._reported_at >= _REMINDER_S:
+            self._reported_at = time.monotonic()
+            LOG.warning("the relay is interrupted, and keeps trying: %s [%s]", error.message, error.code)
+        self.last_error = error
+
+    def _recovered(self) -> None:
+        if self.last_error is not None:
+            LOG.info("the relay continues")
+        self.last_error, self._retry_s = None, _FIRST_RETRY_S
+
+    async def _pause(self, seconds: float) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._stop.wait(), seconds)

@@ -1,0 +1,105 @@
+"""The relay's statements on the outbox's tables. They are the same for PostgreSQL and SQLite."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterable
+
+from allsource.outbox.databases import Database, Statement
+from allsource.outbox.rows import Row, Transaction
+from allsource.outbox.schema import HELD, READY, WAITING
+from allsource.storage.model.errors import AllsourceError
+
+PAGE_ROWS = 256
+PAGE_BYTES = 16 << 20
+
+LOCK: Statement = ("UPDATE allsource_outbox_relay SET id = id", ())
+"""Begins each transaction that changes `state`. Otherwise a row could start to wait for one that an
+operator is just releasing."""
+
+_HAS_HELD = f"EXISTS (SELECT 1 FROM allsource_outbox WHERE stream = own.stream AND state = {HELD})"
+RELEASE: Statement = (
+    f"UPDATE allsource_outbox AS own SET state = {READY} WHERE state = {WAITING} AND NOT {_HAS_HELD}",
+    (),
+)
+_PAGE = f"""SELECT own.id, stream, format, content, receipt, forced, {_HAS_HELD}, snapshot FROM (
+    SELECT id, sum(size) OVER (ORDER BY id) - size AS earlier FROM (
+        SELECT id, length(content) AS size FROM allsource_outbox WHERE state = {READY}
+        ORDER BY id LIMIT {PAGE_ROWS}
+    ) AS ready
+) AS page JOIN allsource_outbox AS own ON own.id = page.id WHERE earlier < {PAGE_BYTES} ORDER BY own.id"""
+
+
+class OutboxTable:
+    """The outbox as one relay uses it."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        self._holder = secrets.token_hex(8)
+
+    async def lease(self, lease_s: float) -> str | None:
+        """Take or renew the lease, and return the outbox's identity. None if another relay has it."""
+        now, lease_ms = self._database.now_ms, int(lease_s * 1000)
+        create = "INSERT INTO allsource_outbox_relay VALUES (1, ?, '', 0) ON CONFLICT DO NOTHING"
+        take = (  # a lease that ends too late means that the clock has stepped back
+            f"UPDATE allsource_outbox_relay SET holder = ?, expires_ms = {now} + {lease_ms}"
+            f" WHERE holder = ? OR expires_ms NOT BETWEEN {now} AND {now} + {2 * lease_ms}"
+        )
+        found = await self._database.run(
+            (create, [secrets.token_hex(8)]),
+            (take, [self._holder, self._holder]),
+            ("SELECT outbox FROM allsource_outbox_relay WHERE holder = ?", [self._holder]),
+        )
+        return found[0][0] if found else None
+
+    async def end_lease(self) -> None:
+        """Let another relay take over at once."""
+        end = "UPDATE allsource_outbox_relay SET expires_ms = 0 WHERE holder = ?"
+        await self._database.run((end, [self._holder]))
+
+    async def recover(self, receipts: Iterable[int]) -> int:
+        """Delete the rows that an earlier term has stored, and return the number of held rows."""
+        found = await self._database.run(
+            LOCK,
+            (f"DELETE FROM allsource_outbox WHERE receipt IN ({listed(receipts)})", ()),
+            RELEASE,
+            (f"SELECT count(*) FROM allsource_outbox WHERE state = {HELD}", ()),
+        )
+        return int(found[0][0])
+
+    async def page(self) -> list[Row]:
+        """The oldest ready rows. There is no cursor, so a row that commits late is in a later page."""
+        return [
+            Row._make((*row[:7], Transaction.of(row[7]))) for row in await self._database.run((_PAGE, ()))
+        ]
+
+    async def delete(self, rows: list[Row]) -> None:
+        """Delete stored rows."""
+        await self._database.run((f"DELETE FROM allsource_outbox WHERE {_among(rows)}", ()))
+
+    async def hold(self, row: Row, error: AllsourceError) -> None:
+        """Record that the store has rejected a row."""
+        hold = (
+            f"UPDATE allsource_outbox SET state = {HELD}, error_code = ?, error = ? WHERE {_among([row])}"
+        )
+        await self._database.run(LOCK, (hold, [error.code, error.message]))
+
+    async def set_waiting(self, streams: Iterable[str]) -> None:
+        """Take the rows of these streams out of the pages, if a row of the stream is still held."""
+        wait = (
+            f"UPDATE allsource_outbox AS own SET state = {WAITING}"
+            f" WHERE stream = ? AND state = {READY} AND {_HAS_HELD}"
+        )
+        await self._database.run(LOCK, *[(wait, [stream]) for stream in streams])
+
+
+def listed(numbers: Iterable[int]) -> str:
+    """Numbers for SQL's `IN`, which needs at least one."""
+    return ", ".join([f"{number:d}" for number in numbers]) or "NULL"
+
+
+def _among(rows: list[Row]) -> str:
+    """After a restore or a failover of the database, another row may have the same id."""
+    return (
+        f"id IN ({listed(row.id for row in rows)}) AND receipt IN ({listed(row.receipt for row in rows)})"
+    )

@@ -1,0 +1,117 @@
+"""`Outbox`: the application's side, which validates an append and writes it as a row."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Iterable
+from typing import Any
+
+from allsource.cluster.protocol.handshake_frames import WireLimits
+from allsource.outbox import rows, schema
+from allsource.outbox.connections import execute, execute_async
+from allsource.storage.model.answers import StreamAppend
+from allsource.storage.model.append import AppendRequest, check_append, partition_of_append
+from allsource.storage.model.arguments import whole_number
+from allsource.storage.model.errors import Rejected
+from allsource.storage.model.events import Events
+from allsource.storage.model.expected import Expectation
+from allsource.storage.model.queries import append_request
+from allsource.storage.model.timer_changes import asked_in
+from allsource.storage.model.timer_records import StreamTimers
+from allsource.storage.model.timers import Timer
+
+_DEFAULTS = WireLimits()
+
+
+class Outbox:
+    """Appends events as part of a transaction in PostgreSQL or SQLite. A `Relay` stores them after the
+    commit. An outbox holds no connection, and threads can share it.
+
+    The arguments are the cluster's `limits` of the same names. Pass those that you have changed, so that an
+    append that is too large fails in its transaction and not in the relay.
+    """
+
+    def __init__(
+        self,
+        *,
+        event_bytes_max: int = _DEFAULTS.event_bytes_max,
+        append_bytes_max: int = _DEFAULTS.append_bytes_max,
+        append_events_max: int = _DEFAULTS.append_events_max,
+    ) -> None:
+        self._limits = WireLimits(
+            event_bytes_max=whole_number("event_bytes_max", event_bytes_max),
+            append_bytes_max=whole_number("append_bytes_max", append_bytes_max),
+            append_events_max=whole_number("append_events_max", append_events_max),
+        )
+
+    def create(self, connection: Any) -> None:
+        """Create the tables `allsource_outbox` and `allsource_outbox_relay`, unless they exist. The caller
+        commits."""
+        execute(connection, schema.CREATE.__getitem__)
+
+    def append(
+        self,
+        connection: Any,
+        stream: str,
+        events: Events,
+        expected_version: Expectation = "any",
+        *,
+        labels: Iterable[str] = (),
+        timers: Iterable[Timer] = (),
+        cancel_timers: Iterable[str] = (),
+    ) -> None:
+        """Write an append in the connection's transaction, without a call to the cluster. The caller
+        commits, unless the connection is in autocommit mode.
+
+        `connection` is from psycopg or sqlite3, or is a `Connection` or `Session` of SQLAlchemy. The other
+        arguments are those of `Client.append`. An invalid append raises `InvalidRequest` or `TooLarge`, and
+        writes nothing. The store checks `expected_version` only after the commit: a mismatch holds the row.
+        """
+        append = StreamAppend(
+            stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers
+        )
+        execute(connection, _insert, self._values(append))
+
+    async def create_async(self, connection: Any) -> None:
+        """`create` for the connections of `append_async`."""
+        await execute_async(connection, schema.CREATE.__getitem__)
+
+    async def append_async(
+        self,
+        connection: Any,
+        stream: str,
+        events: Events,
+        expected_version: Expectation = "any",
+        *,
+        labels: Iterable[str] = (),
+        timers: Iterable[Timer] = (),
+        cancel_timers: Iterable[str] = (),
+    ) -> None:
+        """`append` for a connection of asyncpg, an `AsyncConnection` of psycopg, or an `AsyncConnection` or
+        `AsyncSession` of SQLAlchemy."""
+        append = StreamAppend(
+            stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers
+        )
+        await execute_async(connection, _insert, self._values(append))
+
+    def _values(self, append: StreamAppend) -> tuple[object, ...]:
+        request = append_request("events", [append], compress=True)
+        partition_of_append(request, 1)
+        check_append(request, self._limits)
+        if request.timers:
+            _check_timers_fit(request, append.stream)
+        receipt = 1 + secrets.randbits(62)  # a mark that was never set has position 0
+        return append.stream, rows.FORMAT, rows.encoded(request), receipt, time.time_ns() // 1000
+
+
+def _check_timers_fit(request: AppendRequest, stream: str) -> None:
+    """Raise the error that the append would get in a stream without other timers."""
+    undated = asked_in(request)[stream].applied(StreamTimers(stream))
+    outcome = undated if isinstance(undated, Rejected) else undated.at(time.time_ns() // 1000)
+    if isinstance(outcome, Rejected):
+        raise outcome
+
+
+def _insert(dialect: schema.Dialect) -> list[str]:
+    return [schema.INSERT[dialect]]

@@ -1,0 +1,49 @@
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from allsource.client import Client
+from allsource.testing.node import MemoryNode
+from tests.outbox.shop import Shop
+from tests.storage.postgres_server import PostgresServer
+
+_NUMBERS = count()
+
+
+@pytest.fixture(scope="session")
+def server() -> Iterator[PostgresServer]:
+    with PostgresServer() as started:
+        yield started
+
+
+@pytest.fixture
+def postgres(server: PostgresServer) -> Shop:
+    schema = f"shop_{next(_NUMBERS)}"
+    server.psql(f"CREATE SCHEMA {schema}")
+    return Shop(f"{server.dsn}&options=-csearch_path%3D{schema}")
+
+
+@pytest.fixture
+def sqlite(tmp_path: Path) -> Shop:
+    return Shop(f"sqlite:///{tmp_path}/shop.db")
+
+
+@pytest.fixture(params=["postgres", "sqlite"])
+def shop(request: pytest.FixtureRequest) -> Shop:
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture
+def node() -> Iterator[MemoryNode]:
+    with MemoryNode(partitions=4) as started:
+        yield started
+
+
+@pytest.fixture
+async def client(node: MemoryNode) -> AsyncIterator[Client]:
+    async with node.client(timeout_s=60) as opened:
+        yield opened
