@@ -65,7 +65,8 @@ PAGES = {
         "Import these names from `allsource`. The guides explain "
         "[subscriptions](../../guides/subscriptions.md) and "
         "[consumer groups](../../guides/consumer-groups.md).",
-        """Subscription Batch Notice Consumer Context Backoff SqliteTable PostgresTable ConsumerGroup
+        """Subscription Batch Notice Consumer Context Backoff SqliteTable PostgresTable
+        PsycopgTable SqlAlchemyTable ConsumerGroup
         GroupState GroupPartition GroupFailure GroupRetry GroupFilter ParkedEvent""",
     ),
     "repository": Page(
@@ -101,7 +102,7 @@ PAGES = {
     ),
 }
 
-_TABLE = "claim position begin lineage set_lineage rows put_row"
+_TABLE = "claim position begin lineage set_lineage rows put_row probe generation rebuild"
 INTERNAL = {
     "Batch": "passing_over",
     "Codec": "__init__",
@@ -112,6 +113,8 @@ INTERNAL = {
     "EventStreamRepository": "__init__",
     "GroupFilter": "covers matches_type",
     "PostgresTable": _TABLE,
+    "PsycopgTable": _TABLE,
+    "SqlAlchemyTable": _TABLE,
     "SqliteTable": _TABLE,
     "StoredBatch": "__init__",
     "StreamInfo": "beginning_at",

@@ -63,6 +63,7 @@ MAY_IMPORT = {
         *("allsource.client.consuming", "allsource.client.errors", "allsource.client.unpacking"),
     ),
     "allsource.cli": ("allsource",),
+    "allsource.django": ("allsource.django", "allsource.client", "allsource.storage.model"),
     "allsource.eventsourcing": ("allsource.eventsourcing", "allsource.client", "allsource.storage"),
     "allsource.client": (
         "allsource.client",

@@ -8,15 +8,18 @@ import inspect
 import re
 import sqlite3
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
+import sqlalchemy
 
 import allsource.client
 from allsource.client import Client, NewEvent
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page, replaced
+from tests.waiting import until
 
 
 @pytest.fixture
@@ -195,6 +198,20 @@ async def test_consumer_groups(names: dict[str, Any], tmp_path: Path) -> None:
         assert db.execute("select paid from totals").fetchall() == [(42,)]
     finally:
         db.close()
+
+
+async def test_a_blocking_read_model(names: dict[str, Any], tmp_path: Path) -> None:
+    await names["client"].append("order-1", [NewEvent.json("OrderPaid", {"amount": 21}) for _ in range(2)])
+    path = tmp_path / "totals.db"
+    with names["node"].blocking_client() as client, closing(sqlite3.connect(path, timeout=60)) as db:
+        db.execute("create table totals as select 0 as paid")
+        names.update(client=client, sqlalchemy=sqlalchemy)
+        await run(replaced(snippets("read-models")[2], {"totals.db": str(path)}), names)
+        running = asyncio.create_task(asyncio.to_thread(names["total"].run))
+        await until(lambda: running.done() or db.execute("select paid from totals").fetchall() == [(42,)])
+        names["total"].stop()
+        await running
+    names["engine"].dispose()
 
 
 async def test_labels(names: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:

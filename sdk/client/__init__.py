@@ -27,6 +27,7 @@ or timer of its own; in return, deadlines are accurate to 20 ms.
 from allsource.client.arguments import tls_context
 from allsource.client.blocking import BlockingClient
 from allsource.client.client import Client
+from allsource.client.consuming.blocking_tables import PsycopgTable, SqlAlchemyTable
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import ConsumerGroup, GroupPartition, GroupState, ParkedEvent
 from allsource.client.consuming.options import Backoff, Context
@@ -135,10 +136,12 @@ __all__ = [
     "PartitionStats",
     "PendingTimer",
     "PostgresTable",
+    "PsycopgTable",
     "QueueFull",
     "Rejected",
     "RetentionPolicy",
     "ShuttingDown",
+    "SqlAlchemyTable",
     "SqliteTable",
     "StoredBatch",
     "StreamAppend",

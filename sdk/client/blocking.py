@@ -11,17 +11,16 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Iterable, Iterator
-from contextvars import ContextVar
 from functools import partial, wraps
-from queue import Empty, SimpleQueue
-from threading import Semaphore, Thread
 from types import TracebackType
 from typing import Any, Generic, TypeVar
 
 from allsource.client import arguments
 from allsource.client.client import Client
+from allsource.client.consuming.blocking_tables import TableThreads
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import ConsumerGroup
+from allsource.client.consuming.threads import START_GREENLET
 from allsource.cluster.protocol.requests import AppendResult
 from allsource.config import compat
 from allsource.storage.concurrency.forwarding import (
@@ -34,7 +33,7 @@ from allsource.storage.concurrency.forwarding import (
     wrapping,
 )
 from allsource.storage.concurrency.loop_thread import LoopThread
-from allsource.storage.concurrency.threads import Starter, greenlet_starter, in_own_thread
+from allsource.storage.concurrency.threads import greenlet_starter
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import InvalidRequest, Unavailable
 from allsource.storage.model.events import Event, Events
@@ -42,20 +41,14 @@ from allsource.storage.model.expected import Expectation
 from allsource.storage.model.labels import Condition
 from allsource.storage.model.subscriptions import Delivery
 from allsource.storage.model.timers import Timer
-from allsource.storage.subscriptions.subscription import Batch, Subscription
+from allsource.storage.subscriptions.subscription import Batch, OnDeleted, Subscription
 
 _STALL_S_MIN = 3.0
 """A busy loop may run no callback for a moment, so a shorter timeout does not make it count as blocked."""
-IDLE_S = 10.0
-"""An idle handler thread exits after this time."""
 
 _NOT_HANDED_ON = (SystemExit, KeyboardInterrupt, StopIteration)
 """If a handler raised these, they would stop the event loop or be lost."""
 _H = TypeVar("_H", bound=Callable[..., Any])
-
-_start_greenlet: ContextVar[Starter | None] = ContextVar("start_greenlet", default=None)
-"""Under gevent, handlers are greenlets in the thread that runs the consumer, because the application's
-connections belong to that thread."""
 
 
 class BlockingSubscription:
@@ -122,33 +115,7 @@ class BlockingSubscription:
             raise
 
 
-class _Threads:
-    """A pool with one thread for each running handler. The loop's default executor is too small, is needed
-    for DNS lookups, and accepts no work after the main thread has exited."""
-
-    def __init__(self) -> None:
-        self._calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
-        self._idle = Semaphore(0)
-
-    def run(self, call: Callable[[], object]) -> None:
-        if not self._idle.acquire(blocking=False):
-            Thread(target=self._work, name="consumer", daemon=True).start()
-        self._calls.put(call)
-
-    def _work(self) -> None:
-        while True:
-            try:
-                call = self._calls.get(timeout=IDLE_S)
-            except Empty:
-                if self._idle.acquire(blocking=False):
-                    return
-                continue  # a call is being handed to an idle thread
-            call()
-            del call
-            self._idle.release()
-
-
-def _in_a_thread(handler: Callable[..., Any]) -> Callable[..., Any]:
+def _in_a_thread(handler: Callable[..., Any], threads: TableThreads) -> Callable[..., Any]:
     """Wrap a plain function as a coroutine function. Raises `InvalidRequest` for an `async def`."""
     if is_async(handler):
         raise InvalidRequest(
@@ -156,8 +123,6 @@ def _in_a_thread(handler: Callable[..., Any]) -> Callable[..., Any]:
             " the handler a "
             "plain function, or use `Client`"
         )
-
-    threads = _Threads()
 
     def call(*arguments: Any) -> None:
         try:
@@ -167,7 +132,7 @@ def _in_a_thread(handler: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(handler)
     async def handle(*arguments: Any) -> None:
-        await in_own_thread(partial(call, *arguments), _start_greenlet.get() or threads.run)
+        await threads.call_handler(partial(call, *arguments))
 
     return handle
 
@@ -175,7 +140,10 @@ def _in_a_thread(handler: Callable[..., Any]) -> Callable[..., Any]:
 class BlockingConsumer(Generic[_H]):
     """`Consumer` without `await`. Handlers of several partitions run in several threads at a time."""
 
-    def __init__(self, thread: LoopThread, consumer: Consumer[Any], handler: _H) -> None:
+    def __init__(
+        self, thread: LoopThread, consumer: Consumer[Any], handler: _H, threads: TableThreads | None = None
+    ) -> None:
+        self._threads = threads or TableThreads(None)
         self.handler = handler
         self._thread = thread
         self._consumer = consumer
@@ -195,7 +163,7 @@ class BlockingConsumer(Generic[_H]):
         starter = greenlet_starter()
 
         async def start() -> asyncio.Task[None]:
-            _start_greenlet.set(starter)
+            START_GREENLET.set(starter)
             return asyncio.create_task(self._consumer.run())
 
         async def end() -> None:
@@ -208,6 +176,22 @@ class BlockingConsumer(Generic[_H]):
             self.stop()
             self._thread.wait(end())
             raise
+        finally:
+            if running.done():
+                self._threads.close()
+
+    def rebuild(self, clear: Callable[[Any], Any], *, on_deleted: OnDeleted = "raise") -> None:
+        """See `Consumer.rebuild`. `clear` is a plain function, and runs in another thread."""
+        starter = greenlet_starter()
+
+        async def rebuild() -> None:
+            START_GREENLET.set(starter)
+            await self._consumer.rebuild(clear, on_deleted=on_deleted)
+
+        try:
+            self._thread.wait(rebuild())
+        finally:
+            self._threads.close()
 
     def stop(self) -> None:
         """Finish the events in progress, and let `run` return."""
@@ -370,10 +354,10 @@ class BlockingClient(Blocking):
     @parameters_of(Client.consumer)
     def consumer(self, *arguments: Any, **options: Any) -> Callable[[_H], BlockingConsumer[_H]]:
         """See `Client.consumer`. The handler is a plain function that runs in threads, for several
-        partitions at once. A `table` requires the asynchronous client."""
-        if options.get("table") is not None:
-            raise InvalidRequest(
-                "a table cannot be shared by handlers in threads: use `Client` for this consumer"
-            )
-        make = self._target.consumer(*arguments, **options)
-        return lambda handler: BlockingConsumer(self._thread, make(_in_a_thread(handler)), handler)
+        partitions at once. A `table` is a `SqliteTable`, `PsycopgTable`, `SqlAlchemyTable` or
+        `DjangoTable`, or an object with plain methods."""
+        threads = TableThreads(options.get("table"))
+        make = self._target.consumer(*arguments, **{**options, "table": threads.table})
+        return lambda handler: BlockingConsumer(
+            self._thread, make(_in_a_thread(handler, threads)), handler, threads
+        )

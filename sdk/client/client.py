@@ -906,7 +906,7 @@ class Client:
         - `retry`: how a failing handler is retried.
         - `poison`: what happens after the last attempt. `"stop"` raises `HandlerFailed`, and `"park"` parks
           the event and the later events of its stream.
-        - `table`: a `SqliteTable` or `PostgresTable`, for exactly-once effects in your database.
+        - `table`: a table such as `SqliteTable`, for exactly-once effects in your database.
         - `prefetch_bytes`: the memory for events that this member has fetched and not handled.
         - `ordered`: one member handles all partitions, every cause before its effects, and the others stand
           by. A batch then has events of several partitions.

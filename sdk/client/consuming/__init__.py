@@ -16,6 +16,8 @@ isolation         runs one handler call alone in the process, to find the event 
 failures          records why a member stopped; log has its logger
 retry_reports     records the retry that a partition is in
 tables            store the group's position in the user's database; table_parking adds dead letters to it
+blocking_tables   tables for libraries without `await`; threads runs them and blocking handlers
+outages           waits out an outage of a table's database
 rebuild           empties a projection and its table's positions together
 group             inspects and changes a group from outside
 options, store, retry

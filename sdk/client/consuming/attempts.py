@@ -18,10 +18,12 @@ from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import BatchContext, Context, Handle, Options, ReplayContext
+from allsource.client.consuming.outages import Allowance
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, Parking
 from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.consuming.retry_reports import Report, RetryReports
 from allsource.client.consuming.table_parking import TableParking
+from allsource.client.consuming.tables import RetryingTable
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.model.errors import EventsDeleted
 from allsource.storage.model.events import Event
@@ -84,8 +86,10 @@ class Attempts:
         member_slots: asyncio.Semaphore,
         *,
         reports: RetryReports,
+        database: RetryingTable | None = None,
     ) -> None:
         self._reports = reports
+        self._database = database
         self._member_slots = member_slots
         self._options = options
         self._handle = handle
@@ -256,7 +260,7 @@ class Attempts:
         position = events[-1].position
         kind = ReplayContext if is_replay else Context
         is_alone = crashes is not None or (is_replay and position in self._parking.crashed)
-        attempt = 1
+        attempt, allowance = 1, Allowance()
         while True:
             context = kind(self._options.group, claim.partition, position, claim.generation, attempt)
             if parts:
@@ -278,6 +282,12 @@ class Attempts:
                     self._isolation.release(call)
             if error is None:
                 return None
+            if self._database is not None and await self._database.excuses(
+                error, context, allowance, report
+            ):
+                if await self._database.has_committed(context):
+                    return None
+                continue
             LOG.get().warning(
                 "group %s: attempt %d at event %d of partition %d failed: %r",
                 self._options.group,

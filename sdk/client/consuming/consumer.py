@@ -231,8 +231,8 @@ class Consumer(Generic[_H]):
     async def rebuild(self, clear: Callable[[Any], Any], *, on_deleted: OnDeleted = "raise") -> None:
         """Empty a projection with a table, so that the group handles all events again from the beginning.
 
-        `clear(connection)` deletes the application's rows, and must not commit. It is a plain function for
-        a `SqliteTable`, and an `async def` for a `PostgresTable`. The same transaction resets the group's
+        `clear(connection)` deletes the application's rows, and must not commit. It is an `async def` for a
+        `PostgresTable`, and a plain function for the other tables. The same transaction resets the group's
         positions and fences its members. Then the parked events are forgotten, and the group resumes. The
         call does not wait for the replay, which the running members do, or else the next `run`.
 

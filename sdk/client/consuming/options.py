@@ -47,6 +47,16 @@ class Context(NamedTuple):
     attempt: int
     """Counted from 1."""
 
+    @property
+    def row(self) -> str:
+        """The name of the row that a table's `advance` moves: the group's, or another for a replay."""
+        return replay_row(self.group) if isinstance(self, ReplayContext) else self.group
+
+
+def replay_row(group: str) -> str:
+    """The `name` of the rows that record a group's replays. No group has a slash in its name."""
+    return f"{group}/replay"
+
 
 class ReplayContext(Context):
     """The context of a parked event that is replayed."""
@@ -138,7 +148,7 @@ class Options(NamedTuple):
             )
         if self.table is not None and self.poison == "park" and not isinstance(self.table, ParkingTable):
             raise InvalidRequest(
-                'this table cannot record replays: use a SqliteTable or a PostgresTable, or poison="stop"'
+                'this table cannot record replays: give it the method `position`, or use poison="stop"'
             )
         return self
 

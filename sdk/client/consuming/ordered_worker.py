@@ -24,7 +24,7 @@ from allsource.client.consuming.options import Context, Handle, Options
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.retry import RetryAbandoned, persist, unless_given_up
 from allsource.client.consuming.store import Access, ConsumerStore
-from allsource.client.consuming.tables import PostgresTable, SqliteTable
+from allsource.client.consuming.tables import SqlTable
 from allsource.client.errors import PartitionLost
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, EventsDeleted, MarkRefused
@@ -199,7 +199,7 @@ class OrderedWorker:
 
     def _can_share_a_call(self, partitions: dict[int, int]) -> bool:
         """An application's own class of table advances only one partition for each call."""
-        return isinstance(self._options.table, SqliteTable | PostgresTable | None) and all(
+        return isinstance(self._options.table, SqlTable | None) and all(
             self._partitions[number].is_plain for number in partitions
         )
 

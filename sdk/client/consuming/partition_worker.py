@@ -245,6 +245,7 @@ class PartitionWorker:
             self._given_up,
             self._member_slots,
             reports=self._reports,
+            database=self._table,
         )
         self._update_unchecked()
         self.progress = HandledPositions(self._claim.position)

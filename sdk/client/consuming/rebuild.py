@@ -13,10 +13,11 @@ from collections.abc import Callable
 from contextlib import aclosing, suppress
 from typing import Any
 
+from allsource.client.consuming.blocking_tables import OwnTable
 from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Options
 from allsource.client.consuming.store import Access
-from allsource.client.consuming.tables import PostgresTable, SqliteTable
+from allsource.client.consuming.tables import PostgresTable, SqlTable
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import EventsDeleted, InvalidRequest, NotFound
 from allsource.storage.model.groups import mark_of_group
@@ -60,15 +61,17 @@ async def rebuild(
     await group.resume()
 
 
-def _checked_table(options: Options, clear: object) -> SqliteTable | PostgresTable:
+def _checked_table(options: Options, clear: object) -> Any:
     table = options.table
-    if not isinstance(table, SqliteTable | PostgresTable):
+    if not (hasattr(table, "rebuild") and hasattr(table, "generation")):
         raise InvalidRequest(
-            f"group {options.group!r} has no SqliteTable or PostgresTable, which a rebuild needs. Stop its"
-            " consumers, delete their effects, and reset the group"
+            f"group {options.group!r} has no table with the methods `rebuild` and `generation`, such as a"
+            " SqliteTable or PostgresTable. Stop its consumers, delete their effects, and reset the group"
         )
-    if not callable(clear) or is_async(clear) != isinstance(table, PostgresTable):
-        kind = "an `async def`" if isinstance(table, PostgresTable) else "a plain function"
+    is_awaited = isinstance(table, PostgresTable)
+    is_known = isinstance(table, SqlTable | OwnTable)  # another class decides how it calls `clear`
+    if not callable(clear) or (is_known and is_async(clear) != is_awaited):
+        kind = "an `async def`" if is_awaited else "a plain function"
         raise InvalidRequest(f"clear must be {kind} that takes the connection, not {describe_value(clear)}")
     return table
 

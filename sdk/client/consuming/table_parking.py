@@ -17,8 +17,9 @@ from __future__ import annotations
 
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.log import LOG
+from allsource.client.consuming.options import replay_row
 from allsource.client.consuming.parking import Parking
-from allsource.client.consuming.tables import RetryingTable, replay_row
+from allsource.client.consuming.tables import RetryingTable
 from allsource.storage.model.events import Event
 
 _OWED, _REPLAYED, _VOID = 1, 0, -1

@@ -23,10 +23,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
+import threading
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, runtime_checkable
+from weakref import WeakValueDictionary
 
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import (
@@ -34,12 +38,15 @@ from allsource.client.consuming.options import (
     BatchContext,
     Context,
     ParkingTable,
-    ReplayContext,
     Table,
+    replay_row,
 )
+from allsource.client.consuming.outages import Allowance, Outages, sqlstate_of
 from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.consuming.retry_reports import Report, RetryReports
+from allsource.client.consuming.threads import Threads
 from allsource.client.errors import HandlerFailed, PartitionLost
+from allsource.storage.concurrency.threads import start_thread
 from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest, StorageFault
 from allsource.storage.model.history import Lineage, common_end, founding_of, lineage_of, pairs_of
 
@@ -62,21 +69,16 @@ _UNKNOWN = -1
 """The position of a claimed partition whose start is not known yet."""
 
 Run = Callable[..., Awaitable[Any]]
-"""Calls the named method of an asyncpg connection with a query and its arguments."""
+"""Runs a query with its arguments, and returns its first value."""
+Statement = tuple[Any, ...]
+"""SQL with the placeholders `$1`, `$2` and so on, followed by its arguments."""
 
 _EXISTS_NOW = ("23505", "42P07", "42710")
 """The SQLSTATEs of a lost race: a duplicate key in the catalog, a duplicate table, a duplicate type."""
+_NO_FUNCTION = ("42883", "42501", "0A000")
+"""The SQLSTATEs of a server that is available, but lacks a function or denies its use."""
 _NOT_PERMITTED = ("42501", "3F000")
 """The SQLSTATEs of a missing privilege, and of a search path without a usable schema."""
-
-
-def replay_row(group: str) -> str:
-    """The `name` of the rows that record a group's replays. No group has a slash in its name."""
-    return f"{group}/replay"
-
-
-def _row_of(context: Context) -> str:
-    return replay_row(context.group) if isinstance(context, ReplayContext) else context.group
 
 
 def _parts_of(context: Context) -> Sequence[Context]:
@@ -110,9 +112,18 @@ class RowsTable(Protocol):
         ...
 
 
+class ProbedTable(Protocol):
+    """What a `Table` may offer in addition, so that a consumer waits out an outage (`outages`)."""
+
+    async def probe(self) -> object:
+        """Run a trivial query, and return a value that changes when the database restarts. Raises if the
+        database is unavailable, and `InvalidRequest` if waiting cannot help."""
+        ...
+
+
 class RetryingTable:
-    """Retries a table's calls with the handler's backoff. Raises `HandlerFailed` after the last attempt,
-    and `RetryAbandoned` if the partition is being released."""
+    """Retries a table's calls with the handler's backoff, and waits out outages of its database. Raises
+    `HandlerFailed` after the last attempt, and `RetryAbandoned` if the partition is being released."""
 
     def __init__(
         self, table: Table, retry: Backoff, given_up: asyncio.Event, lineage: Lineage, reports: RetryReports
@@ -123,11 +134,14 @@ class RetryingTable:
         self._reports = reports
         self._retry = retry
         self._given_up = given_up
+        self._outages = Outages(table, given_up)
 
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
         """See `Table`. Raises `HandlerFailed` if the position is among events that were lost."""
         table = self._table
         position = await self.fence(group, partition, generation)
+        with self._reports.retrying() as report:
+            await self._outages.look(f"group {group}, partition {partition}", report)
         if isinstance(table, LineageTable):
             await self._with_retries(
                 lambda: self._check_history(table, group, partition, generation, position), group, partition
@@ -183,6 +197,20 @@ class RetryingTable:
             lambda: self._table.begin(group, partition, generation, position), group, partition
         )
 
+    async def excuses(
+        self, error: BaseException, context: Context, allowance: Allowance, report: Report
+    ) -> bool:
+        """`Outages.excuses`, for the error of a handler."""
+        subject = f"group {context.group}, partition {context.partition}"
+        return await self._outages.excuses(error, allowance, subject, report)
+
+    async def has_committed(self, context: Context) -> bool:
+        """Whether a handler that has lost its connection is known to have committed. If the table cannot
+        tell, the `advance` of the next attempt does."""
+        if not isinstance(self._table, ParkingTable):
+            return False
+        return await self.position(context.row, context.partition) == context.position
+
     async def _with_retries(self, call: Callable[[], Awaitable[_T]], group: str, partition: int) -> _T:
         with self._reports.retrying() as report:
             return await self._repeat(call, group, partition, report)
@@ -190,7 +218,7 @@ class RetryingTable:
     async def _repeat(
         self, call: Callable[[], Awaitable[_T]], group: str, partition: int, report: Report
     ) -> _T:
-        attempt = 1
+        attempt, allowance = 1, Allowance()
         while True:
             try:
                 return await call()
@@ -200,6 +228,9 @@ class RetryingTable:
                 why = f"group {group!r}: the table failed in partition {partition}: {error!r}"
                 if self._given_up.is_set():
                     raise RetryAbandoned from error
+                subject = f"group {group}, partition {partition}"
+                if await self._outages.excuses(error, allowance, subject, report):
+                    continue
                 if attempt >= self._retry.attempts:
                     raise HandlerFailed(why, partition=partition) from error
                 LOG.get().warning("%s (attempt %d)", why, attempt)
@@ -233,234 +264,318 @@ class _Advances:
             )
 
 
-class SqliteTable:
-    """A table in SQLite, on the handlers' connection. Their transactions must not contain an `await`."""
+class Outcome(NamedTuple):
+    """The result of a statement."""
 
-    def __init__(self, connection: sqlite3.Connection) -> None:
-        self._connection = connection
+    changed: int
+    rows: Sequence[Sequence[Any]]
+
+
+def with_placeholders(statement: Statement, placeholder: str) -> tuple[str, list[Any]]:
+    """A statement's SQL and arguments, for a driver whose placeholders have no numbers."""
+    sql = statement[0]
+    return _NUMBERED.sub(placeholder, sql), [statement[int(number)] for number in _NUMBERED.findall(sql)]
+
+
+def commits_each(connection: Any) -> bool:
+    """Whether a connection of sqlite3 or psycopg would commit its next statement at once."""
+    is_automatic = getattr(connection, "autocommit", None) is True
+    if hasattr(connection, "in_transaction"):
+        return (is_automatic or connection.isolation_level is None) and not connection.in_transaction
+    return is_automatic and getattr(getattr(connection, "info", None), "transaction_status", 0) == 0
+
+
+class SqlTable(ABC):
+    """The statements and decisions of all tables. A subclass runs the statements with its library."""
+
+    def __init__(self) -> None:
         self._advances = _Advances()
-        with connection:
-            connection.execute(_CREATE)
+        self._is_sqlite = False
+
+    @abstractmethod
+    async def _transact(
+        self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
+    ) -> Outcome:
+        """Run the statements, and `then` with the connection, in one transaction. Returns the outcome of
+        the last statement."""
+
+    def _set_dialect(self, name: str) -> None:
+        if name not in ("postgresql", "sqlite"):
+            raise InvalidRequest(f"a table needs PostgreSQL or SQLite, and this database is {name}")
+        self._is_sqlite = name == "sqlite"
+
+    async def _prepare(self) -> None:  # noqa: B027
+        """Create the table, if that is left to its first use."""
+
+    async def _create(self) -> None:
+        if self._is_sqlite:
+            await self._execute(_CREATE)
+        else:
+            await create_in_postgres(self._value, TABLE, _CREATE)
+
+    async def _execute(self, *statement: Any) -> Outcome:
+        return await self._transact([statement])
+
+    async def _value(self, *statement: Any) -> Any:
+        rows = (await self._execute(*statement)).rows
+        return rows[0][0] if rows else None
+
+    async def probe(self) -> object:
+        """See `ProbedTable`."""
+        if self._is_sqlite:
+            return await self._value("SELECT 1")
+        try:
+            start, is_standby = (await self._execute(_PROBE)).rows[0]
+        except Exception as error:
+            if sqlstate_of(error) not in _NO_FUNCTION:
+                raise
+            return None
+        if is_standby:
+            raise ConnectionError("the server is a standby, which accepts no writes")
+        return start
 
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
         """See `Table`."""
-        with self._connection as connection:  # no upsert or RETURNING, which older SQLite versions lack
-            connection.execute(_SQLITE_ADD, (group, partition, _UNKNOWN, generation - 1))
-            if connection.execute(_SQLITE_FENCE, (generation, group, partition, generation)).rowcount != 1:
-                raise _claimed_since(group, partition, self._row(group, partition)["generation"])
-            return _position_of(self._row(group, partition)["position"])
+        await self._prepare()
+        row = group, partition
+        if self._is_sqlite:  # no upsert or RETURNING, which older versions lack
+            steps = [(_SQLITE_ADD, *row, _UNKNOWN, generation - 1), (_SQLITE_FENCE, *row, generation)]
+            is_fenced = (await self._transact(steps)).changed == 1
+            position = await self._value(_GET.format("position"), *row) if is_fenced else None
+        else:
+            position = await self._value(_CLAIM, *row, _UNKNOWN, generation)
+        if position is None:
+            raise _claimed_since(*row, await self._value(_GET.format("generation"), *row) or 0)
+        return _position_of(position)
 
     async def position(self, group: str, partition: int) -> int:
         """See `ParkingTable`."""
-        return int(self._row(group, partition).get("position") or 0)
+        return int(await self._value(_GET.format("position"), group, partition) or 0)
 
     async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
         """See `Table`."""
-        with self._connection as connection:
-            done = connection.execute(
-                _BEGIN.format("?", "?", "?", "?"), (position, group, partition, generation)
-            )
-            if done.rowcount != 1:
-                raise _claimed_since(group, partition)
+        if (await self._execute(_BEGIN, group, partition, generation, position)).changed != 1:
+            raise _claimed_since(group, partition)
 
     async def lineage(self, group: str, partition: int) -> str | None:
         """See `LineageTable`."""
-        stored: str | None = self._row(group, partition).get("lineage")
+        if not await self._has_lineage():
+            return None
+        stored: str | None = await self._value(_GET.format("lineage"), group, partition)
         return stored
 
     async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
         """See `LineageTable`."""
-        with self._connection as connection:
-            if "lineage" not in self._row(group, partition):
-                add_column_in_sqlite(connection, TABLE, _LINEAGE_COLUMN)
-            connection.execute(_SET_LINEAGE.format(*"????"), (lineage, group, partition, generation))
+        if not await self._has_lineage():
+            add = add_column_in_sqlite if self._is_sqlite else add_column_in_postgres
+            await add(self._value, TABLE, _LINEAGE_COLUMN)
+        await self._execute(_SET_LINEAGE, group, partition, generation, lineage)
+
+    async def _has_lineage(self) -> bool:
+        if self._is_sqlite:
+            columns = (await self._execute(f"PRAGMA table_info({TABLE})")).rows
+            return any(column[1] == "lineage" for column in columns)
+        return bool(await self._value(_HAS_LINEAGE))
 
     async def rows(self, prefix: str, partition: int) -> dict[str, int]:
         """See `RowsTable`."""
-        cursor = self._connection.execute(_ROWS.format(*"???"), (partition, len(prefix), prefix))
-        return {row[0]: row[1] for row in cursor}
+        return {row[0]: row[1] for row in (await self._execute(_ROWS, partition, len(prefix), prefix)).rows}
 
     async def put_row(self, group: str, partition: int, generation: int, name: str, position: int) -> None:
         """See `RowsTable`."""
-        with self._connection as connection:
-            if (
-                connection.execute(_SQLITE_PUT, (name, position, group, partition, generation)).rowcount
-                != 1
-            ):
-                raise _claimed_since(group, partition)
-
-    def _row(self, group: str, partition: int) -> dict[str, Any]:
-        values = self._connection.execute(_ROW.format("?", "?"), (group, partition))
-        rows = values.fetchall()
-        return {name: rows[0][at] if rows else None for at, (name, *_) in enumerate(values.description)}
-
-    def advance(self, context: Context) -> None:
-        """Record the event as handled. Call it once, in the transaction of the event's effects. Raises
-        `PartitionLost` if the event was already handled, or if another member has claimed the partition."""
-        connection = self._connection
-        commits_each = connection.isolation_level is None or getattr(connection, "autocommit", None) is True
-        if commits_each and not connection.in_transaction:
-            raise _outside(context)
-        for part in _parts_of(context):
-            done = connection.execute(
-                _ADVANCE.format("?", "?", "?", "?", "?"),
-                (part.position, _row_of(part), part.partition, part.generation, part.position),
-            )
-            self._advances.check(part, is_done=done.rowcount == 1)
+        put = _SQLITE_PUT if self._is_sqlite else _PUT
+        if (await self._execute(put, group, partition, generation, name, position)).changed != 1:
+            raise _claimed_since(group, partition)
 
     async def generation(self, group: str) -> int:
         """The highest generation of the group's rows; 0 if it has none."""
-        return int(self._connection.execute(_GENERATION.format("?"), (group,)).fetchone()[0])
+        await self._prepare()
+        return int(await self._value(_GENERATION, group))
 
     async def rebuild(
         self, group: str, partitions: int, generation: int, clear: Callable[[Any], Any]
     ) -> None:
-        """The transaction of `Consumer.rebuild`."""
-        with self._connection as connection:
-            if not connection.in_transaction:
-                connection.execute("BEGIN IMMEDIATE")
-            rows = [(group, partition, 0, generation) for partition in range(partitions)]
-            connection.executemany(_SQLITE_ADD, rows)
-            connection.execute(_REWIND.format("?1", "?2"), (group, generation))
-            clear(connection)
+        """The transaction of `Consumer.rebuild`. A handler that has advanced commits before `clear`
+        runs."""
+        lock: list[Statement] = [(_READ_COMMITTED,), (_LOCK_ALL, group, generation, partitions)]
+        if self._is_sqlite:
+            lock = [(_SQLITE_ADD, group, partition, 0, generation) for partition in range(partitions)]
+        rewind = _REWIND, group, generation, replay_row(group), len(group) + 1, f"{group}/"
+        await self._transact([*lock, rewind], clear)
+
+    def _advancing(self, context: Context, *, in_transaction: bool) -> list[tuple[Context, Statement]]:
+        """The statements of `advance`, each with the context whose row it must change."""
+        if not in_transaction:
+            raise _outside(context)
+        return [
+            (part, (_ADVANCE, part.row, part.partition, part.generation, part.position))
+            for part in _parts_of(context)
+        ]
+
+    def _advance(
+        self, context: Context, send: Callable[[Statement], Outcome], *, in_transaction: bool
+    ) -> None:
+        for part, statement in self._advancing(context, in_transaction=in_transaction):
+            self._advances.check(part, is_done=send(statement).changed == 1)
 
 
-class PostgresTable:
+class SqliteTable(SqlTable):
+    """A table in SQLite, on the handlers' connection. Their transactions must not contain an `await`.
+
+    For a `BlockingClient`, open the connection with `check_same_thread=False`. The handlers that share it
+    then run one at a time.
+    """
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        super().__init__()
+        self._is_sqlite = True
+        self._connection = connection
+        self._lock = _SQLITE_LOCKS.setdefault(id(connection), threading.RLock())
+        self._threads: Threads | None = None
+        with self._lock, connection:
+            connection.execute(_CREATE)
+
+    def advance(self, context: Context) -> None:
+        """Record the event as handled. Call it once, in the transaction of the event's effects. Raises
+        `PartitionLost` if the event was already handled, or if another member has claimed the partition."""
+        self._advance(context, self._send, in_transaction=not commits_each(self._connection))
+
+    async def probe(self) -> object:
+        """See `ProbedTable`. An open connection to SQLite has no outages."""
+        return None
+
+    def _share_between_threads(self) -> AbstractContextManager[object]:
+        """Run the statements in a thread from now on. Returns the lock that each handler must hold."""
+        errors: list[Exception] = []
+
+        def use() -> None:
+            try:
+                self._connection.cursor().close()
+            except Exception as error:
+                errors.append(error)
+
+        start_thread(use, "allsource-sqlite").join()
+        if errors:
+            raise InvalidRequest(
+                "the handlers of a blocking consumer run in threads: open the table's connection with"
+                f" check_same_thread=False ({errors[0]})"
+            )
+        self._threads = self._threads or Threads(threads_max=1)
+        return self._lock
+
+    async def _transact(
+        self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
+    ) -> Outcome:
+        connection = self._connection
+        is_read = statements[0][0].startswith(("SELECT", "PRAGMA"))  # must not commit what a handler left
+
+        def transact() -> Outcome:
+            with self._lock, nullcontext() if is_read else connection:
+                if then is not None and not connection.in_transaction:
+                    connection.execute("BEGIN IMMEDIATE")
+                outcomes = [self._send(statement) for statement in statements]
+                if then is not None:
+                    then(connection)
+            return outcomes[-1]
+
+        return transact() if self._threads is None else await self._threads.call(transact)
+
+    def _send(self, statement: Statement) -> Outcome:
+        cursor = self._connection.execute(*with_placeholders(statement, "?"))
+        cursor.row_factory = None
+        return Outcome(cursor.rowcount, cursor.fetchall())
+
+
+class PostgresTable(SqlTable):
     """A table in PostgreSQL, on an `asyncpg` pool. `await table.open()` creates it if necessary."""
 
     def __init__(self, pool: Any) -> None:
+        super().__init__()
         self._pool = pool
-        self._advances = _Advances()
 
     async def open(self) -> PostgresTable:
         """Create the table if it does not exist. Raises `StorageFault`, with the SQL to run, if the role
         may not create it."""
-        await create_in_postgres(self._run, TABLE, _CREATE)
+        await self._create()
         return self
 
-    async def claim(self, group: str, partition: int, generation: int) -> int | None:
-        """See `Table`."""
-        row = await self._run(
-            "fetchrow", _CLAIM.format("$1", "$2", "$3", "$4"), group, partition, _UNKNOWN, generation
-        )
-        if row is None:
-            raise _claimed_since(group, partition, (await self._row(group, partition)).get("generation", 0))
-        return _position_of(row[0])
+    async def advance(self, connection: Any, context: Context) -> None:
+        """As `SqliteTable.advance`, within the transaction that `connection` is in."""
+        for part, statement in self._advancing(context, in_transaction=connection.is_in_transaction()):
+            self._advances.check(part, is_done=(await self._send(connection, statement)).changed == 1)
 
-    async def position(self, group: str, partition: int) -> int:
-        """See `ParkingTable`."""
-        return int((await self._row(group, partition)).get("position") or 0)
+    async def probe(self) -> object:
+        """See `ProbedTable`. A single connection in place of a pool cannot reconnect, so nothing waits for
+        it."""
+        if not hasattr(self._pool, "acquire"):
+            return None
+        if getattr(self._pool, "is_closing", bool)():
+            raise InvalidRequest("the table's pool is closed")
+        return await super().probe()
 
-    async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
-        """See `Table`."""
-        done = await self._run(
-            "execute", _BEGIN.format("$1", "$2", "$3", "$4"), position, group, partition, generation
-        )
-        if done != "UPDATE 1":
-            raise _claimed_since(group, partition)
+    async def _transact(
+        self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
+    ) -> Outcome:
+        async with self._connect() as connection, connection.transaction():
+            outcomes = [await self._send(connection, statement) for statement in statements]
+            if then is not None:
+                await then(connection)
+        return outcomes[-1]
 
-    async def lineage(self, group: str, partition: int) -> str | None:
-        """See `LineageTable`."""
-        stored: str | None = (await self._row(group, partition)).get("lineage")
-        return stored
-
-    async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
-        """See `LineageTable`."""
-        if "lineage" not in await self._row(group, partition):
-            await add_column_in_postgres(self._run, TABLE, _LINEAGE_COLUMN)
-        await self._run(
-            "execute", _SET_LINEAGE.format("$1", "$2", "$3", "$4"), lineage, group, partition, generation
-        )
-
-    async def rows(self, prefix: str, partition: int) -> dict[str, int]:
-        """See `RowsTable`."""
-        return dict(
-            await self._run("fetch", _ROWS.format("$1", "$2", "$3"), partition, len(prefix), prefix)
-        )
-
-    async def put_row(self, group: str, partition: int, generation: int, name: str, position: int) -> None:
-        """See `RowsTable`."""
-        if await self._run("execute", _PUT, name, position, group, partition, generation) != "INSERT 0 1":
-            raise _claimed_since(group, partition)
-
-    async def _row(self, group: str, partition: int) -> dict[str, Any]:
-        # As one JSON value: a prepared `SELECT *` would break when the column is added.
-        query = f"SELECT to_json(known)::text FROM ({_ROW.format('$1', '$2')}) AS known"
-        row: dict[str, Any] = json.loads(await self._run("fetchval", query, group, partition) or "{}")
-        return row
-
-    async def _run(self, method: str, query: str, *arguments: Any) -> Any:
-        """Call a method of one of the pool's connections. Raises `TimeoutError` if the server is silent."""
+    async def _execute(self, *statement: Any) -> Outcome:
+        """Raises `TimeoutError` if the server is silent."""
         async with asyncio.timeout(STATEMENT_TIMEOUT_S), self._connect() as connection:
             try:
-                return await getattr(connection, method)(query, *arguments)
+                return await self._send(connection, statement)
             except asyncio.CancelledError:
                 if connection is not self._pool:
                     connection.terminate()  # or else the pool would wait for the server's response
                 raise
 
-    async def advance(self, connection: Any, context: Context) -> None:
-        """As `SqliteTable.advance`, within the transaction that `connection` is in."""
-        if not connection.is_in_transaction():
-            raise _outside(context)
-        for part in _parts_of(context):
-            done = await connection.execute(
-                _ADVANCE.format("$1", "$2", "$3", "$4", "$5"),
-                *(part.position, _row_of(part), part.partition, part.generation, part.position),
-            )
-            self._advances.check(part, is_done=done == "UPDATE 1")
-
-    async def generation(self, group: str) -> int:
-        """As `SqliteTable.generation`."""
-        return int(await self._run("fetchval", _GENERATION.format("$1"), group))
-
-    async def rebuild(
-        self, group: str, partitions: int, generation: int, clear: Callable[[Any], Any]
-    ) -> None:
-        """As `SqliteTable.rebuild`. A handler that has advanced commits before `clear` runs."""
-        async with self._connect() as connection, connection.transaction(isolation="read_committed"):
-            await connection.execute(_LOCK_ALL, group, generation, partitions)
-            await connection.execute(_REWIND.format("$1", "$2"), group, generation)
-            await clear(connection)
+    async def _send(self, connection: Any, statement: Statement) -> Outcome:
+        if statement[0].startswith("SELECT") or "RETURNING" in statement[0]:
+            return Outcome(0, await connection.fetch(*statement))
+        count = (await connection.execute(*statement)).rpartition(" ")[2]
+        return Outcome(int(count) if count.isdigit() else 0, [])
 
     def _connect(self) -> Any:
         return self._pool.acquire() if hasattr(self._pool, "acquire") else nullcontext(self._pool)
 
 
+_SQLITE_LOCKS: WeakValueDictionary[int, threading.RLock] = WeakValueDictionary()
+"""By the id of a connection, which several tables may share."""
+_NUMBERED = re.compile(r"\$(\d)")
+
+_PROBE = "SELECT pg_postmaster_start_time(), pg_is_in_recovery()"
+_IS_ROW = "name = $1 AND partition = $2"
+_IS_CLAIMED = f"{_IS_ROW} AND generation = $3"
+_INTO = f"INTO {TABLE} (name, partition, position, generation)"
 _CLAIM = f"""
-INSERT INTO {TABLE} AS known (name, partition, position, generation) VALUES ({{}}, {{}}, {{}}, {{}})
+INSERT INTO {TABLE} AS known (name, partition, position, generation) VALUES ($1, $2, $3, $4)
 ON CONFLICT (name, partition) DO UPDATE SET generation = excluded.generation
 WHERE known.generation < excluded.generation RETURNING position"""
-_SQLITE_ADD = f"INSERT OR IGNORE INTO {TABLE} (name, partition, position, generation) VALUES (?, ?, ?, ?)"
-_SQLITE_FENCE = f"UPDATE {TABLE} SET generation = ? WHERE name = ? AND partition = ? AND generation < ?"
-_BEGIN = f"""
-UPDATE {TABLE} SET position = {{}} WHERE name = {{}} AND partition = {{}} AND generation = {{}}"""
-_ROW = f"SELECT * FROM {TABLE} WHERE name = {{}} AND partition = {{}}"
-_ROWS = f"SELECT name, position FROM {TABLE} WHERE partition = {{}} AND substr(name, 1, {{}}) = {{}}"
+_SQLITE_ADD = f"INSERT OR IGNORE {_INTO} VALUES ($1, $2, $3, $4)"
+_SQLITE_FENCE = f"UPDATE {TABLE} SET generation = $3 WHERE {_IS_ROW} AND generation < $3"
+_BEGIN = f"UPDATE {TABLE} SET position = $4 WHERE {_IS_CLAIMED}"
+_ADVANCE = f"{_BEGIN} AND position < $4"
+_GET = f"SELECT {{}} FROM {TABLE} WHERE {_IS_ROW}"
+_ROWS = f"SELECT name, position FROM {TABLE} WHERE partition = $1 AND substr(name, 1, $2) = $3"
+_COPY = f"{_INTO} SELECT $4, partition, $5, generation FROM {TABLE} WHERE {_IS_CLAIMED}"
 _PUT = f"""
-INSERT INTO {TABLE} (name, partition, position, generation)
-SELECT $1, partition, $2, generation FROM {TABLE}
-WHERE name = $3 AND partition = $4 AND generation = $5 FOR SHARE
-ON CONFLICT (name, partition)
+INSERT {_COPY} FOR SHARE ON CONFLICT (name, partition)
 DO UPDATE SET position = excluded.position, generation = excluded.generation"""
-_SQLITE_PUT = f"""
-INSERT OR REPLACE INTO {TABLE} (name, partition, position, generation)
-SELECT ?, partition, ?, generation FROM {TABLE} WHERE name = ? AND partition = ? AND generation = ?"""
-_SET_LINEAGE = f"""
-UPDATE {TABLE} SET lineage = {{}} WHERE name = {{}} AND partition = {{}} AND generation = {{}}"""
-_ADVANCE = f"""
-UPDATE {TABLE} SET position = {{}}
-WHERE name = {{}} AND partition = {{}} AND generation = {{}} AND position < {{}}"""
-_GENERATION = f"SELECT coalesce(max(generation), 0) FROM {TABLE} WHERE name = {{}}"
+_SQLITE_PUT = f"INSERT OR REPLACE {_COPY}"
+_HAS_LINEAGE = f"SELECT true FROM pg_attribute WHERE attrelid = '{TABLE}'::regclass AND attname = 'lineage'"
+_SET_LINEAGE = f"UPDATE {TABLE} SET lineage = $4 WHERE {_IS_CLAIMED}"
+_GENERATION = f"SELECT coalesce(max(generation), 0) FROM {TABLE} WHERE name = $1"
+_READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 _LOCK_ALL = f"""
-INSERT INTO {TABLE} (name, partition, position, generation)
-SELECT $1, number, 0, $2 FROM generate_series(0, $3::integer - 1) AS number
+INSERT {_INTO} SELECT $1, number, 0, $2 FROM generate_series(0, CAST($3 AS integer) - 1) AS number
 ON CONFLICT (name, partition) DO UPDATE SET generation = excluded.generation"""
 """Locks the rows in the order in which `advance` does, which avoids a deadlock."""
 _REWIND = f"""
-UPDATE {TABLE} SET generation = {{1}},
-    position = CASE WHEN name IN ({{0}}, {{0}} || '/replay') THEN 0 ELSE -1 END
-WHERE name = {{0}} OR substr(name, 1, length({{0}}) + 1) = {{0}} || '/'"""
+UPDATE {TABLE} SET generation = $2, position = CASE WHEN name IN ($1, $3) THEN 0 ELSE -1 END
+WHERE name = $1 OR substr(name, 1, $4) = $5"""
 """The other rows are those of parked events, and become void (`table_parking`)."""
 
 
@@ -513,20 +628,20 @@ def ahead_of_store(group: str, partition: int, position: int, newest: int) -> Ha
 
 async def create_in_postgres(run: Run, table: str, create: str) -> None:
     """Run `create` unless `table` exists. Raises `StorageFault`, with the SQL, if the role may not."""
-    if await run("fetchval", "SELECT to_regclass(quote_ident(current_schema()) || '.' || $1)", table):
+    if await run(f"SELECT to_regclass(quote_ident(current_schema()) || '.{table}')"):
         return
     try:
-        await run("execute", create)
+        await run(create)
     except Exception as error:  # asyncpg is optional, so its classes are not imported
-        state = getattr(error, "sqlstate", None)
+        state = sqlstate_of(error)
         if state not in _EXISTS_NOW + _NOT_PERMITTED:
             raise
         # Reading pg_class also discards the session's cached answer from before the race.
-        if await run("fetchval", "SELECT true FROM pg_class WHERE oid = to_regclass($1)", table):
+        if await run("SELECT true FROM pg_class WHERE oid = to_regclass($1)", table):
             return
         if state in _EXISTS_NOW:
             raise
-        role = await run("fetchval", "SELECT quote_ident(current_user)")
+        role = await run("SELECT quote_ident(current_user)")
         sql = f"{' '.join(create.split())}; GRANT SELECT, INSERT, UPDATE ON {table} TO {role};"
         raise StorageFault(
             f"the table {table} is not in the search path of role {role}, which may not create it"
@@ -540,9 +655,9 @@ async def add_column_in_postgres(run: Run, table: str, column: str) -> None:
     not."""
     sql = f"ALTER TABLE {table} ADD COLUMN IF NOT EXISTS {column};"
     try:
-        await run("execute", sql)
+        await run(sql)
     except Exception as error:
-        if getattr(error, "sqlstate", None) not in _NOT_PERMITTED:
+        if sqlstate_of(error) not in _NOT_PERMITTED:
             raise
         raise HandlerFailed(
             f"the table {table} needs a new column, which this role may not add ({error}). Have the table's"
@@ -551,10 +666,10 @@ async def add_column_in_postgres(run: Run, table: str, column: str) -> None:
         ) from error
 
 
-def add_column_in_sqlite(connection: sqlite3.Connection, table: str, column: str) -> None:
+async def add_column_in_sqlite(run: Run, table: str, column: str) -> None:
     """Add a column, given by its definition, unless another connection has just added it."""
     try:
-        connection.execute(f"ALTER TABLE {table} ADD COLUMN {column}")
-    except connection.OperationalError as error:
+        await run(f"ALTER TABLE {table} ADD COLUMN {column}")
+    except Exception as error:  # each library has its own classes
         if "duplicate column" not in str(error):
             raise

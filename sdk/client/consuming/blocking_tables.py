@@ -1,0 +1,209 @@
+"""Tables for libraries without `await`: psycopg, SQLAlchemy, and an application's own class.
+
+Their statements run in threads, so that they do not delay the member's heartbeats. The SQL is that of
+`tables.SqlTable`. No library is imported before a table of its kind is made.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from typing import Any
+
+from allsource.client.consuming.options import Context
+from allsource.client.consuming.tables import (
+    Outcome,
+    PostgresTable,
+    SqliteTable,
+    SqlTable,
+    Statement,
+    commits_each,
+    with_placeholders,
+)
+from allsource.client.consuming.threads import Threads
+from allsource.storage.model.arguments import describe_value, is_async
+from allsource.storage.model.errors import InvalidRequest
+
+THREADS_MAX = 4
+"""The statements of one table that run at a time. Each needs a connection."""
+
+_METHODS = [
+    "claim",
+    "begin",
+    "position",
+    "lineage",
+    "set_lineage",
+    "rows",
+    "put_row",
+    "generation",
+    "rebuild",
+    "probe",
+]
+
+
+class BlockingTable(SqlTable):
+    """A table on a blocking library. A subclass says how to open a transaction and run a statement."""
+
+    def __init__(self, release: Callable[[], object] = lambda: None) -> None:
+        """`release`: see `Threads`."""
+        super().__init__()
+        self._release = release
+        self._threads = Threads(release, THREADS_MAX)
+        self._exists = False
+
+    @abstractmethod
+    def _transaction(self) -> AbstractContextManager[Any]:
+        """A connection in a new transaction."""
+
+    @abstractmethod
+    def _send(self, connection: Any, statement: Statement) -> Outcome:
+        """Run one statement."""
+
+    async def _transact(
+        self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
+    ) -> Outcome:
+        def transact() -> Outcome:
+            with self._transaction() as connection:
+                outcomes = [self._send(connection, statement) for statement in statements]
+                if then is not None:
+                    then(connection)
+            return outcomes[-1]
+
+        return await self._threads.call(transact)
+
+    async def _prepare(self) -> None:
+        if not self._exists:
+            await self._create()
+            self._exists = True
+
+
+def send_to_cursor(cursor: Any, statement: Statement) -> Outcome:
+    """Run a statement on a DB-API cursor whose placeholder is `%s`."""
+    cursor.execute(*with_placeholders(statement, "%s"))
+    return Outcome(cursor.rowcount, cursor.fetchall() if cursor.description else [])
+
+
+class PsycopgTable(BlockingTable):
+    """A table in PostgreSQL, for psycopg 3. It is created at its first use."""
+
+    def __init__(self, connections: Any) -> None:
+        """`connections` is a `psycopg_pool.ConnectionPool`, or a function that returns a new connection."""
+        super().__init__()
+        self._connections = connections
+        self._connect = connections if callable(connections) else getattr(connections, "connection", None)
+        is_async_pool = is_async(getattr(connections, "getconn", None))
+        if not callable(self._connect) or is_async(self._connect) or is_async_pool:
+            raise InvalidRequest(
+                "a PsycopgTable needs a ConnectionPool, or a function that returns a new connection, not "
+                f"{describe_value(connections)}"
+            )
+
+    def advance(self, connection: Any, context: Context) -> None:
+        """As `SqliteTable.advance`, within the transaction that `connection` is in."""
+        self._advance(context, partial(self._send, connection), in_transaction=not commits_each(connection))
+
+    @contextmanager
+    def _transaction(self) -> Iterator[Any]:
+        if getattr(self._connections, "closed", False):
+            raise InvalidRequest("the table's pool is closed")
+        connect: Any = self._connect
+        with connect() as connection, connection.transaction():
+            yield connection
+
+    def _send(self, connection: Any, statement: Statement) -> Outcome:
+        with connection.cursor(row_factory=lambda _: tuple) as cursor:
+            return send_to_cursor(cursor, statement)
+
+
+class SqlAlchemyTable(BlockingTable):
+    """A table in PostgreSQL or SQLite, on a SQLAlchemy `Engine`. It is created at its first use."""
+
+    def __init__(self, engine: Any) -> None:
+        import sqlalchemy
+
+        super().__init__()
+        if not isinstance(engine, sqlalchemy.Engine):
+            raise InvalidRequest(f"a SqlAlchemyTable needs an Engine, not {describe_value(engine)}")
+        self._set_dialect(engine.dialect.name)
+        if isinstance(engine.pool, sqlalchemy.StaticPool | sqlalchemy.SingletonThreadPool):
+            raise InvalidRequest(
+                "the threads of a consumer need connections of their own to one database: use a SQLite file"
+                " instead of a database in memory, and the default pool"
+            )
+        self._engine, self._text = engine, sqlalchemy.text
+
+    def advance(self, connection: Any, context: Context) -> None:
+        """As `SqliteTable.advance`, within the transaction of a `Connection` or a `Session`."""
+        if hasattr(connection, "run_sync"):
+            raise InvalidRequest("`advance` needs a Connection or a Session, and not their asyncio forms")
+        if callable(connection.connection):  # a session
+            connection = connection.connection()
+        in_transaction = not commits_each(connection.connection.dbapi_connection)
+        self._advance(context, partial(self._send, connection), in_transaction=in_transaction)
+
+    @contextmanager
+    def _transaction(self) -> Iterator[Any]:
+        with self._engine.begin() as connection:
+            if commits_each(connection.connection.dbapi_connection):
+                raise InvalidRequest("a SqlAlchemyTable needs an engine that is not in AUTOCOMMIT mode")
+            yield connection
+
+    def _send(self, connection: Any, statement: Statement) -> Outcome:
+        sql, *arguments = statement
+        named = {f"p{number}": value for number, value in enumerate(arguments, 1)}
+        result = connection.execute(self._text(sql.replace("$", ":p")), named)
+        return Outcome(result.rowcount, result.all() if result.returns_rows else [])
+
+
+class OwnTable:
+    """An application's table with plain methods, as one with `async def` methods. It has only those that
+    the application's has."""
+
+    def __init__(self, table: object) -> None:
+        self._release = getattr(table, "release_thread", lambda: None)
+        self._threads = Threads(self._release, THREADS_MAX)
+        for name in _METHODS:
+            if (method := getattr(table, name, None)) is not None:
+                setattr(self, name, partial(self._call, method))
+
+    def _call(self, method: Callable[..., Any], *arguments: Any) -> asyncio.Future[Any]:
+        return self._threads.call(partial(method, *arguments))
+
+
+class TableThreads:
+    """The threads of a blocking consumer and of its table, which may be None."""
+
+    def __init__(self, table: Any) -> None:
+        """Raises `InvalidRequest` if the table cannot be used from threads."""
+        self._guard: AbstractContextManager[object] = nullcontext()
+        if isinstance(table, SqliteTable):
+            self._guard = table._share_between_threads()
+        elif table is not None and not isinstance(table, BlockingTable):
+            claim = getattr(table, "claim", None)
+            if isinstance(table, PostgresTable) or not callable(claim) or is_async(claim):
+                raise InvalidRequest(
+                    "a blocking consumer needs a SqliteTable, a PsycopgTable, a SqlAlchemyTable, a"
+                    f" DjangoTable or a table with plain methods, not {describe_value(table)}"
+                )
+            table = OwnTable(table)
+        self.table = table
+        """The table, as a `Consumer` takes it."""
+        self._handlers = Threads(getattr(table, "_release", lambda: None))
+
+    def call_handler(self, handler: Callable[[], None]) -> asyncio.Future[None]:
+        """Run a handler in a thread."""
+
+        def guarded() -> None:
+            with self._guard:
+                handler()
+
+        return self._handlers.call(guarded)
+
+    def close(self) -> None:
+        """End the threads, which closes the connections that they hold."""
+        self._handlers.close()
+        if (threads := getattr(self.table, "_threads", None)) is not None:
+            threads.close()

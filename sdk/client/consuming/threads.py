@@ -1,0 +1,105 @@
+"""The threads in which blocking handlers and the statements of blocking tables run.
+
+The loop's default executor is too small, is needed for DNS lookups, and accepts no work after the main
+thread has exited. It also cannot close what a thread holds, such as Django's connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+from typing import TypeVar
+
+from allsource.storage.concurrency.threads import Starter, in_own_thread
+
+IDLE_S = 10.0
+"""An idle thread exits after this time."""
+CLOSE_S = 2.0
+"""How long `close` waits for the threads. A cancelled call may still be running."""
+
+START_GREENLET: ContextVar[Starter | None] = ContextVar("start_greenlet", default=None)
+"""Under gevent, calls are greenlets in the thread that runs the consumer, because the application's
+connections belong to that thread."""
+
+_T = TypeVar("_T")
+
+
+class Threads:
+    """A pool with one thread for each running call, up to `threads_max` (0: no limit). `release` closes
+    what the calling thread holds. It runs after a call has failed, and before a thread exits."""
+
+    def __init__(self, release: Callable[[], object] = lambda: None, threads_max: int = 0) -> None:
+        self._release, self._threads_max = release, threads_max
+        self._reset()
+
+    def _reset(self) -> None:
+        self._pid = os.getpid()
+        self._changed = threading.Condition()
+        self._calls: deque[Callable[[], object]] = deque()
+        self._threads: set[threading.Thread] = set()
+        """The threads that accept calls."""
+        self._idle = 0
+
+    def call(self, function: Callable[[], _T]) -> asyncio.Future[_T]:
+        """Run a function. Cancelling the future does not stop it."""
+        start = START_GREENLET.get()
+        return in_own_thread(partial(self._call, function, keeps=start is None), start or self._submit)
+
+    def close(self) -> None:
+        """End the threads, and wait for them. A later call starts new ones."""
+        with self._changed:
+            threads, self._threads = self._threads, set()
+            self._changed.notify_all()
+        end = time.monotonic() + CLOSE_S
+        for thread in threads:
+            thread.join(max(0.0, end - time.monotonic()))
+
+    def _call(self, function: Callable[[], _T], *, keeps: bool) -> _T:
+        try:
+            return function()
+        except BaseException:
+            keeps = False
+            raise
+        finally:
+            if not keeps:
+                self._release_quietly()
+
+    def _release_quietly(self) -> None:
+        with suppress(Exception):  # closing a broken connection can fail, and leaves it closed too
+            self._release()
+
+    def _submit(self, call: Callable[[], object]) -> None:
+        if self._pid != os.getpid():  # a forked child has none of the threads
+            self._reset()
+        with self._changed:
+            is_full = 0 < self._threads_max <= len(self._threads)
+            if len(self._calls) >= self._idle and not is_full:
+                thread = threading.Thread(target=self._work, name="consumer", daemon=True)
+                thread.start()
+                self._threads.add(thread)
+            self._calls.append(call)
+            self._changed.notify()
+
+    def _work(self) -> None:
+        while (call := self._next()) is not None:
+            call()
+            del call
+        self._release_quietly()
+
+    def _next(self) -> Callable[[], object] | None:
+        thread = threading.current_thread()
+        with self._changed:
+            self._idle += 1
+            self._changed.wait_for(lambda: self._calls or thread not in self._threads, IDLE_S)
+            self._idle -= 1
+            if self._calls:
+                return self._calls.popleft()
+            self._threads.discard(thread)
+            return None

@@ -1,0 +1,51 @@
+"""A consumer's table on a database of Django's ORM.
+
+Django has one connection for each thread, and checks and closes it only around a request. A consumer has no
+requests. So a thread closes its connections after a failure, which replaces a stale one, and when it ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from django.db import connections, transaction
+
+from allsource.client.consuming.blocking_tables import BlockingTable, send_to_cursor
+from allsource.client.consuming.options import Context
+from allsource.client.consuming.tables import Outcome, Statement
+from allsource.storage.model.arguments import describe_value
+from allsource.storage.model.errors import InvalidRequest
+
+
+class DjangoTable(BlockingTable):
+    """A table in the PostgreSQL or SQLite database with the alias `using`. A migration of the app
+    `allsource.django` creates it."""
+
+    def __init__(self, using: str = "default") -> None:
+        super().__init__(connections.close_all)
+        if using not in connections:
+            raise InvalidRequest(f"the setting DATABASES has no alias {describe_value(using)}")
+        self._set_dialect(connections[using].vendor)
+        self._using = using
+
+    def advance(self, context: Context) -> None:
+        """Record the event as handled. Call it once, in the `transaction.atomic()` of the event's effects.
+        Raises `PartitionLost` if the event was already handled, or if another member has claimed the
+        partition."""
+        connection = connections[self._using]
+        self._advance(context, partial(self._send, connection), in_transaction=connection.in_atomic_block)
+
+    async def _prepare(self) -> None:
+        """Leave the table to the migration."""
+
+    @contextmanager
+    def _transaction(self) -> Iterator[Any]:
+        with transaction.atomic(self._using):
+            yield connections[self._using]
+
+    def _send(self, connection: Any, statement: Statement) -> Outcome:
+        with connection.cursor() as cursor:
+            return send_to_cursor(cursor, statement)

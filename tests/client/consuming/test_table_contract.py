@@ -1,0 +1,300 @@
+"""Every kind of table has the same abilities, and waits out an outage of its database."""
+
+import asyncio
+import sqlite3
+import threading
+from contextlib import asynccontextmanager, closing
+
+import psycopg
+import pytest
+import sqlalchemy
+
+from allsource.client import (
+    Backoff,
+    Context,
+    HandlerFailed,
+    InvalidRequest,
+    NewEvent,
+    PartitionLost,
+    PostgresTable,
+    PsycopgTable,
+    SqlAlchemyTable,
+    SqliteTable,
+)
+from allsource.client.consuming import consumer, outages, retry_reports
+from allsource.client.consuming.tables import _CREATE
+from allsource.testing.node import MemoryNode
+from tests.storage.postgres_server import PostgresServer
+from tests.support.consumers import until_parked
+from tests.support.databases import EVERY_KIND, ON_POSTGRES, projection
+from tests.waiting import DEADLINE_S, until
+
+on_postgres = pytest.mark.parametrize(
+    "view", [pytest.param(kind, marks=pytest.mark.postgres) for kind in ON_POSTGRES], indirect=True
+)
+on_every_kind = pytest.mark.parametrize("view", EVERY_KIND, indirect=True)
+
+
+@pytest.fixture(scope="module")
+def server():
+    with PostgresServer() as server:
+        yield server
+
+
+@pytest.fixture
+async def view(request, tmp_path):
+    server = request.getfixturevalue("server") if request.param in ON_POSTGRES else None
+    async with projection(request.param, tmp_path / "view.db", server) as view:
+        yield view
+
+
+@pytest.fixture
+async def clients(monkeypatch):
+    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
+    monkeypatch.setattr(outages, "MOST_S", 0.05)
+    monkeypatch.setattr(retry_reports, "QUIET_S", 0.05)
+    with MemoryNode(partitions=2) as node, node.blocking_client(timeout_s=60) as blocking:
+        async with node.client(timeout_s=60) as client:
+            yield client, blocking
+
+
+async def append(clients, numbers, stream=None):
+    for number in numbers:
+        await clients[0].append(stream or f"s-{number}", NewEvent.json("T", number))
+
+
+@asynccontextmanager
+async def running(member):
+    task = asyncio.create_task(member.run())
+    try:
+        yield task
+    finally:
+        member.stop()
+        await task
+
+
+async def until_applied(view, task, numbers):
+    await until(lambda: task.done() or len(view.applied) >= len(numbers))
+    assert view.applied == list(numbers)
+
+
+def failing_at(number):
+    def fail(numbers, execute):
+        if number in numbers:
+            raise ConnectionError("another server is down")
+
+    return fail
+
+
+def does_nothing(numbers, execute):
+    pass
+
+
+@on_every_kind
+async def test_rows_are_fenced_by_the_newest_claim(view):
+    table = view.table
+    view.query("DROP TABLE IF EXISTS allsource_marks")
+    view.query(_CREATE.replace("lineage text,", ""))  # as an earlier release has made it
+    assert await table.claim("g%", 0, 7) is None
+    await table.begin("g%", 0, 7, 1 << 40)
+    with pytest.raises(PartitionLost) as lost:
+        await table.claim("g%", 0, 7)
+    assert lost.value.details["generation"] == 7
+    assert await table.claim("g%", 0, 1 << 50) == await table.position("g%", 0) == 1 << 40
+    assert await table.generation("g%") == 1 << 50
+    for stale in (table.begin("g%", 0, 7, 1), table.put_row("g%", 0, 7, "g%/parked/1/a", 1)):
+        with pytest.raises(PartitionLost):
+            await stale
+    for name, position in (("g%/parked/1/:a", 1), ("g%/parked/1/:a", 0), ("g2/parked/2/a", 1)):
+        await table.put_row("g%", 0, 1 << 50, name, position)
+    assert await table.rows("g%/parked", 0) == {"g%/parked/1/:a": 0}
+    assert await table.lineage("g%", 0) is None
+    await table.set_lineage("g%", 0, 1 << 50, "[]")
+    await table.set_lineage("g%", 0, 7, "of a former member")
+    assert await table.lineage("g%", 0) == "[]"
+    if not isinstance(table, PostgresTable | SqliteTable):
+        table._threads.close()
+
+
+@on_every_kind
+@pytest.mark.parametrize("options", [{}, {"ordered": True, "batch": 10}], ids=["single", "ordered"])
+async def test_events_take_effect_once_through_parking_replay_and_rebuild(view, clients, options):
+    await append(clients, range(6))
+    await append(clients, [6], "s-3")
+    view.inside = failing_at(3)
+    member = view.member(*clients, poison="park", **options)
+    async with running(member) as task:
+        await until_parked(clients[0], 1, 2)
+        await until_applied(view, task, [0, 1, 2, 4, 5])
+        view.inside = does_nothing
+        await clients[0].group("g").replay()
+        await until_parked(clients[0])
+        assert view.applied == list(range(7))
+        view.query("INSERT INTO applied VALUES (99)")
+        await member.rebuild(view.clear)
+        await until_applied(view, task, range(7))
+
+
+@on_postgres
+async def test_a_restart_of_the_database_parks_nothing(view, clients, server, caplog):
+    await append(clients, range(4))
+    async with running(view.member(*clients, poison="park")) as task:
+        await until_applied(view, task, range(4))
+        server.stop()
+        try:
+            await append(clients, range(4, 8))
+            async with asyncio.timeout(DEADLINE_S):
+                while not (retries := (await clients[0].group("g").state()).retries):  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+            assert "waits for its database" in retries[0].error
+            assert "waiting for the database" in caplog.text
+        finally:
+            server.start()
+        await until_applied(view, task, range(8))
+        server.restart(gently=True)  # unnoticed, and it leaves dead connections
+        await append(clients, range(8, 12))
+        await until_applied(view, task, range(12))
+    assert await clients[0].group("g").parked() == []
+    assert set(view.attempts) == {1}
+
+
+@on_postgres
+async def test_a_member_starts_and_stops_during_an_outage(view, clients, server, caplog):
+    await append(clients, range(2))
+    member = view.member(*clients)
+    server.stop()
+    try:
+        async with running(member) as task:
+            await until(lambda: task.done() or "waiting for the database" in caplog.text)
+        caplog.clear()
+        task = asyncio.create_task(member.run())
+        await until(lambda: task.done() or "waiting for the database" in caplog.text)
+    finally:
+        server.start()
+    await until_applied(view, task, range(2))
+    member.stop()
+    await task
+
+
+@on_postgres
+async def test_a_commit_with_an_unknown_outcome_takes_effect_once(view, clients):
+    def lose_the_answer(numbers, execute):
+        raise psycopg.OperationalError("server closed the connection unexpectedly")
+
+    view.after = lose_the_answer
+    await append(clients, range(3), "s")
+    async with running(view.member(*clients)) as task:
+        await until_applied(view, task, range(3))
+    assert view.attempts == [1, 1, 1]
+
+
+@on_postgres
+async def test_an_event_that_ends_its_own_connection_is_no_outage(view, clients, monkeypatch):
+    monkeypatch.setattr(outages, "FREE_ATTEMPTS", 3)
+    view.inside = lambda numbers, execute: execute("SELECT pg_terminate_backend(pg_backend_pid())")
+    await append(clients, [0])
+    with pytest.raises(HandlerFailed, match="stream 's-0'"):
+        await view.member(*clients).run()
+    assert view.applied == []
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("view", ["psycopg"], indirect=True)
+async def test_a_restart_excuses_an_error_that_hides_its_cause(view, clients, server):
+    loop = asyncio.get_running_loop()
+
+    async def restart_server():  # a server ends with the thread that has started it
+        server.restart(gently=True)
+
+    def restart(numbers, execute):
+        view.before = does_nothing
+        asyncio.run_coroutine_threadsafe(restart_server(), loop).result()
+        view.table._connections.close()
+        view.table._connections.idle.clear()
+        raise RuntimeError("could not save")
+
+    view.before = restart
+    await append(clients, [0], "s")
+    async with running(view.member(*clients, ordered=True)) as task:
+        await until(lambda: task.done() or len(view.attempts) > 1)
+        await until_applied(view, task, [0])
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("view", ["django-postgres"], indirect=True)
+async def test_djangos_connections_are_closed_at_the_end(view, clients):
+    await append(clients, range(4))
+    async with running(view.member(*clients)) as task:
+        await until_applied(view, task, range(4))
+    count = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend'"
+    await until(lambda: view.query(count) == [(1,)])
+    with pytest.raises(InvalidRequest, match="transaction"):
+        view.table.advance(Context("g", 0, 9, 1, 1))
+
+
+@pytest.mark.postgres
+async def test_a_closed_pool_is_not_waited_for(clients, server, tmp_path):
+    async with projection("asyncpg", tmp_path, server) as view:
+        pass
+    with pytest.raises(HandlerFailed, match="closed"):
+        await view.member(*clients).run()
+
+
+@pytest.mark.postgres
+def test_advance_needs_a_transaction(server):
+    context = Context("g", 0, 1, 1, 1)
+    with psycopg.connect(server.dsn, autocommit=True) as connection:
+        with pytest.raises(InvalidRequest, match="transaction"):
+            PsycopgTable(lambda: connection).advance(connection, context)
+        with pytest.raises(InvalidRequest, match="ConnectionPool"):
+            PsycopgTable(connection)
+    engine = sqlalchemy.create_engine(server.dsn.replace("postgresql:", "postgresql+psycopg:"))
+    with engine.connect() as connection:
+        connection.execution_options(isolation_level="AUTOCOMMIT")
+        with pytest.raises(InvalidRequest, match="transaction"):
+            SqlAlchemyTable(engine).advance(connection, context)
+    engine.dispose()
+
+
+async def test_a_blocking_consumer_rejects_a_table_that_threads_cannot_use(clients):
+    with closing(sqlite3.connect(":memory:")) as db:
+        for table, hint in ((SqliteTable(db), "check_same_thread"), (PostgresTable(None), "PsycopgTable")):
+            with pytest.raises(InvalidRequest, match=hint):
+                clients[1].consumer("g", table=table)
+    with pytest.raises(InvalidRequest, match="SQLite file"):
+        SqlAlchemyTable(sqlalchemy.create_engine("sqlite://"))
+
+
+async def test_an_own_table_with_plain_methods_runs_in_threads(clients):
+    class Own:
+        def __init__(self):
+            self.positions, self.threads, self.released, self.down = {}, set(), set(), 2
+
+        def claim(self, group, partition, generation):
+            self.threads.add(threading.current_thread())
+            return self.positions.get(partition)
+
+        def begin(self, group, partition, generation, position):
+            self.positions[partition] = position
+
+        def probe(self):
+            if self.down > 0:
+                self.down -= 1
+                raise OSError("down")
+
+        def release_thread(self):
+            self.released.add(threading.current_thread())
+
+    table = Own()
+    await append(clients, [0])
+
+    @clients[1].consumer("g", table=table, retry=Backoff(1))
+    def handle(event, context):
+        table.threads.add(threading.current_thread())
+        handle.stop()
+
+    await asyncio.to_thread(handle.run)
+    await until(lambda: table.threads <= table.released)
+    assert {thread.name for thread in table.threads} == {"consumer"}
+    with pytest.raises(InvalidRequest, match="`rebuild`"):
+        await asyncio.to_thread(handle.rebuild, print)
