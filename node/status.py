@@ -43,7 +43,7 @@ from allsource.node.activity.traffic import stored_bytes
 from allsource.node.backups import backup_age_s
 from allsource.node.compiled import loading
 from allsource.node.consumer_groups.coordinator import GroupMetrics
-from allsource.node.consumer_groups.lag import GroupLags
+from allsource.node.group_states import GroupFigures, GroupStates
 from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.node.observe.prometheus import Sample
 from allsource.node.replica.member import ServingNode
@@ -135,7 +135,7 @@ class NodeStatus:
         """Returns the newest log format that a member can read, if that is known."""
         self.insecure_callers = InsecureCallers()
         """The callers that this node accepts only in a transitional mode."""
-        self._group_lags = GroupLags(settings.partitions, time.monotonic)
+        self._group_states = GroupStates(settings.partitions)
         self._stored_bytes = shared(
             lambda: stored_bytes(storage.properties()),
             lambda: None,
@@ -422,9 +422,7 @@ class NodeStatus:
         yield "partitions_damaged", len(self.damaged)
         yield from self._membership_samples()
         yield "subscription_reads_waiting", member.service.long_polls.count if member is not None else 0
-        for name, (members, lag) in sorted(self.group_metrics().items()):
-            yield "group_members", members, name
-            yield "group_events_behind", lag, name
+        yield from self._group_samples()
         yield "retention_suspended", member is not None and member.retention.stored.suspended
         timers = member.timers.counts() if member is not None else TimerCounts()
         yield "timers_pending", timers.pending
@@ -467,14 +465,27 @@ class NodeStatus:
         if member is None:
             return {}
         busy = member.service.groups.metrics()
-        led = [
-            partition for partition in range(self._settings.partitions) if member.core.is_leader(partition)
-        ]
         measured = {
-            name: GroupMetrics(busy[name].members if name in busy else 0, lag)
-            for name, lag in self._group_lags.measured(member.service.submit, led).items()
+            name: GroupMetrics(busy[name].members if name in busy else 0, figures.lag)
+            for name, figures in self._group_figures().items()
         }
         return {**busy, **measured}
+
+    def _group_figures(self) -> Mapping[str, GroupFigures]:
+        if (member := self._member()) is None:
+            return {}
+        led = set(filter(member.core.is_leader, range(self._settings.partitions)))
+        return self._group_states.measured(member.service.submit, led)
+
+    def _group_samples(self) -> Iterator[Sample]:
+        for name, (members, lag) in sorted(self.group_metrics().items()):
+            yield "group_members", members, name
+            yield "group_events_behind", lag, name
+        for name, figures in sorted(self._group_figures().items()):
+            yield "group_parked_events", figures.parked, name
+            yield "group_retry_age_seconds", figures.retry_age_s, name
+            if figures.oldest_unhandled_age_s is not None:
+                yield "group_oldest_unhandled_age_seconds", figures.oldest_unhandled_age_s, name
 
     @property
     def refuses_appends(self) -> bool:

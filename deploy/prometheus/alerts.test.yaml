@@ -201,3 +201,55 @@ tests:
           - {labels: '{alertname="AllsourceNodeDown", instance="a1"}', value: 1}
           - {labels: '{alertname="AllsourceConsumerGroupLagging", cluster="shop"}', value: 1}
           - {labels: '{alertname="AllsourceReplicaMoveStuck", cluster="shop"}', value: 1}
+
+  - name: one stuck order alerts until it is resolved, also through a failover, and a rebuild does not
+    interval: 1m
+    input_series:
+      - series: 'up{job="allsource", instance="n2"}'
+        values: 1+0x40
+      - series: 'allsource_node_info{job="allsource", instance="n1", cluster="shop"}'
+        values: 1+0x19 stale
+      - series: 'allsource_node_info{job="allsource", instance="n2", cluster="shop"}'
+        values: 1+0x40
+      - series: 'allsource_group_parked_events{job="allsource", instance="n1", group="billing"}'
+        values: 0 1+0x18 stale
+      - series: 'allsource_group_parked_events{job="allsource", instance="n2", group="billing"}'
+        values: _x22 1+0x7 0+0x10
+      - series: 'allsource_group_retry_age_seconds{job="allsource", instance="n1", group="shipping"}'
+        values: 0+60x19 stale
+      - series: 'allsource_group_retry_age_seconds{job="allsource", instance="n2", group="shipping"}'
+        values: _x22 1320+60x7 0+0x10
+      - series: 'allsource_group_oldest_unhandled_age_seconds{job="allsource", instance="n1", group="mail"}'
+        values: 0+60x19 stale
+      - series: 'allsource_group_oldest_unhandled_age_seconds{job="allsource", instance="n2", group="mail"}'
+        values: _x22 1320+60x7 0+0x10
+      - series: 'allsource_group_oldest_unhandled_age_seconds{job="allsource", instance="n2", group="rebuilt"}'
+        values: 0 900000-20000x39
+      - series: 'allsource_group_retry_age_seconds{job="allsource", instance="n2", group="flaky"}'
+        values: 0 60 120 0 60 120 180 0+0x33
+    promql_expr_test:
+      - expr: count by (alertname, cluster, group) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="AllsourceConsumerGroupParkedEvents", cluster="shop", group="billing"}', value: 1}
+      - expr: count by (alertname, cluster, group) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="AllsourceConsumerGroupParkedEvents", cluster="shop", group="billing"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupRetrying", cluster="shop", group="shipping"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupStalled", cluster="shop", group="mail"}', value: 1}
+      - expr: count by (alertname, cluster, group) (ALERTS{alertstate="firing"})
+        eval_time: 21m
+        exp_samples:
+          - {labels: '{alertname="AllsourceConsumerGroupParkedEvents", cluster="shop", group="billing"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupRetrying", cluster="shop", group="shipping"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupStalled", cluster="shop", group="mail"}', value: 1}
+      - expr: count by (alertname, cluster, group) (ALERTS{alertstate="firing"})
+        eval_time: 23m
+        exp_samples:
+          - {labels: '{alertname="AllsourceConsumerGroupParkedEvents", cluster="shop", group="billing"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupRetrying", cluster="shop", group="shipping"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupStalled", cluster="shop", group="mail"}', value: 1}
+      - expr: count by (alertname, cluster, group) (ALERTS{alertstate="firing"})
+        eval_time: 32m
+        exp_samples: []

@@ -59,6 +59,36 @@ groups:
         annotations:
           summary: "The consumer group {{ $labels.group }} of {{ $labels.cluster }} lags."
           description: "Check its workers, or start more."
+      - alert: AllsourceConsumerGroupParkedEvents
+        # A new coordinator has a group's figures from its second scrape on. The subqueries bridge that gap.
+        expr: >-
+          last_over_time((max by (job, cluster, group)
+          (allsource_group_parked_events * on (job, instance) group_left (cluster) allsource_node_info))[3m:15s]) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The consumer group {{ $labels.group }} of {{ $labels.cluster }} has {{ $value }} parked events."
+          description: "allsource groups parked lists them with their errors. Replay or discard them."
+      - alert: AllsourceConsumerGroupRetrying
+        expr: >-
+          last_over_time((max by (job, cluster, group)
+          (allsource_group_retry_age_seconds * on (job, instance) group_left (cluster) allsource_node_info))[3m:15s]) > 300
+        labels: {severity: warning}
+        annotations:
+          summary: "The consumer group {{ $labels.group }} of {{ $labels.cluster }} has retried one call for over 5 minutes."
+          description: "allsource groups show has the event and the error."
+      - alert: AllsourceConsumerGroupStalled
+        # The age falls while a group catches up, as in a rebuild.
+        expr: >-
+          last_over_time((max by (job, cluster, group)
+          (allsource_group_oldest_unhandled_age_seconds * on (job, instance) group_left (cluster) allsource_node_info))[3m:15s]) > 300
+          unless delta((max by (job, cluster, group)
+          (allsource_group_oldest_unhandled_age_seconds * on (job, instance) group_left (cluster) allsource_node_info))[5m:15s]) < 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The consumer group {{ $labels.group }} of {{ $labels.cluster }} does not get to an old event."
+          description: "allsource groups show says whether it is paused, has no worker, or fails."
       - alert: AllsourceReplicaMoveStuck
         expr: sum by (job, cluster) (allsource_moves * on (job, instance) group_left (cluster) allsource_node_info) > 0
         for: 6h

@@ -2,7 +2,6 @@
 
     coordinator   tracks one group's members, and assigns the partitions to them
     host          the groups that this node coordinates
-    lag           measures the lag of groups for the metrics
 
 All modules are pure: the caller supplies the time. The leader of the partition that holds the stream
 `$group/NAME` coordinates the group NAME. The assignment is not stored, because safety does not depend on

@@ -183,6 +183,16 @@ METRICS: Mapping[str, Gauge | Counter | Latency] = {
     "group_events_behind": Gauge(
         "On the group's coordinator: the lag of the consumer group, in events.", _GROUP
     ),
+    "group_oldest_unhandled_age_seconds": Gauge(
+        "On the group's coordinator: the age of the oldest event that the group has not handled, or 0.",
+        _GROUP,
+    ),
+    "group_parked_events": Gauge(
+        "On the group's coordinator: the parked events (dead letters) of the group.", _GROUP
+    ),
+    "group_retry_age_seconds": Gauge(
+        "On the group's coordinator: how long its longest retry has been failing, or 0.", _GROUP
+    ),
     "retention_deleted_events": Counter(
         "Events that this node, as a leader, deleted under a retention policy."
     ),

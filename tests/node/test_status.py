@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from types import SimpleNamespace
 
@@ -11,19 +12,29 @@ from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows
 from allsource.cluster.membership.changes import apply, founding_map, lose, members_of
 from allsource.cluster.membership.cluster_map import Member
 from allsource.cluster.protocol.requests import AppendResult, GroupHeartbeat
+from allsource.node import group_states
 from allsource.node import status as module
 from allsource.node.compiled import loading
-from allsource.node.consumer_groups import lag
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.status import STATUS_CACHE_US, NodeStatus, shared
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import NewEvent
-from allsource.storage.model.groups import CREATED, DELETED, mark_of_group, stream_of_group
+from allsource.storage.model.groups import (
+    CREATED,
+    DELETED,
+    FAILED,
+    PARKED,
+    mark_of_group,
+    parked_stream,
+    retries_stream,
+    stream_of_group,
+)
 from allsource.storage.model.log import PartitionState
+from allsource.storage.model.partition import partition_of
 from tests.node.appends import append, events, marks_alone
-from tests.node.members import Cluster, Link, streams_in, until
+from tests.node.members import DEADLINE_S, Cluster, Link, streams_in, until
 from tests.node.observe.exposition import sampled
 
 
@@ -109,7 +120,7 @@ async def test_a_group_is_shown_with_its_lag(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The node counts it, whatever members report. The groups' own events do not count."""
-    monkeypatch.setattr(lag, "REFRESH_S", 0.1)
+    monkeypatch.setattr(group_states, "REFRESH_S", 0.1)
 
     def shown() -> dict[str, GroupMetrics]:
         return {name: one for view in cluster.views.values() for name, one in view.group_metrics().items()}
@@ -125,6 +136,44 @@ async def test_a_group_is_shown_with_its_lag(
         await until(lambda: shown() == {"billing": GroupMetrics(0, 14)})
         await cluster.ask("n1", GroupHeartbeat("billing", "a worker", behind=7))
         assert shown() == {"billing": GroupMetrics(1, 14)}
+
+
+async def test_the_next_coordinator_shows_the_stuck_work_of_a_group(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(group_states, "REFRESH_S", 0.01)
+    link = {"stream": "s", "version": 1, "type": "T", "attempts": 1, "error": "refused"}
+    retry = {"generation": 1, "attempt": 9, "error": "refused", "elapsed_ms": 400_000}
+
+    async def until_shown(node: str) -> None:
+        async with asyncio.timeout(DEADLINE_S):
+            while True:
+                await cluster.ask(node, GroupHeartbeat("billing", "a worker", (0,)))
+                samples = cluster.views[node].samples()
+                shown = {name: value for name, value, *labels in samples if labels == ["billing"]}
+                if shown.get("group_retry_age_seconds", 0) >= 400:
+                    break
+                await asyncio.sleep(0.02)
+        assert (shown["group_parked_events"], shown["group_events_behind"]) == (450, 1)
+        assert 0 < shown["group_oldest_unhandled_age_seconds"] < 400
+
+    def coordinators() -> list[str]:
+        home = partition_of(stream_of_group("billing"), 8)
+        return [node for node, member in cluster.members.items() if member.core.is_leader(home)]
+
+    async with Cluster(3) as cluster:
+        links = [NewEvent.json(PARKED, {**link, "position": position}) for position in range(450)]
+        await cluster.ask("n1", append((stream_of_group("billing"), [NewEvent.json(CREATED)])))
+        await cluster.ask("n1", append((parked_stream("billing", 0, 8), links)))
+        await cluster.ask("n1", append((streams_in(0, 1)[0], events(1))))
+        await cluster.ask("n1", marks_alone(Mark(mark_of_group("billing"), 0, 1), partition=0))
+        await cluster.ask("n1", append((retries_stream("billing", 0, 8), [NewEvent.json(FAILED, retry)])))
+        await until(coordinators)
+        first = coordinators()[0]
+        await until_shown(first)
+        cluster.kill(first)
+        await until(coordinators)
+        await until_shown(coordinators()[0])
 
 
 def test_many_callers_share_one_cached_status() -> None:

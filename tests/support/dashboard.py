@@ -48,6 +48,7 @@ async def page_of_a_node(directory: Path) -> str:
                 await client.read_stream(f"s-{number}")
             for number in range(8):  # one of them is coordinated by n1
                 await client._access.beat(f"group-{number}", "a member")
+                await client.group(f"group-{number}").resume()
             await client.group("paused").pause()
             await client.append("s-0", [NewEvent.json("T", 0)])
             await client.set_retention([{"prefix": "s-0", "max_count": 1}])
@@ -55,7 +56,8 @@ async def page_of_a_node(directory: Path) -> str:
             async with asyncio.timeout(30):
                 while True:
                     async with session.get(url) as answer:
-                        if 'held_events{group="paused"}' in (page := await answer.text()):
+                        page = await answer.text()
+                        if "held_events{group=" in page and "unhandled_age_seconds{" in page:
                             return page
                     await asyncio.sleep(0.05)
     finally:
