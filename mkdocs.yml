@@ -54,6 +54,7 @@ nav:
       - systemd: operating/systemd.md
       - Docker and Compose: operating/containers.md
       - Kubernetes: operating/kubernetes.md
+      - Workers: operating/workers.md
       - Sizing: operating/sizing.md
       - Tuning: operating/tuning.md
       - Web console: operating/console.md

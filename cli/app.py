@@ -49,7 +49,8 @@ _SECTIONS = {
         "tail": "transfer.tail:tail",
         "groups": "groups:groups",
     },
-    "Relay an outbox": {
+    "Run consumers and relays": {
+        "worker": "worker:worker",
         "relay": "outbox:relay",
         "outbox": "outbox:outbox",
     },

@@ -30,6 +30,7 @@ MODULES = (
     "allsource",
     "allsource.typed",
     "allsource.outbox",
+    "allsource.worker",
     "allsource.testing",
     "allsource.testing.node",
     "allsource.telemetry",
@@ -64,9 +65,9 @@ PAGES = {
         "subscriptions and consumer groups",
         "Import these names from `allsource`. The guides explain "
         "[subscriptions](../../guides/subscriptions.md) and "
-        "[consumer groups](../../guides/consumer-groups.md).",
+        "[consumer groups](../../guides/consumer-groups.md). `run_worker` is in `allsource.worker`.",
         """Subscription Batch Notice Consumer Context Backoff SqliteTable PostgresTable
-        PsycopgTable SqlAlchemyTable ConsumerGroup
+        PsycopgTable SqlAlchemyTable run_worker ConsumerGroup
         GroupState GroupPartition GroupFailure GroupRetry GroupFilter ParkedEvent""",
     ),
     "repository": Page(

@@ -94,6 +94,10 @@ MAY_IMPORT = {
     "allsource.telemetry": ("allsource.telemetry", "allsource.storage.model"),
     "allsource.testing": ("allsource",),
     "allsource.typed": ("allsource.typed", "allsource.client", "allsource.storage"),
+    "allsource.worker": (  # it logs as a node does
+        *("allsource.worker", "allsource.client", "allsource.config", "allsource.node.observe.logging"),
+        *("allsource.storage.concurrency", "allsource.storage.model"),
+    ),
 }
 """Imports point down: cli -> node -> cluster -> storage -> config.schema. The command line may import both
 the server and the client. Separate tests below limit what the client loads transitively."""

@@ -58,12 +58,35 @@ Output = Callable[[bytes], object]
 def node_log(settings: LogSettings, node_id: str) -> Iterator[FilteringBoundLogger]:
     """Set up the node's log for the `with` block. structlog, `logging` (used by asyncio and aiohttp) and
     everything printed to standard error go through one sink."""
+    with _process_log(settings, {"node": node_id}, logging.WARNING) as log:
+        yield log
+
+
+@contextmanager
+def worker_log(settings: LogSettings, name: str) -> Iterator[FilteringBoundLogger]:
+    """As `node_log`, for `allsource worker`. Consumers and handlers use `logging`, so the level applies to
+    it too."""
+    root, level = logging.getLogger(), _LEVELS[settings.level]
+    before = root.level
+    root.setLevel(level)
+    try:
+        with _process_log(settings, {"worker": name}, level) as log:
+            yield log
+    finally:
+        root.setLevel(before)
+
+
+@contextmanager
+def _process_log(
+    settings: LogSettings, origin: dict[str, str], library_level: int
+) -> Iterator[FilteringBoundLogger]:
+    """`origin` has the fields of every line."""
     stderr = sys.stderr
     render = Renderer(_processors(settings, colors=stderr.isatty()))
 
     def missing(lines: int) -> str:
         event = "log lines before this one could not be written"
-        return render(None, "warning", {"event": event, "lines": lines, "node": node_id})
+        return render(None, "warning", {"event": event, "lines": lines, **origin})
 
     sink = LogSink(output_to(stderr), missing)
     structlog.configure(
@@ -73,11 +96,11 @@ def node_log(settings: LogSettings, node_id: str) -> Iterator[FilteringBoundLogg
         cache_logger_on_first_use=False,
     )
     root = logging.getLogger()
-    handler = _Bridge(render, sink, node_id)
+    handler = _Bridge(render, sink, origin, library_level)
     root.addHandler(handler)
     sys.stderr = SinkStream(sink, stderr)  # implements the methods in use
     logger: Any = structlog.get_logger()
-    bound: FilteringBoundLogger = logger.bind(node=node_id)
+    bound: FilteringBoundLogger = logger.bind(**origin)
     try:
         yield bound
     finally:
@@ -153,17 +176,17 @@ class _SinkLogger:
 class _Bridge(logging.Handler):
     """Forwards the standard library's log records to the sink."""
 
-    def __init__(self, render: Renderer, sink: LogSink, node_id: str) -> None:
-        super().__init__(logging.WARNING)
+    def __init__(self, render: Renderer, sink: LogSink, origin: dict[str, str], level: int) -> None:
+        super().__init__(level)
         self._render = render
         self._sink = sink
-        self._node_id = node_id
+        self._origin = origin
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            event = {"event": record.getMessage(), "logger": record.name, "node": self._node_id}
+            event = {"event": record.getMessage(), "logger": record.name, **self._origin}
         except Exception:  # arguments that do not fit their format
-            event = {"event": str(record.msg), "logger": record.name, "node": self._node_id}
+            event = {"event": str(record.msg), "logger": record.name, **self._origin}
         if record.exc_info:
             event["exc_info"] = record.exc_info  # type: ignore[assignment]
         self._sink.write(self._render(None, record.levelname.lower(), event))

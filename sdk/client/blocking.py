@@ -141,11 +141,10 @@ class BlockingConsumer(Generic[_H]):
     """`Consumer` without `await`. Handlers of several partitions run in several threads at a time."""
 
     def __init__(
-        self, thread: LoopThread, consumer: Consumer[Any], handler: _H, threads: TableThreads | None = None
+        self, client: BlockingClient, consumer: Consumer[Any], handler: _H, threads: TableThreads
     ) -> None:
-        self._threads = threads or TableThreads(None)
         self.handler = handler
-        self._thread = thread
+        self._client, self._thread, self._threads = client, client._thread, threads
         self._consumer = consumer
 
     def __call__(self, *arguments: Any) -> Any:
@@ -359,5 +358,5 @@ class BlockingClient(Blocking):
         threads = TableThreads(options.get("table"))
         make = self._target.consumer(*arguments, **{**options, "table": threads.table})
         return lambda handler: BlockingConsumer(
-            self._thread, make(_in_a_thread(handler, threads)), handler, threads
+            self, make(_in_a_thread(handler, threads)), handler, threads
         )

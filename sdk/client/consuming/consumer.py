@@ -14,6 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Any, Generic, TypeVar
 
 from allsource.client.consuming.attempts import LastAttempt
@@ -53,6 +54,8 @@ NOTICE_BEATS = 2
 """Within this many heartbeats, the members of a deleted group create it again."""
 _START_CHECK_S = 2.0
 """How long a member with `start="end"` looks for partitions without a position in an existing group."""
+SILENT_S = 5.0
+"""A member without a response to its heartbeats for this long is not ready."""
 LEAVING_S = 2.0
 """The timeout of the last heartbeat. If it is lost, the other members wait for the session to expire."""
 
@@ -217,6 +220,8 @@ class Consumer(Generic[_H]):
         self._is_running = False
         self._has_start = False
         self._partition_count = 0
+        self._heard_at = -inf
+        """When the coordinator last responded to a heartbeat."""
 
     def __call__(self, *arguments: Any) -> Any:
         return self.handler(*arguments)
@@ -354,7 +359,7 @@ class Consumer(Generic[_H]):
 
     async def _beat(self, check: FilterCheck) -> MemberShare:
         behind = sum([worker.behind for worker in self._held.values()])
-        return await self._access.beat(
+        share = await self._access.beat(
             self._options.group,
             self.member,
             self.partitions,
@@ -363,6 +368,8 @@ class Consumer(Generic[_H]):
             ordered=self._options.ordered,
             has_prefixes=bool(self._options.filter.prefixes),
         )
+        self._heard_at = time.monotonic()
+        return share
 
     def _worker(self, partition: int) -> PartitionWorker:
         fenced_by = self._fenced_by.get(partition, 0)
@@ -443,6 +450,13 @@ class Consumer(Generic[_H]):
 def has_start(consumer: Consumer[Any]) -> bool:
     """Whether the member's `start` no longer depends on when it gets its partitions."""
     return consumer._has_start or consumer._options.start != "end"
+
+
+def waits_for(consumer: Consumer[Any]) -> str:
+    """What keeps a running member from its work, if anything. Any thread may ask."""
+    if time.monotonic() - consumer._heard_at > SILENT_S:
+        return "the cluster"
+    return "its database" if any(each.waits_for_database for each in list(consumer._held.values())) else ""
 
 
 def release(consumer: Consumer[Any], partition: int) -> None:

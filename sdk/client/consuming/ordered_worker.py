@@ -77,6 +77,11 @@ class OrderedWorker:
         """Whether it starts no further events."""
         return self._given_up.is_set()
 
+    @property
+    def waits_for_database(self) -> bool:
+        """Whether its table's database has an outage."""
+        return any(partition.waits_for_database for partition in self._partitions)
+
     def give_up(self) -> None:
         """Finish the events in progress and release the partitions."""
         self._given_up.set()

@@ -91,6 +91,8 @@ class Outages:
     def __init__(self, table: object, given_up: asyncio.Event) -> None:
         self._probe: Callable[[], Awaitable[object]] | None = getattr(table, "probe", None)
         self._given_up = given_up
+        self.is_waiting = False
+        """Whether the last probe has failed."""
         self._start: object = None
         """The result of the last probe, which changes with a restart."""
 
@@ -142,6 +144,7 @@ class Outages:
             raise RetryAbandoned
         if isinstance(error, InvalidRequest):
             raise error
+        self.is_waiting = error is not None
         return error
 
     async def _try_probe(self) -> Exception | None:

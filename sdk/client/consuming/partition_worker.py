@@ -156,6 +156,11 @@ class PartitionWorker:
         """Whether an event waits before its next attempt."""
         return hasattr(self, "attempts") and self.attempts.delayed > 0
 
+    @property
+    def waits_for_database(self) -> bool:
+        """Whether its table's database has an outage."""
+        return self._table is not None and self._table.is_waiting
+
     def give_up(self) -> None:
         """Finish the events in progress and release the partition."""
         self._given_up.set()

@@ -136,6 +136,11 @@ class RetryingTable:
         self._given_up = given_up
         self._outages = Outages(table, given_up)
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the database has an outage."""
+        return self._outages.is_waiting
+
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
         """See `Table`. Raises `HandlerFailed` if the position is among events that were lost."""
         table = self._table

@@ -1,0 +1,56 @@
+"""`allsource worker`: runs an application's consumers."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+
+from allsource.cli.targets import DurationOption
+from allsource.worker.process import STOP_TIMEOUT_S, run_worker
+
+
+@click.command()
+@click.argument("targets", nargs=-1, required=True, metavar="MODULE:NAME...")
+@click.option(
+    "--health",
+    metavar="[HOST:]PORT",
+    help="Serve /health/live and /health/ready here. HOST is 127.0.0.1 by default.",
+)
+@click.option(
+    "--stop-timeout",
+    "stop_timeout_s",
+    type=DurationOption(0.05, 86_400),
+    default=STOP_TIMEOUT_S,
+    show_default=True,
+    metavar="S",
+    help="How long handlers may take to finish after SIGTERM or Ctrl-C.",
+)
+@click.option(
+    "--log-format",
+    type=click.Choice(["console", "json"]),
+    default="console",
+    show_default=True,
+    help="Lines for people, or one JSON object per line.",
+)
+@click.option(
+    "--log-level",
+    type=click.Choice(["debug", "info", "warning", "error"]),
+    default="info",
+    show_default=True,
+    help="The lowest level that is logged.",
+)
+def worker(targets: tuple[str, ...], **options: Any) -> int:
+    """Run an application's consumers.
+
+    NAME is a consumer, a list of consumers, or a function that returns or yields them. MODULE is imported
+    from the current directory or from Python's path, and says which cluster to use.
+
+    SIGTERM and Ctrl-C let the events in progress finish; a second signal does not wait. If a consumer
+    fails, the others stop too, and the exit status is 1.
+    """
+    if (here := str(Path.cwd())) not in sys.path:
+        sys.path.insert(0, here)
+    return run_worker(targets, **options)

@@ -1,0 +1,10 @@
+"""Runs consumers as a process: what `allsource worker` does, for programs that have their own entry point.
+
+targets   finds the consumers that `module:name` stands for, and opens their clients
+process   runs them until a signal or a failure, and bounds the stop
+health    the health endpoint
+"""
+
+from allsource.worker.process import run_worker
+
+__all__ = ["run_worker"]

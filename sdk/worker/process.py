@@ -1,0 +1,229 @@
+"""Runs jobs until a signal arrives or one of them ends, and then stops all of them within a bound.
+
+The stop has three steps. `stop()` lets each job finish its work in progress. After the timeout, or at a
+second signal, the jobs are cancelled. If the process still runs `EXIT_S` later, because a handler blocks
+the event loop or a cleanup hangs, a thread ends it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
+from queue import Empty, SimpleQueue
+from typing import Any, Literal
+
+from structlog.typing import FilteringBoundLogger
+
+from allsource.config.schema import LogSettings
+from allsource.node.observe.logging import worker_log
+from allsource.storage.concurrency.event_loop import new_event_loop
+from allsource.storage.concurrency.threads import in_own_thread
+from allsource.storage.model.arguments import describe_value, is_async, seconds
+from allsource.storage.model.errors import AllsourceError, InvalidRequest
+from allsource.worker.health import health_address, reasons_of, serving
+from allsource.worker.targets import Job, load, start
+
+STOP_TIMEOUT_S = 20.0
+"""With `EXIT_S`, less than the 30 seconds that Kubernetes allows by default."""
+EXIT_S = 5.0
+FAILED = 1
+
+
+def run_worker(
+    targets: Sequence[object],
+    *,
+    health: str | None = None,
+    stop_timeout_s: float = STOP_TIMEOUT_S,
+    log_format: Literal["console", "json"] = "console",
+    log_level: Literal["debug", "info", "warning", "error"] = "info",
+) -> int:
+    """Run consumers until SIGTERM or SIGINT, or until one of them ends. Call it in the main thread.
+
+    A target is `"module:name"`, or what that may name: an object with `run()` and `stop()`, a list, or a
+    factory. `health` is the `[HOST:]PORT` of the health endpoint. The log goes to standard error.
+
+    Returns the exit status: 0 after a graceful stop, and 1 if a consumer or the start has failed, or the
+    stop took longer than `stop_timeout_s`. If even cancelled consumers do not end, it ends the process.
+    Raises `InvalidRequest` for a wrong argument or target.
+    """
+    if isinstance(targets, str) or not targets:
+        raise InvalidRequest(f"a worker needs a list of targets, not {describe_value(targets)}")
+    if log_format not in ("console", "json") or log_level not in ("debug", "info", "warning", "error"):
+        raise InvalidRequest(f"there is no log format {log_format!r} with the level {log_level!r}")
+    seconds("stop_timeout_s", stop_timeout_s, 86_400)
+    address = None if health is None else health_address(health)
+    name = f"{socket.gethostname()}-{os.getpid()}"
+    with worker_log(LogSettings(log_format, log_level), name) as log:
+        worker = _Worker(log, address, stop_timeout_s)
+        try:
+            worker.run(targets)
+        except InvalidRequest:
+            raise
+        except Exception as error:
+            worker.fail("the worker failed", error)
+        log.info("worker stopped", status=worker.status)
+        return worker.status
+
+
+class _Worker:
+    def __init__(
+        self, log: FilteringBoundLogger, address: tuple[str, int] | None, timeout_s: float
+    ) -> None:
+        self.status = 0
+        self._log, self._address, self._timeout_s = log, address, timeout_s
+        self._jobs: list[Job] = []
+        self._loop = new_event_loop()
+        self._stop, self._abort = asyncio.Event(), asyncio.Event()
+        self._requests: SimpleQueue[str | None] = SimpleQueue()
+        """The reasons to stop, and None at the end. A signal handler may use this kind of queue."""
+
+    def run(self, targets: Sequence[object]) -> None:
+        # The stack ends last, because its factories have begun first.
+        with (
+            self._watched(),
+            ExitStack() as stack,
+            asyncio.Runner(loop_factory=lambda: self._loop) as runner,
+        ):
+            loaded = [job for target in targets for job in load(target, stack)]
+            runner.run(self._serve(loaded))
+
+    def fail(self, what: str, error: BaseException, **facts: object) -> None:
+        self.status = FAILED
+        if isinstance(error, AllsourceError):  # only the traceback of the application's code helps
+            self._log.error(what, **facts, error=error.message, code=error.code, exc_info=error.__cause__)
+        else:
+            self._log.error(what, **facts, error=repr(error), exc_info=error)
+
+    # -- in the event loop
+
+    async def _serve(self, loaded: list[Job]) -> None:
+        async with AsyncExitStack() as stack:
+            if self._address is not None:
+                await stack.enter_async_context(serving(self._address, self._reasons))
+            try:
+                if await self._start(loaded, stack):
+                    await self._run_jobs()
+            finally:
+                self._requests.put("")  # bounds the cleanup
+
+    async def _start(self, loaded: list[Job], stack: AsyncExitStack) -> bool:
+        """Returns False if a stop came first. The factories run in this task, which also ends them."""
+
+        async def interrupt() -> None:
+            await self._stop.wait()
+            limit.reschedule(0)
+
+        try:
+            async with asyncio.timeout(None) as limit:
+                interrupting = asyncio.create_task(interrupt())
+                try:
+                    self._jobs = await start(loaded, stack)
+                finally:
+                    interrupting.cancel()
+        except TimeoutError:
+            if not limit.expired():
+                raise
+        return not self._stop.is_set()
+
+    async def _run_jobs(self) -> None:
+        tasks = [asyncio.create_task(self._run_job(job)) for job in self._jobs]
+        address = {} if self._address is None else {"health": "{}:{}".format(*self._address)}
+        self._log.info("worker started", jobs=[job.name for job in self._jobs], **address)
+        await self._stop.wait()
+        tasks += [
+            asyncio.create_task(self._stop_job(job))
+            for job, task in zip(self._jobs, tasks, strict=True)
+            if not task.done()
+        ]
+        ending = asyncio.gather(*tasks, return_exceptions=True)
+        aborting = asyncio.create_task(self._abort.wait())
+        either: list[asyncio.Future[Any]] = [ending, aborting]
+        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+        aborting.cancel()
+        if not ending.done():
+            self.status = FAILED
+            late = [job.name for job, task in zip(self._jobs, tasks, strict=False) if not task.done()]
+            self._log.error("cancelling the work in progress, which will be repeated", jobs=late)
+            for task in tasks:
+                task.cancel()
+            await ending
+
+    async def _run_job(self, job: Job) -> None:
+        try:
+            await _call(job.value.run, in_loop=is_async(job.value.run))
+        except (Exception, SystemExit) as error:
+            self.fail("a job failed", error, job=job.name)
+        except asyncio.CancelledError as error:
+            if not self._abort.is_set():
+                self.fail("a job failed", error, job=job.name)
+            raise
+        finally:
+            self._requests.put(f"{job.name} has ended")
+
+    async def _stop_job(self, job: Job) -> None:
+        try:
+            await _call(job.value.stop, in_loop=is_async(job.value.run))
+        except Exception as error:
+            self.fail("a job could not be stopped", error, job=job.name)
+
+    def _reasons(self) -> list[str]:
+        if self._stop.is_set():
+            return ["the worker is stopping"]
+        return reasons_of(self._jobs) if self._jobs else ["the worker is starting"]
+
+    # -- outside it, so that a blocked loop does not lift the bound
+
+    @contextmanager
+    def _watched(self) -> Iterator[None]:
+        def on_signal(number: int, _: object) -> None:
+            self._requests.put(signal.Signals(number).name)
+
+        before = {number: signal.signal(number, on_signal) for number in (signal.SIGTERM, signal.SIGINT)}
+        watching = threading.Thread(target=self._watch, name="worker-stop", daemon=True)
+        watching.start()
+        try:
+            yield
+        finally:
+            self._requests.put(None)
+            watching.join()
+            for number, handler in before.items():
+                signal.signal(number, signal.SIG_DFL if handler is None else handler)
+
+    def _watch(self) -> None:
+        if (reason := self._requests.get()) is None:
+            return
+        if reason:
+            self._log.info("worker stopping", reason=reason)
+        self._set(self._stop)
+        if self._ends_within(self._timeout_s, ("SIGTERM", "SIGINT") if reason.startswith("SIG") else ()):
+            return
+        self._set(self._abort)
+        if not self._ends_within(EXIT_S, ()):
+            self._log.critical("exiting, because cancelled work or a cleanup does not end")
+            os._exit(FAILED)
+
+    def _ends_within(self, wait_s: float, unless: tuple[str, ...]) -> bool:
+        """Whether the worker ends in this time, and before one of the signals `unless`."""
+        end = time.monotonic() + wait_s
+        with suppress(Empty):
+            while (request := self._requests.get(timeout=max(0.0, end - time.monotonic()))) not in unless:
+                if request is None:
+                    return True
+        return False
+
+    def _set(self, event: asyncio.Event) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(event.set)
+
+
+async def _call(method: Callable[[], object], *, in_loop: bool) -> None:
+    result = method() if in_loop else await in_own_thread(method)
+    if inspect.isawaitable(result):
+        await result

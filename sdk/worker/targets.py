@@ -1,0 +1,150 @@
+"""Finds the jobs that a worker's targets stand for. A job is any object with `run()` and `stop()`.
+
+Modules are imported, and plain factories are called, before the event loop runs. They may therefore block,
+and use libraries that refuse to work inside a loop, as Django's ORM does.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
+from importlib import import_module
+from typing import Any, NamedTuple
+
+from allsource.client import BlockingClient, Client, Consumer
+from allsource.client.blocking import BlockingConsumer
+from allsource.storage.concurrency.threads import in_own_thread
+from allsource.storage.model.arguments import describe_value, is_async
+from allsource.storage.model.errors import InvalidRequest
+
+
+class Job(NamedTuple):
+    """A job, or an asynchronous factory of jobs, with its name in logs and health reports."""
+
+    name: str
+    value: Any
+
+    @property
+    def consumer(self) -> Consumer[Any] | None:
+        """The member of a group, if the job is one."""
+        value = self.value._consumer if isinstance(self.value, BlockingConsumer) else self.value
+        return value if isinstance(value, Consumer) else None
+
+
+def load(target: object, stack: ExitStack | AsyncExitStack) -> list[Job]:
+    """The jobs and asynchronous factories of a target. Raises `InvalidRequest` if it names none, and what
+    the application's code raises. `stack` ends the factories that yield."""
+    if isinstance(target, str):
+        return list(_expand(target, _imported(target), stack))
+    return list(_expand(getattr(target, "__name__", type(target).__name__), target, stack))
+
+
+async def start(loaded: list[Job], stack: AsyncExitStack) -> list[Job]:
+    """Call the asynchronous factories, and open the clients that are not open. Raises as `load` does."""
+    jobs: dict[int, Job] = {}
+    for job in await _call_factories(loaded, stack):
+        name = job.name if job.consumer is None else job.consumer._options.group
+        if jobs.setdefault(id(job.value), new := Job(name, job.value)) is not new:
+            raise InvalidRequest(f"the targets name {name} twice")
+    for job in jobs.values():
+        await _open_client(job, stack)
+    return list(jobs.values())
+
+
+def _imported(target: str) -> object:
+    module, _, path = target.partition(":")
+    if not all(part.isidentifier() for part in (*module.split("."), *path.split("."))):
+        raise InvalidRequest(
+            f"a target has the form MODULE:NAME, like shop.workers:billing, not {target!r}"
+        )
+    try:
+        value: object = import_module(module)
+    except ModuleNotFoundError as error:
+        if not f"{module}.".startswith(f"{error.name}."):  # an import within the module has failed
+            raise
+        raise InvalidRequest(
+            f"{target}: there is no module {error.name!r} in the current directory or on Python's path"
+        ) from None
+    for name in path.split("."):
+        if not hasattr(value, name):
+            raise InvalidRequest(f"{target}: module {module!r} has no attribute {path!r}")
+        value = getattr(value, name)
+    return value
+
+
+def _is_job(value: object) -> bool:
+    return not isinstance(value, type) and all(callable(getattr(value, n, None)) for n in ("run", "stop"))
+
+
+def _expand(name: str, value: Any, stack: ExitStack | AsyncExitStack) -> Iterator[Job]:
+    if isinstance(value, Client | BlockingClient):  # a context manager, but of no job
+        raise _no_job(name, value)
+    if _is_job(value) or isinstance(value, AbstractAsyncContextManager):
+        yield Job(name, value)
+    elif isinstance(value, list | tuple) and value:
+        for index, each in enumerate(value):
+            yield from _expand(f"{name}[{index}]", each, stack)
+    elif isinstance(value, AbstractContextManager):
+        if (entered := stack.enter_context(value)) is value:
+            raise _no_job(name, value)
+        yield from _expand(name, entered, stack)
+    elif not _takes_no_arguments(value):
+        raise _no_job(name, value)
+    elif is_async(value) and not inspect.isasyncgenfunction(value):
+        yield Job(name, value)
+    elif inspect.isasyncgenfunction(value):
+        yield Job(name, asynccontextmanager(value)())
+    else:
+        made = contextmanager(value)() if inspect.isgeneratorfunction(value) else value()
+        yield from [Job(name, made)] if inspect.isawaitable(made) else _expand(name, made, stack)
+
+
+def _takes_no_arguments(value: Any) -> bool:
+    try:
+        inspect.signature(value).bind()
+    except (TypeError, ValueError):
+        return False
+    return True
+
+
+def _no_job(name: str, value: object) -> InvalidRequest:
+    return InvalidRequest(
+        f"{name} gives {describe_value(value)}. A worker needs a consumer or another object with `run` and"
+        " `stop`, a list of them, or a function without arguments that returns or yields them"
+    )
+
+
+async def _call_factories(loaded: list[Job], stack: AsyncExitStack) -> list[Job]:
+    jobs = []
+    for name, value in loaded:
+        if _is_job(value):
+            jobs.append(Job(name, value))
+            continue
+        if isinstance(value, AbstractAsyncContextManager):
+            made = await stack.enter_async_context(value)
+        else:
+            made = await (value if inspect.isawaitable(value) else value())
+        if made is value:
+            raise _no_job(name, value)
+        jobs += await _call_factories(list(_expand(name, made, stack)), stack)
+    return jobs
+
+
+async def _open_client(job: Job, stack: AsyncExitStack) -> None:
+    client = None if job.consumer is None else job.consumer._access.store
+    if not isinstance(client, Client) or client._dispatcher is not None:
+        return
+    if isinstance(job.value, BlockingConsumer):
+        blocking = job.value._client
+        stack.push_async_callback(in_own_thread, blocking.close)
+        await in_own_thread(blocking.open)
+    else:
+        await stack.enter_async_context(client)
