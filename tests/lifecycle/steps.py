@@ -33,7 +33,7 @@ from allsource.client import (
     TimerFired,
 )
 from allsource.storage.model.times import as_datetime, rfc3339
-from tests.lifecycle import batches, oracle, quotas, timers
+from tests.lifecycle import batches, oracle, outbox, quotas, timers
 from tests.lifecycle.applications import FILTERS, GROUPS, SUBSCRIBERS, TYPES, WIDER, Group, Subscriber
 from tests.lifecycle.cluster import FOUNDERS, PARTITIONS, TENANT, TIMEOUT_S, Cluster, files_in
 from tests.lifecycle.conditions import SEATS
@@ -143,6 +143,25 @@ async def append_batch(world: World) -> None:
         require(again["result"] == outcome.get("result"), f"{stream} gets {outcome}, and then {again}")
         note_stored(world, stream, [event], batches.result_of(outcome), labels_for(event.id))
         next(reversed(model.events.values())).is_effect = False  # this writer has read nothing
+
+
+@step(3, is_killed=YES_NO)
+async def relay_outbox(world: World, is_killed: bool) -> None:
+    """Append to every stream through the outbox. A relay may be killed, and another then takes over."""
+    appends = [(stream, new_event(world, TYPES[0], world.random.randbytes(16))) for stream in STREAMS]
+    outbox.commit(world, appends, rolled_back=new_event(world, TYPES[0], world.random.randbytes(16)))
+    results, url = await outbox.relay(world, is_killed=is_killed), outbox.url_of(world)
+    listed = await world.run("outbox", "list", url, "--json", connects=False)
+    held = {row["stream"]: row for row in map(json.loads, listed.stdout.splitlines())}
+    for stream, event in appends:
+        if world.model.streams.get(stream, Stream()).state == "closed":
+            require(held[stream]["error_code"] == StreamDeleted.code, f"{stream} is closed: {held}")
+            await world.run("outbox", "discard", url, held[stream]["id"], connects=False)
+            world.seen["held row discarded"] += 1
+        else:
+            require(stream in results, f"the row of {stream} was not stored: {held}")
+            note_stored(world, stream, [event], results[stream], labels_for(event.id))
+    outbox.require_empty(world)
 
 
 @step(3)

@@ -21,12 +21,12 @@ EVERY_STEP = parse("""
     pass_time(); pass_time();
     cancel_timer('order-1'); set_timer('log-1', 1.5); set_timer('order-1', 0.5);
     replay('ledger', True); subscribe('orders'); backup(False); prune(1); remove_policy(0);
-    import_undelete(); import_csv(); rebuild_table('ledger');
+    import_undelete(); import_csv(); rebuild_table('ledger'); relay_outbox(True);
     break_clock(0, -86400); kill_node(1); append_batch(); subscribe('ordered');
     scavenge(); fix_clock(); restart_node();
     move_partitions(0); purge_backups(False); set_policy('log-', 'count', False); append('order-4', 2);
     backup(False); restore(0, 1, True); replace_filter('search', 'orders'); reset_group('search', 'start');
-    stop_member('search', True); subscribe('ordered');
+    relay_outbox(False); stop_member('search', True); subscribe('ordered');
     resume_policies(); delete_group('search'); move_partitions(1); migrate(); subscribe('orders');
     react(); subscribe('ordered'); migrate(True); subscribe('ordered'); subscribe('ordered');
     cancel_timer('log-1'); pass_time();
@@ -50,6 +50,12 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
 def test_a_seed_holds(backend: str, seed: int) -> None:
     outcome = run(seed, backend=backend)
     assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
+
+
+def test_a_row_for_a_closed_stream_is_held_and_discarded() -> None:
+    outcome = run(0, parse("relay_outbox(False); delete('log-2', True); relay_outbox(True)"))
+    assert not outcome.failure, outcome.report("scripts/lifecycle")
+    assert outcome.seen["held row discarded"] == 1
 
 
 def test_a_new_filter_may_select_causes_that_the_old_one_passed_over() -> None:

@@ -1,0 +1,57 @@
+"""An application's outbox in a lifecycle run. It outlives the clusters, as its database would."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing, suppress
+from typing import Any
+from unittest.mock import patch
+
+from allsource.client import AppendResult, NewEvent
+from allsource.outbox import Outbox, Relay, term
+from allsource.outbox.table import OutboxTable
+from tests.lifecycle.labels import labels_for
+from tests.lifecycle.world import World, require
+
+
+class Killed(Exception):
+    """Ends a relay that has stored rows, before it deletes them."""
+
+
+def url_of(world: World) -> str:
+    return f"sqlite:///{world.directory}/shop.db"
+
+
+def commit(world: World, appends: list[tuple[str, NewEvent]], rolled_back: NewEvent) -> None:
+    with closing(sqlite3.connect(world.directory / "shop.db")) as database:
+        outbox = Outbox()
+        outbox.create(database)
+        outbox.append(database, appends[0][0], rolled_back)
+        database.rollback()
+        for stream, event in appends:
+            outbox.append(database, stream, event, labels=labels_for(event.id))
+        database.commit()
+
+
+async def relay(world: World, *, is_killed: bool) -> dict[str, AppendResult]:
+    """Run a relay until it has nothing to send, and return the result of each stream's append."""
+    results: dict[str, AppendResult] = {}
+    send = term.send_append
+
+    async def watched(client: Any, request: Any, _: float) -> None:
+        stream = request.parts[0].stream
+        require(stream not in results, f"the stored row of {stream} is sent again")
+        results[stream] = await send(client, request, 60)
+
+    with patch.object(term, "send_append", watched):
+        if is_killed:
+            with patch.object(OutboxTable, "delete", side_effect=Killed), suppress(Killed):
+                await Relay(world.client, url_of(world), once=True).run()
+        await Relay(world.client, url_of(world), once=True).run()
+    return results
+
+
+def require_empty(world: World) -> None:
+    with closing(sqlite3.connect(world.directory / "shop.db")) as database:
+        left = database.execute("SELECT stream FROM allsource_outbox").fetchall()
+    require(not left, f"the outbox still has rows of {left}")
