@@ -135,6 +135,13 @@ def test_timers_are_measured_beside_a_cluster_without_them(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+def test_the_relay_of_an_outbox_is_measured(scratch):
+    options = ("--rows", "20", "--seconds", "0.1", "--writers", "2")
+    table = run(sys.executable, ROOT / "scripts/bench.py", "outbox", *options)
+    assert re.search(r"^2 +[1-9][\d,]* +\d+ +\d+ *$", table, re.MULTILINE)
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
 def test_two_processes_are_compared_with_one(scratch):
     options = ("--only", "gain", "--rounds", "1", "--batch", "10", "--partitions", "4")
     table = run(sys.executable, ROOT / "scripts/bench.py", "processes", "--seconds", WINDOW_S, *options)

@@ -22,6 +22,7 @@ NAMES = (
     "find",
     "conditions",
     "timers",
+    "outbox",
     "tls",
     "fairness",
     "processes",

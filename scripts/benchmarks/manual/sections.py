@@ -150,6 +150,12 @@ SECTIONS = {
         usual="--timers 300000 --failovers 3",
         quick="--timers 200 --failovers 1",
     ),
+    "outbox": Section(
+        "scripts/bench.py outbox",
+        views.unchanged,
+        usual="--rows 5000 --seconds 5 --per-second 200",
+        quick="--rows 20 --seconds 0.1 --writers 2",
+    ),
     "console-pages": Section(
         "scripts/bench.py console --only pages",
         views.unchanged,
