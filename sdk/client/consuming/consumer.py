@@ -310,6 +310,7 @@ class Consumer(Generic[_H]):
             )
             await pause(BEAT_S, self._wakeup)
             self._reap_workers()
+            self._notice_outage()
             try:
                 share = await self._beat(check)
             except ClientClosed:
@@ -402,6 +403,12 @@ class Consumer(Generic[_H]):
         for partition, worker in self._held.items():
             if partition not in assigned:
                 worker.give_up()
+
+    def _notice_outage(self) -> None:
+        """An outage of the table's database concerns the idle partitions too."""
+        if any(worker.waits_for_database for worker in self._held.values()):
+            for worker in self._held.values():
+                worker.doubt_position()
 
     def _reap_workers(self) -> None:
         """Remove finished workers and raise their errors. After a handler failure, the other workers first

@@ -82,6 +82,11 @@ class OrderedWorker:
         """Whether its table's database has an outage."""
         return any(partition.waits_for_database for partition in self._partitions)
 
+    def doubt_position(self) -> None:
+        """See `PartitionWorker.doubt_position`."""
+        for partition in self._partitions:
+            partition.doubt_position()
+
     def give_up(self) -> None:
         """Finish the events in progress and release the partitions."""
         self._given_up.set()

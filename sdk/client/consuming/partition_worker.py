@@ -161,6 +161,12 @@ class PartitionWorker:
         """Whether its table's database has an outage."""
         return self._table is not None and self._table.is_waiting
 
+    def doubt_position(self) -> None:
+        """Release the partition if its position is from before an outage of the database, which may come
+        back without its last commits. The next claim waits for the database, and reads the position."""
+        if self._table is not None and self._table.has_position:
+            self.give_up()
+
     def give_up(self) -> None:
         """Finish the events in progress and release the partition."""
         self._given_up.set()

@@ -135,6 +135,8 @@ class RetryingTable:
         self._retry = retry
         self._given_up = given_up
         self._outages = Outages(table, given_up)
+        self.has_position = False
+        """Whether `claim` has read the position."""
 
     @property
     def is_waiting(self) -> bool:
@@ -144,9 +146,11 @@ class RetryingTable:
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
         """See `Table`. Raises `HandlerFailed` if the position is among events that were lost."""
         table = self._table
-        position = await self.fence(group, partition, generation)
+        self._reports.generation = generation
         with self._reports.retrying() as report:
             await self._outages.look(f"group {group}, partition {partition}", report)
+        position = await self.fence(group, partition, generation)
+        self.has_position = True
         if isinstance(table, LineageTable):
             await self._with_retries(
                 lambda: self._check_history(table, group, partition, generation, position), group, partition

@@ -4,6 +4,7 @@ import asyncio
 import sqlite3
 import threading
 from contextlib import asynccontextmanager, closing
+from operator import gt
 
 import psycopg
 import pytest
@@ -23,6 +24,7 @@ from allsource.client import (
 )
 from allsource.client.consuming import consumer, outages, retry_reports
 from allsource.client.consuming.tables import _CREATE
+from allsource.storage.model.groups import mark_of_group
 from allsource.testing.node import MemoryNode
 from tests.storage.postgres_server import PostgresServer
 from tests.support.consumers import until_parked
@@ -174,6 +176,31 @@ async def test_a_member_starts_and_stops_during_an_outage(view, clients, server,
     await until_applied(view, task, range(2))
     member.stop()
     await task
+
+
+@pytest.mark.parametrize("view", ["sqlite3"], indirect=True)
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_commits_that_an_outage_has_lost_are_repeated(view, clients, ordered):
+    async def probe():
+        if is_down:
+            raise OSError("down")
+
+    async def generations():
+        return [(await clients[0].read_mark(each, mark_of_group("g"))).generation for each in (0, 1)]
+
+    is_down, view.table.probe = False, probe
+    await append(clients, range(6))
+    async with running(view.member(*clients, ordered=ordered)) as task:
+        await until_applied(view, task, range(6))
+        before, is_down, view.before = await generations(), True, failing_at(6)
+        await append(clients, [6])
+        async with asyncio.timeout(DEADLINE_S):
+            while not all(map(gt, await generations(), before)):  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        view.query("DELETE FROM applied")
+        view.query("UPDATE allsource_marks SET position = 0")
+        is_down, view.before = False, does_nothing
+        await until_applied(view, task, range(7))
 
 
 @on_postgres
