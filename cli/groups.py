@@ -269,14 +269,26 @@ def resume(target: Target, name: str) -> int:
 @dry_run_option("the positions that would be moved")
 @yes_option
 def reset(target: Target, name: str, to: str, partition: int | None, dry_run: bool, yes: bool) -> int:
-    """Move a group's position to repeat or skip events."""
+    """Move a group's position to repeat or skip events.
+
+    Parked and discarded events after the new position are delivered again.
+    """
     start = start_of(to, "--to")
     if dry_run:
         return _preview(target, name, f"be reset to {to}", partition)
     if not yes:
         confirm(f"Reset group {printable(name)} to {to}? Its handlers will repeat or skip events")
-    _ask(target, name, lambda group: group.reset(start, partition))
+
+    async def change(group: ConsumerGroup) -> list[ParkedEvent]:
+        before = set(await group.parked())
+        await group.reset(start, partition)
+        return [one for one in await group.parked() if one in before and partition in (None, one.partition)]
+
+    left = _ask(target, name, change)
     say(f"group {name} was reset to {to}{'' if partition is None else f' in partition {partition}'}")
+    if left:
+        command = to_type("groups", "parked", name)
+        say(f"it still has {pluralize(len(left), 'parked event')}; see `{command}`")
     return 0
 
 
@@ -315,6 +327,7 @@ def skip(target: Target, name: str, partition: int, position: int) -> int:
     if before.partitions[partition].position >= position:
         if any(event.partition == partition and event.position <= position for event in waiting):
             say(f"group {name} drops the parked events up to {place} that are deleted, and no others")
+            say(f"give up any other with `{to_type('groups', 'discard', name, 'STREAM')}`")
         else:
             say(f"nothing was skipped: group {name} is already at or after {place}")
     else:
@@ -359,6 +372,63 @@ def replay(target: Target, name: str, stream: str) -> int:
         _say_if_idle(before)
     else:
         say(f"no parked events{f' of stream {stream}' if stream else ''}")
+    return 0
+
+
+@groups.command()
+@target_options
+@click.argument("name")
+@click.argument("stream")
+@click.option(
+    "--version",
+    type=click.IntRange(0),
+    help="The event's version. With it, a repeated command never discards another event.",
+)
+@dry_run_option("the event that would be discarded")
+@yes_option
+def discard(target: Target, name: str, stream: str, version: int | None, dry_run: bool, yes: bool) -> int:
+    """Give up the first parked event of STREAM.
+
+    The event stays in the store, and the group does not handle it. The stream's other parked events are
+    delivered again.
+    """
+    if version is None or dry_run:
+        events = _ask(target, name, lambda group: group.parked())
+        found = [one for one in events if one.stream == stream and version in (None, one.version)]
+        if not found:
+            raise NotFound(f"group {name!r} has no such parked event of stream {stream!r}", stream=stream)
+        version = found[0].version
+        echo_table("", ("stream", "version", "type", "attempts", "why"), [_parked_row(found[0])])
+    if dry_run:
+        say(NOTHING_CHANGED)
+        return 0
+    if not yes:
+        confirm(
+            f"Discard version {version} of {printable(stream)}? Group {printable(name)} will not handle it"
+        )
+
+    async def change(group: ConsumerGroup) -> GroupState:
+        await group.discard(stream, version)
+        return await group.state()
+
+    state = _ask(target, name, change)
+    say(f"group {name} has discarded version {version} of stream {stream}, and continues after it")
+    _say_if_idle(state)
+    return 0
+
+
+@groups.command()
+@target_options
+@click.argument("name")
+@json_option()
+def discarded(target: Target, name: str, as_json: bool) -> int:
+    """List the parked events that a group has given up."""
+    events = _ask(target, name, lambda group: group.discarded())
+    if as_json:
+        echo_json([{**event._asdict(), "time": event.time.isoformat()} for event in events])
+        return 0
+    rows = [[one.stream, str(one.version), one.type, f"{one.time:%Y-%m-%dT%H:%M:%SZ}"] for one in events]
+    echo_table("", ("stream", "version", "type", "discarded at"), rows)
     return 0
 
 

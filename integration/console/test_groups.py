@@ -76,6 +76,21 @@ def fact(page, label):
     return page.get_by_role("term").filter(has_text=label).locator("+ dd")
 
 
+def test_a_parked_event_is_discarded_and_its_stream_goes_on(page, cluster):
+    append(cluster, "discards-<i>", 0, 1, 2)
+    with working(page, cluster, "discards", "discards-", broken={0}) as worker:
+        page.goto(cluster.url(route("discards")))
+        expect(fact(page, "Parked")).to_have_text("3")
+        parked = page.get_by_role("region", name="Parked events")
+        parked.get_by_role("button", name="Discard discards-<i> #1").click()
+        expect(page.get_by_role("dialog")).to_contain_text("never handle version 1 of discards-<i>")
+        page.get_by_role("dialog").get_by_role("button", name="Discard", exact=True).click()
+        expect(parked).to_contain_text("No parked events")
+        assert worker.handled == [1, 2]
+        discarded = cluster.call("GET", "/v1/groups/discards/discarded")[1]["events"]
+        assert [event["version"] for event in discarded] == [1]
+
+
 def test_parked_events_are_shown_paged_and_replayed(page, cluster):
     group = f"{MARKUP} & ?#%"
     append(cluster, "parks-<i>", *range(22))

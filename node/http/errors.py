@@ -15,7 +15,7 @@ from typing import Any
 
 from aiohttp import web
 
-from allsource.client.errors import HandlerFailed
+from allsource.client.errors import EventNotHandled, HandlerFailed, WaitTimeout
 from allsource.node.http.bodies import UnsupportedBody
 from allsource.node.http.callers import Unauthorized
 from allsource.node.http.guards import CrossSite, HostRefused, NotSigned, WrongCluster
@@ -90,6 +90,7 @@ STATUS_OF = {
     EventIdConflict: 409,
     BatchLost: 409,
     HandlerFailed: 409,
+    EventNotHandled: 409,
     MemberGone: 410,
     StreamDeleted: 410,
     EventsDeleted: 410,
@@ -98,6 +99,7 @@ STATUS_OF = {
     CheckpointExists: 409,
     CheckpointsUnsupported: 501,
     NotOwner: 503,
+    WaitTimeout: 503,
     Unavailable: 503,
     OutcomeUnknown: 504,
 }

@@ -29,15 +29,23 @@ from allsource.client.blocking import BlockingClient
 from allsource.client.client import Client
 from allsource.client.consuming.blocking_tables import PsycopgTable, SqlAlchemyTable
 from allsource.client.consuming.consumer import Consumer
-from allsource.client.consuming.group import ConsumerGroup, GroupPartition, GroupState, ParkedEvent
+from allsource.client.consuming.group import (
+    ConsumerGroup,
+    DiscardedEvent,
+    GroupPartition,
+    GroupState,
+    ParkedEvent,
+)
 from allsource.client.consuming.options import Backoff, Context
 from allsource.client.consuming.tables import PostgresTable, SqliteTable
 from allsource.client.errors import (
     ClientClosed,
     ConnectionRefused,
+    EventNotHandled,
     HandlerFailed,
     PartitionLost,
     UnreadableAnswer,
+    WaitTimeout,
 )
 from allsource.client.unpacking import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.requests import MarkState
@@ -105,10 +113,12 @@ __all__ = [
     "Consumer",
     "ConsumerGroup",
     "Context",
+    "DiscardedEvent",
     "DiskFull",
     "Event",
     "EventBatch",
     "EventIdConflict",
+    "EventNotHandled",
     "EventsDeleted",
     "GroupFailure",
     "GroupFilter",
@@ -157,6 +167,7 @@ __all__ = [
     "Unavailable",
     "UnreadableAnswer",
     "UpgradeRequired",
+    "WaitTimeout",
     "WrongExpectedTag",
     "WrongExpectedVersion",
     "tls_context",

@@ -218,6 +218,9 @@ class BlockingGroup(Blocking):
     skip = blocking(ConsumerGroup.skip)
     parked = blocking(ConsumerGroup.parked)
     replay = blocking(ConsumerGroup.replay)
+    wait_for = blocking(ConsumerGroup.wait_for)
+    discard = blocking(ConsumerGroup.discard)
+    discarded = blocking(ConsumerGroup.discarded)
     delete = blocking(ConsumerGroup.delete)
 
 

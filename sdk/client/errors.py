@@ -48,3 +48,18 @@ class PartitionLost(AllsourceError):
     """Another member of the group has claimed the partition, and will handle its events in progress."""
 
     code = "partition_lost"
+
+
+class EventNotHandled(Rejected):
+    """The group has passed an event of the append without handling it. The append itself is stored.
+
+    `details["reason"]` is `"parked"`, `"discarded"` or `"skipped"`.
+    """
+
+    code = "event_not_handled"
+
+
+class WaitTimeout(Unavailable):
+    """The group has not handled the append in time, and may still do so. The append itself is stored."""
+
+    code = "wait_timeout"

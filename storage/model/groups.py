@@ -19,6 +19,8 @@ from allsource.storage.model.snapshots import is_scoped_snapshot
 NAME_BYTES_MAX = 64
 ATTEMPTS_BASE = 1024
 """The attempts mark holds the position times this number, plus the number of attempts."""
+DISCARDS_BASE = 1 << 49
+"""A claim starts the parking mark below half of this. A discard moves it above, in the same generation."""
 _MARKS = "group/"
 """What the names of groups' marks begin with."""
 
@@ -26,7 +28,8 @@ CREATED, PAUSED, RESUMED, DELETED = "GroupCreated", "GroupPaused", "GroupResumed
 """Types of events in a group's own stream; the newest one counts."""
 PARKED, REPLAYED, REPLAY_ASKED, REPLAY_BEGUN = "EventParked", "EventReplayed", "ReplayAsked", "ReplayBegun"
 """Event types in a group's parked streams, which can also contain `DELETED`. A replay that began and never
-ended may have crashed its process, so it restarts only on request."""
+ended may have crashed its process, so it restarts only on request. A `REPLAYED` with the key `discarded` or
+`reset` takes an event off the list without a replay: a new type would reach the handlers of release 0.4."""
 FAILED = "MemberFailed"
 """The type of the events in a group's streams of failures and of retries. Members of earlier releases would
 pass a new type to their handlers."""
@@ -162,6 +165,11 @@ def skip_mark(name: str) -> str:
     return f"{_MARKS}{name}/skip"
 
 
+def skipped_marks(name: str) -> tuple[str, str]:
+    """The names of the marks that store the positions before and at the end of the last skipped range."""
+    return f"{_MARKS}{name}/skipped/after", f"{_MARKS}{name}/skipped/last"
+
+
 def parking_mark(name: str) -> str:
     """The name of the mark that counts a claim's parked and replayed events. It fences members that have
     lost the partition."""
@@ -177,6 +185,12 @@ def claim_mark(name: str) -> str:
     """The mark that each claim sets to position 0 of its generation. A mark cannot be set twice to the same
     value, so only one claim gets a generation."""
     return f"{_MARKS}{name}/claim"
+
+
+def discarding(name: str, position: int, generation: int) -> Mark:
+    """The move of the parking mark that goes with a discard. It rejects the holder's next link, so the
+    holder learns of the discard first. The step leaves room for the links that it writes meanwhile."""
+    return Mark(parking_mark(name), max(position, DISCARDS_BASE) + (1 << 24), generation)
 
 
 def deleted_mark(name: str) -> str:

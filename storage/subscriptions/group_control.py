@@ -18,34 +18,46 @@ from typing import Literal, NamedTuple, Protocol
 
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import AccessDenied, InvalidRequest, MarkRefused, WrongExpectedVersion
-from allsource.storage.model.events import Event, Events, NewEvent, new_event_id
+from allsource.storage.model.errors import (
+    AccessDenied,
+    InvalidRequest,
+    MarkRefused,
+    NotFound,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.events import Events, NewEvent, new_event_id
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.group_filter import EVERYTHING, Definition, GroupFilter
 from allsource.storage.model.groups import (
     PAUSED,
     REPLAY_ASKED,
+    REPLAYED,
     RESUMED,
     attempts_mark,
     check_group,
+    deleted_mark,
+    discarding,
     mark_of_group,
     parked_stream,
+    parking_mark,
     retries_stream,
     skip_mark,
+    skipped_marks,
     stream_of_group,
 )
+from allsource.storage.model.partition import check_stream_id
 from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.subscriptions.group_records import (
+    DeadLetters,
+    DiscardedEvent,
     GroupFailure,
     GroupReader,
     GroupRetry,
     ParkedEvent,
-    apply_link,
     current_failures,
     current_retry,
     defining,
-    links_that_count,
-    parked_event,
+    discard_link,
     read_definition,
 )
 from allsource.storage.subscriptions.parked_index import ParkedIndex
@@ -54,6 +66,8 @@ ABOVE_CLAIMS = 1000
 """A change raises the generation by this much. A member that read the mark earlier claims the next
 generation; if the change used that one too, the member would restore its old position or miss the
 change."""
+UNPARK_MAX = 500
+"""The most links that a reset writes in one append."""
 
 
 class GroupStore(GroupReader, Protocol):
@@ -62,7 +76,12 @@ class GroupStore(GroupReader, Protocol):
     async def move_marks(self, partition: int, marks: Iterable[Mark]) -> object: ...
 
     async def append(
-        self, stream: str, events: Events, expected_version: Expectation = "any"
+        self,
+        stream: str,
+        events: Events,
+        expected_version: Expectation = "any",
+        *,
+        marks: Iterable[Mark] = (),
     ) -> object: ...
 
 
@@ -329,12 +348,49 @@ class GroupControl:
                 Mark(name, target, generation),
                 Mark(attempts_mark(self.name), 0, generation),  # resets the count of crashes
                 Mark(skip_mark(self.name), skipped, generation),
+                *await self._skipped_range(partition, mark.position, target, generation),
             ]
-            try:
-                await self._retry(lambda: self._store.move_marks(partition, marks))  # noqa: B023 (awaited here)
-            except MarkRefused:
-                continue
-            return
+            with suppress(MarkRefused):
+                if only_forward:
+                    await self._retry(partial(self._store.move_marks, partition, marks))
+                    return
+                if await self._move_and_unpark(partition, marks):
+                    return
+
+    async def _skipped_range(self, partition: int, old: int, new: int, generation: int) -> list[Mark]:
+        """The marks that tell `wait_for` what a move from one position to another has passed over."""
+        names = skipped_marks(self.name)
+        after, last = [await self._store.read_mark(partition, name) for name in names]
+        deleted = await self._store.read_mark(partition, deleted_mark(self.name))
+        is_valid = deleted.position < last.generation
+        if new > old:
+            ends = (after.position if is_valid and last.position == old else old), new
+        elif is_valid and new < last.position:
+            ends = min(after.position, new), new
+        else:
+            return []
+        return [Mark(name, end, generation) for name, end in zip(names, ends, strict=True)]
+
+    async def _move_and_unpark(self, partition: int, marks: list[Mark]) -> bool:
+        """Move the marks, of which the first is the position. The same append takes the events after it off
+        the lists of parked and discarded events, because they are delivered again. Returns False if the
+        move must be repeated for further events."""
+        _, position, generation = marks[0]
+        marks = [*marks, Mark(parking_mark(self.name), 0, generation)]
+        letters = await self._dead_letters(partition)
+        streams = {at: event.stream for at, event in (letters.parked | letters.discarded).items()}
+        later = sorted(at for at in streams if at > position)
+        links = [
+            NewEvent.json(REPLAYED, {"position": at, "stream": streams[at], "reset": True})
+            for at in later[-UNPARK_MAX:]
+        ]
+        if links:
+            with suppress(WrongExpectedVersion):  # the plain move then stops the member that parks events
+                append = partial(self._store.append, self._links(partition), links, letters.version)
+                await self._retry(partial(append, marks=marks))
+                return len(links) == len(later)
+        await self._retry(partial(self._store.move_marks, partition, marks))
+        return not links
 
     async def _has_parked(self, partition: int, until: int) -> bool:
         return any(event.position <= until for event in await self._parked_in(partition))
@@ -345,10 +401,65 @@ class GroupControl:
         return [event for events in by_partition for event in events]
 
     async def _parked_in(self, partition: int) -> list[ParkedEvent]:
-        links: dict[int, Event] = {}
-        async for link in links_that_count(self._store, self._links(partition)):
-            apply_link(links, link, link)
-        return [event for position in sorted(links) if (event := parked_event(links[position]))]
+        return sorted((await self._dead_letters(partition)).parked.values())
+
+    async def _dead_letters(self, partition: int) -> DeadLetters:
+        return await DeadLetters.read(self._store, self._links(partition))
+
+    async def discarded(self) -> list[DiscardedEvent]:
+        """Return the events that `discard` has given up, ordered by partition."""
+        by_partition = await asyncio.gather(*map(self._dead_letters, self._partitions))
+        return sorted(event for letters in by_partition for event in letters.discarded.values())
+
+    async def discard(self, stream: str, version: int | None = None) -> DiscardedEvent:
+        """Give up the first parked event of a stream, and replay the stream's other parked events. The
+        event stays in the store, and `discarded` lists it.
+
+        Pass its `version` if the call may be repeated: it then never discards another event. Raises
+        `NotFound` if the event is neither parked nor discarded, and `InvalidRequest` if an earlier event of
+        the stream is parked. A handler call that is in progress may still succeed.
+        """
+        check_stream_id(stream)
+        if version is not None:
+            whole_number("version", version, 0)
+        # The stream of a notice is not named after its partition, so all are searched.
+        for letters in await asyncio.gather(*map(self._dead_letters, self._partitions)):
+            for earlier in letters.discarded.values():
+                if (earlier.stream, earlier.version) == (stream, version):
+                    return earlier
+            waiting = letters.of_stream(stream)
+            if waiting and version in (None, waiting[0].version):
+                return await self._discard(waiting[0], letters)
+            if any(event.version == version for event in waiting):
+                raise InvalidRequest(
+                    f"version {version} of stream {stream!r} waits for version {waiting[0].version}, which"
+                    " is parked too: replay or discard that one first"
+                )
+        which = "no event" if version is None else f"no event with version {version}"
+        raise NotFound(f"group {self.name!r} has parked {which} of stream {stream!r}", stream=stream)
+
+    async def _discard(self, event: ParkedEvent, letters: DeadLetters) -> DiscardedEvent:
+        """The order of the links decides between this discard and a concurrent replay."""
+        links = self._links(event.partition)
+        request = [
+            discard_link(event.stream, event.position, event.version, event.type),
+            NewEvent.json(REPLAY_ASKED, {"stream": event.stream}),
+        ]
+        while True:
+            mark = await self._store.read_mark(event.partition, parking_mark(self.name))
+            fence = discarding(self.name, mark.position, mark.generation)
+            with suppress(MarkRefused):
+                await self._retry(partial(self._store.append, links, request, marks=[fence]))
+                break
+        async for link in self._store.stream(links, from_version=letters.version + 1):
+            letters.apply(link)
+        if event.position not in letters.discarded:
+            raise NotFound(
+                f"version {event.version} of stream {event.stream!r} was not discarded: group"
+                f" {self.name!r} has replayed it meanwhile, or was reset",
+                stream=event.stream,
+            )
+        return letters.discarded[event.position]
 
     def _links(self, partition: int) -> str:
         return parked_stream(self.name, partition, len(self._partitions))

@@ -31,6 +31,7 @@ from allsource.storage.model.groups import (
     mark_of_group,
     stream_of_group,
 )
+from allsource.storage.model.times import as_datetime
 
 RECENT = 100
 """How many of the newest failures are read."""
@@ -89,6 +90,18 @@ class ParkedEvent(NamedTuple):
     error: str
 
 
+class DiscardedEvent(NamedTuple):
+    """A parked event that a group has given up."""
+
+    partition: int
+    position: int
+    stream: str
+    version: int
+    type: str
+    time: datetime
+    """When it was discarded."""
+
+
 class GroupFailure(NamedTuple):
     """An error that stopped a member."""
 
@@ -143,6 +156,15 @@ class _ParkedLink(_Link):
     type: str
     attempts: _Number
     error: str
+
+
+class _DiscardLink(_Link):
+    stream: str
+    version: _Number
+    type: str
+    discarded: bool
+    time_us: Annotated[int, msgspec.Meta(ge=0, le=1 << 57)] = 0
+    """Only the copy in a rewritten list has it."""
 
 
 class _Failure(msgspec.Struct):
@@ -232,6 +254,59 @@ async def current_retry(store: GroupReader, retries: str, generation: int) -> Gr
                 place = said.partition, said.position, said.stream, said.version
                 return GroupRetry(*place, said.events, said.attempt, said.error, since)
     return None
+
+
+def discard_link(stream: str, position: int, version: int, kind: str) -> NewEvent:
+    """The link that discards a parked event. It has no error, which could quote the event."""
+    link = {"position": position, "stream": stream, "version": version, "type": kind, "discarded": True}
+    return NewEvent.json(REPLAYED, link)
+
+
+def discarded_event(link: Event) -> DiscardedEvent | None:
+    """The event that a link discards; None for any other link."""
+    record = _record(link, _DiscardLink) if link.type == REPLAYED else None
+    if record is None or not record.discarded:
+        return None
+    time = as_datetime(record.time_us or link.timestamp_us)
+    return DiscardedEvent(link.partition, record.position, record.stream, record.version, record.type, time)
+
+
+class DeadLetters:
+    """The parked and the discarded events of a partition, by position, as its links define them."""
+
+    def __init__(self) -> None:
+        self.parked: dict[int, ParkedEvent] = {}
+        self.discarded: dict[int, DiscardedEvent] = {}
+        self.version = 0
+        """The version of the last link."""
+
+    @classmethod
+    async def read(cls, store: GroupReader, links: str) -> DeadLetters:
+        """Apply all links that count."""
+        letters = cls()
+        async for link in links_that_count(store, links):
+            letters.apply(link)
+        return letters
+
+    def apply(self, link: Event) -> None:
+        """Apply the next link. A discard has no effect if a replay or another discard came first."""
+        self.version = link.version
+        if parked := parked_event(link):
+            self.parked[parked.position] = parked
+            self.discarded.pop(parked.position, None)
+        elif link.type == DELETED:
+            self.parked.clear()
+            self.discarded.clear()
+        elif discarded := discarded_event(link):
+            if self.parked.pop(discarded.position, None) or "time_us" in link.json():
+                self.discarded[discarded.position] = discarded
+        elif link.type == REPLAYED and (record := _record(link, _Link)):
+            self.parked.pop(record.position, None)
+            self.discarded.pop(record.position, None)
+
+    def of_stream(self, stream: str) -> list[ParkedEvent]:
+        """A stream's parked events, in order."""
+        return sorted(event for event in self.parked.values() if event.stream == stream)
 
 
 async def current_failures(store: GroupReader, group: str, partitions: int) -> tuple[GroupFailure, ...]:

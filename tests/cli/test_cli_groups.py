@@ -211,3 +211,29 @@ def test_nothing_is_changed_without_a_terminal_to_confirm(
     monkeypatch.setattr("sys.stdin", StringIO())
     for change in ("reset", "delete"):
         assert "pass --yes" in groups(change, "any", status=2)
+
+
+def test_a_parked_event_is_discarded(node: MemoryNode, groups: Run) -> None:
+    with node.blocking_client() as client:
+        client.append("mail-1", [NewEvent.json("T", number) for number in range(2)])
+
+        @client.consumer("mailer", prefix="mail-", retry=Backoff(1), poison="park")
+        def bill(event: Event, context: Context) -> None:
+            raise ValueError("no such customer")
+
+        worker, group = threading.Thread(target=bill.run), client.group("mailer")
+        worker.start()
+        try:
+            assert _until(lambda: len(group.parked()) == 2)
+        finally:
+            bill.stop()
+            worker.join()
+        assert "no such customer" in groups("discard", "mailer", "mail-1", "--dry-run")
+        assert group.discarded() == []
+        for version in ((), ("--version", "1")):
+            assert "discarded version 1 " in groups("discard", "mailer", "mail-1", "--yes", *version)
+        assert groups("discarded", "mailer").splitlines()[1].split()[:3] == ["mail-1", "1", "T"]
+        assert "1 parked event" in groups("reset", "mailer", "--to", "end", "--yes")
+        assert group.discard("mail-1", 2).version == 2
+        assert [one["version"] for one in json.loads(groups("discarded", "mailer", "--json"))] == [1, 2]
+        group.delete()

@@ -495,6 +495,23 @@ async def replay(world: World, name: str, fixed: bool) -> None:
         await world.eventually(is_replayed)
 
 
+@step(3, name=tuple(name for name, options in GROUPS.items() if options["poison"] == "park"))
+async def discard(world: World, name: str) -> None:
+    """Give up the first parked event of a stream on which the handler fails. The command runs twice."""
+    group, handle = existing(world, name), world.client.group(name)
+    live = {event.place: event for event in world.model.live()}
+    firsts = {one.stream: one for one in reversed(await handle.parked())}.values()
+    found = [one for one in firsts if one.stream in group.failing and one[:2] in live]
+    only_if(found)
+    first = found[0]
+    for _ in range(2):
+        await world.run("groups", "discard", name, first.stream, "--version", str(first.version), "--yes")
+    group.done |= {live[first[:2]].key}
+    require(first[:2] not in [one[:2] for one in await handle.parked()], f"{name} still parks {first}")
+    require(first[:5] in [one[:5] for one in await handle.discarded()], f"{name} has no record of {first}")
+    world.seen["parked event discarded"] += 1
+
+
 @step(2, name=tuple(GROUPS), to=("start", "start", "end"))
 async def reset_group(world: World, name: str, to: str) -> None:
     group = existing(world, name)

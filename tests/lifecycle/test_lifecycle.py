@@ -16,6 +16,7 @@ EVERY_STEP = parse("""
     take_seat('order-a-{hall}', 'erase'); take_seat('order-b-{hall}', 'keep');
     start_member('model', 'all'); react(); subscribe('ordered');
     widen_filter('ledger'); subscribe('orders'); export(); checkpoint(); break_handler('ledger', 'order-1');
+    discard('ledger');
     set_policy('order-', 'age', False); erase('log-1', 0); truncate('log-2', 1); delete('order-2', False);
     erase_by_label(0, False); retry_append(0, False); backup(False); import_again(False);
     pass_time(); pass_time();

@@ -711,7 +711,7 @@ export interface components {
              * @description The error code, for programs.
              * @enum {string}
              */
-            error: "batch_lost" | "checkpoint_exists" | "condition_failed" | "event_id_conflict" | "handler_failed" | "history_changed" | "map_changed" | "mark_refused" | "timer_fired" | "timestamp_ahead" | "too_many_checkpoints" | "upgrade_required" | "wrong_expected_tag" | "wrong_expected_version";
+            error: "batch_lost" | "checkpoint_exists" | "condition_failed" | "event_id_conflict" | "event_not_handled" | "handler_failed" | "history_changed" | "map_changed" | "mark_refused" | "timer_fired" | "timestamp_ahead" | "too_many_checkpoints" | "upgrade_required" | "wrong_expected_tag" | "wrong_expected_version";
             /** @description What happened, and what to do. */
             message: string;
             stream?: string;
@@ -839,7 +839,7 @@ export interface components {
              * @description The error code, for programs.
              * @enum {string}
              */
-            error: "disk_full" | "no_majority" | "no_owner" | "overloaded" | "queue_full" | "shutting_down" | "unavailable";
+            error: "disk_full" | "no_majority" | "no_owner" | "overloaded" | "queue_full" | "shutting_down" | "unavailable" | "wait_timeout";
             /** @description What happened, and what to do. */
             message: string;
         } & {

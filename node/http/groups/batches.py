@@ -195,6 +195,7 @@ class Batches:
                 call.result.set_result(None)
         for call, event in failed:
             error = self._count_failure(call, event, reason, parks=outcome == "park")
+            error.event = event
             if not call.result.done():
                 call.result.set_exception(error)
         if not handled and not failed:

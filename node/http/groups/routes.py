@@ -1,4 +1,4 @@
-"""The routes under `/v1/groups`: the state of consumer groups, and pause, resume, replay and skip.
+"""The routes under `/v1/groups`: the state of consumer groups, and pause, resume, replay, discard and skip.
 
 A user who may not list all groups gets those that its grants name. The node finds them with the requests
 that this user could send itself: a listing for each granted prefix, and a read for each granted name.
@@ -16,6 +16,8 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET
 
+from allsource.client.consuming.waiting import Appended, Wait
+from allsource.client.errors import EventNotHandled, WaitTimeout
 from allsource.cluster.protocol.listing import MergedStreams
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, ListStreams, StreamsPage
 from allsource.node.admission.pipeline import UserAdmission
@@ -27,11 +29,27 @@ from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.groups import shapes
 from allsource.node.http.groups.store import ServiceStore
 from allsource.node.http.operations import APPENDS, NEEDS_LEADER, WITH_BODY, Operation, Parameter, Returns
-from allsource.node.http.queries import CONSISTENCY, ID, LIMIT, PREFIX, TIMEOUTS, Query, group_in
+from allsource.node.http.queries import (
+    CONSISTENCY,
+    ID,
+    LIMIT,
+    PREFIX,
+    TIMEOUTS,
+    Query,
+    group_in,
+    milliseconds,
+)
 from allsource.node.http.reads import STREAMS_MAX
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes
-from allsource.storage.model.errors import InvalidRequest, NotFound, OutcomeUnknown, Rejected
+from allsource.storage.model.answers import parse_token
+from allsource.storage.model.errors import (
+    HistoryChanged,
+    InvalidRequest,
+    NotFound,
+    OutcomeUnknown,
+    Rejected,
+)
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.groups import (
     NAME_BYTES_MAX,
@@ -44,13 +62,19 @@ from allsource.storage.model.groups import (
 from allsource.storage.model.partition import check_stream_id
 from allsource.storage.model.times import as_microseconds, rfc3339
 from allsource.storage.subscriptions.group_control import GroupControl, GroupState
-from allsource.storage.subscriptions.group_records import GroupFailure, GroupRetry, newest_type
+from allsource.storage.subscriptions.group_records import (
+    DiscardedEvent,
+    GroupFailure,
+    GroupRetry,
+    newest_type,
+)
 from allsource.storage.subscriptions.parked_index import ParkedIndex
 
 GROUPS_MAX = 100
 """The most groups in one page. Each takes several reads in every partition."""
 PARKED_MAX = 500
 """The most parked events in one page. Each takes a read."""
+WAIT = "5s"
 BODY_BYTES_MAX = 4 << 10
 """A partition and a position, after which a page of parked events starts."""
 
@@ -149,6 +173,42 @@ class GroupRoutes(ServiceRoutes):
         return _respond(request, body)
 
     @Operation(
+        "POST /v1/groups/{name}/wait",
+        "waitForGroup",
+        {200: Returns("The group has handled the append.", shapes.Handled)},
+        errors=(*NEEDS_LEADER, *WITH_BODY, NotFound, HistoryChanged, EventNotHandled, WaitTimeout),
+        parameters=(
+            *GROUP_NAME,
+            Parameter(
+                "wait", "query", "How long to wait for the group.", {**schemas.TIMEOUT, "default": WAIT}
+            ),
+            *TIMEOUTS,
+        ),
+        body=shapes.AwaitedAppend,
+        example={"partition": 8, "first_position": 1, "last_position": 2, "token": "8:4"},
+        note=_TO_READ,
+    )
+    async def wait(self, request: web.Request) -> web.Response:
+        """Wait until a consumer group has handled an append.
+
+        The request changes nothing.
+        """
+        name, wait = group_in(request), Query(request).optional("wait")
+        wait_ms = milliseconds(WAIT if wait is None else wait)
+        body = await read_object(request, shapes.AwaitedAppend, BODY_BYTES_MAX)
+        self._check_partition(body.partition)
+        parse_token(body.token, body.partition)
+        if body.last_position and not 0 < body.first_position <= body.last_position + 1:
+            raise InvalidRequest("first_position and last_position must be those of an append's response")
+        store = self._store(request, wait_ms)
+        await _existing(store, name)
+        append = Appended(body.partition, body.first_position, body.last_position, body.token)
+        await Wait(store, store.count_lag, name, self.partitions, append).run(wait_ms / 1000)
+        return _respond(
+            request, shapes.Handled(group=name, partition=body.partition, position=body.last_position)
+        )
+
+    @Operation(
         "POST /v1/groups/{name}/pause",
         "pauseGroup",
         {200: Returns("The group is paused.", shapes.GroupPaused, {"group": "billing", "paused": True})},
@@ -207,6 +267,53 @@ class GroupRoutes(ServiceRoutes):
         return respond(request, shapes.ReplayRequested(group=name, events=count))
 
     @Operation(
+        "POST /v1/groups/{name}/discard",
+        "discardParkedEvent",
+        {200: Returns("The event is discarded.", shapes.DiscardedEvent)},
+        errors=_CHANGE_ERRORS,
+        parameters=(*GROUP_NAME, *TIMEOUTS),
+        body=shapes.Discard,
+        example={"stream": "order-1", "version": 1},
+        note=_TO_CHANGE,
+    )
+    async def discard(self, request: web.Request) -> web.Response:
+        """Give up the first parked event of a stream.
+
+        The event stays in the store. The stream's other parked events are delivered again.
+        """
+        name = group_in(request)
+        body = await read_object(request, shapes.Discard, BODY_BYTES_MAX)
+        async with self._changing(request, self._store(request), name) as group:
+            event = await group.discard(body.stream, body.version)
+        return respond(request, _discarded(event))
+
+    @Operation(
+        "GET /v1/groups/{name}/discarded",
+        "listDiscardedEvents",
+        {200: Returns("A page of discarded events.", shapes.DiscardedList)},
+        errors=(*NEEDS_LEADER, NotFound),
+        parameters=(
+            *GROUP_NAME,
+            _AFTER,
+            LIMIT._replace(about=f"The maximum number of events, capped at {PARKED_MAX}."),
+            *_READ,
+        ),
+        note=_TO_READ,
+    )
+    async def list_discarded(self, request: web.Request) -> web.Response:
+        """List the parked events that a consumer group has given up."""
+        query = Query(request)
+        after, limit = query.place("after") or (0, -1), query.limit(PARKED_MAX)
+        group = await _existing(self._store(request), group_in(request))
+        events = [event for event in await group.discarded() if event[:2] > after]
+        last = events[limit - 1] if events[limit:] else None
+        body: shapes.DiscardedList = {
+            "next_after": f"{last.partition}:{last.position}" if last else None,
+            "events": list(map(_discarded, events[:limit])),
+        }
+        return _respond(request, body)
+
+    @Operation(
         "POST /v1/groups/{name}/skip",
         "skipEvents",
         {
@@ -230,8 +337,7 @@ class GroupRoutes(ServiceRoutes):
         name = group_in(request)
         body = await read_object(request, shapes.Skip, BODY_BYTES_MAX)
         partition, position, store = body.partition, body.position, self._store(request)
-        if partition >= self.partitions:
-            raise InvalidRequest(f"partition {partition} is out of range: 0 to {self.partitions - 1}")
+        self._check_partition(partition)
         async with self._changing(request, store, name) as group:
             skipped = max(0, position - (await store.read_mark(partition, mark_of_group(name))).position)
             await group.skip(partition, position)
@@ -246,10 +352,14 @@ class GroupRoutes(ServiceRoutes):
             await (group.pause() if paused else group.resume())
         return respond(request, shapes.GroupPaused(group=name, paused=paused))
 
-    def _store(self, request: web.Request) -> ServiceStore:
+    def _check_partition(self, partition: int) -> None:
+        if partition >= self.partitions:
+            raise InvalidRequest(f"partition {partition} is out of range: 0 to {self.partitions - 1}")
+
+    def _store(self, request: web.Request, wait_ms: int = 0) -> ServiceStore:
         query, caller, context = Query(request), caller_of(request), connection_context_of(request)
         admission = UserAdmission(self.admission, self.service, caller.user, request.remote or "")
-        timeout_ms = query.timeout_ms(self.limits)
+        timeout_ms = query.timeout_ms(self.limits) + wait_ms
         return ServiceStore(caller, context, admission, self.partitions, timeout_ms, local=query.is_local())
 
     @asynccontextmanager
@@ -263,7 +373,7 @@ class GroupRoutes(ServiceRoutes):
         try:
             yield await _existing(store, name)
         except Rejected as error:
-            if not store.has_written:
+            if not store.has_written or isinstance(error, NotFound):  # a discard that a replay overtook
                 raise
             raise OutcomeUnknown(
                 f"the change of group {name!r} was applied in part; repeat the request. The rest failed "
@@ -339,6 +449,17 @@ def _retry(retry: GroupRetry) -> shapes.RetryInProgress:
         "attempt": retry.attempt,
         "error": retry.error,
         "since": rfc3339(as_microseconds(retry.since)),
+    }
+
+
+def _discarded(event: DiscardedEvent) -> shapes.DiscardedEvent:
+    return {
+        "partition": event.partition,
+        "position": event.position,
+        "stream": event.stream,
+        "version": event.version,
+        "type": event.type,
+        "time": rfc3339(as_microseconds(event.time)),
     }
 
 

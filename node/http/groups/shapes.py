@@ -146,6 +146,48 @@ class ReplayRequested(TypedDict):
     events: _Count
 
 
+class Discard(msgspec.Struct, forbid_unknown_fields=True):
+    """The first parked event of a stream. Its version makes the request safe to repeat."""
+
+    stream: Annotated[str, Meta(extra_json_schema=schemas.NAME)]
+    version: Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
+
+
+class DiscardedEvent(TypedDict):
+    """A parked event that the group has given up at `time`."""
+
+    partition: _Count
+    position: _Count
+    stream: str
+    version: _Count
+    type: str
+    time: _Time
+
+
+class DiscardedList(TypedDict):
+    """Discarded events, ordered by partition and position."""
+
+    next_after: Annotated[str | None, Meta(description="The `after` of the next page; null on the last.")]
+    events: list[DiscardedEvent]
+
+
+class AwaitedAppend(msgspec.Struct, forbid_unknown_fields=True):
+    """An append, by these keys of its response."""
+
+    partition: Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
+    first_position: Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
+    last_position: Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
+    token: str
+
+
+class Handled(TypedDict):
+    """The group has handled the append that ends at `position`, or its filter passes over it."""
+
+    group: str
+    partition: _Count
+    position: _Count
+
+
 class Skip(msgspec.Struct, forbid_unknown_fields=True):
     """A skip of all events of a partition up to and including `position`."""
 

@@ -133,8 +133,8 @@ class ServiceStore:
             self._ends[source.partition] = (await self.ask(past_the_end, PartitionPage)).last_position
         return self._ends[source.partition]
 
-    async def read_mark(self, partition: int, name: str) -> MarkState:
-        return await self.ask(ReadMark(partition, name, self.local), MarkState)
+    async def read_mark(self, partition: int, name: str, *, token: str = "") -> MarkState:
+        return await self.ask(ReadMark(partition, name, self.local, token), MarkState)
 
     async def move_marks(self, partition: int, marks: Iterable[tuple[str, int, int]]) -> AppendResult:
         return await self.ask(marks_alone(partition, marks, self.partition_count), AppendResult)

@@ -18,6 +18,8 @@ retry_reports     records the retry that a partition is in
 tables            store the group's position in the user's database; table_parking adds dead letters to it
 blocking_tables   tables for libraries without `await`; threads runs them and blocking handlers
 outages           waits out an outage of a table's database
+vitals            logs an outage of the cluster and a forgotten `advance`, and bounds early saves
+waiting           waits until a group has handled an append
 rebuild           empties a projection and its table's positions together
 group             inspects and changes a group from outside
 options, store, retry

@@ -24,6 +24,7 @@ from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.consuming.retry_reports import Report, RetryReports
 from allsource.client.consuming.table_parking import TableParking
 from allsource.client.consuming.tables import RetryingTable
+from allsource.client.consuming.vitals import AdvanceCheck, named
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.model.errors import EventsDeleted
 from allsource.storage.model.events import Event
@@ -55,6 +56,9 @@ class ReportedError(Exception):
     """An error that a remote handler has reported as text. Only the group stores the text, and removes it
     with the event. Warnings and `HandlerFailed` leave it out, because they can be sent after an erasure."""
 
+    event: Event | None = None
+    """The event of the batch that has failed, if the worker has said which."""
+
     def __repr__(self) -> str:
         return "the worker reported an error"
 
@@ -67,6 +71,10 @@ class LastAttempt(Exception):
     def __init__(self, reason: str, attempts: int, *, parks: bool) -> None:
         super().__init__(reason)
         self.attempts, self.parks = attempts, parks
+
+
+class _Discarded(Exception):
+    """In place of a handler's error: the event was discarded during its replay."""
 
 
 class Attempts:
@@ -87,7 +95,9 @@ class Attempts:
         *,
         reports: RetryReports,
         database: RetryingTable | None = None,
+        advances: AdvanceCheck,
     ) -> None:
+        self._advances = advances
         self._reports = reports
         self._database = database
         self._member_slots = member_slots
@@ -105,14 +115,16 @@ class Attempts:
         self._now = asyncio.get_running_loop().time
         self._alone_until = self._now() + ALONE_S
         self._has_begun = False
+        self._replaying = 0
+        """The position of the event whose replay is in progress."""
         self.delayed = 0
         """How many calls wait for a backoff to end, or for the suspects of other partitions."""
         self.failure: HandlerFailed | EventsDeleted | None = None
         """The failure that ended work on the partition."""
         if claim.suspect:
             LOG.get().warning(
-                "group %s: a member ended abruptly at event %d of partition %d or soon after it; the next "
-                "events are handled one at a time",
+                "group %s: a member ended abruptly at position %d of partition %d or soon after it; the "
+                "next events are handled one at a time",
                 options.group,
                 claim.suspect,
                 claim.partition,
@@ -136,11 +148,10 @@ class Attempts:
     async def handle(self, events: list[Event]) -> bool:
         """Handle or park events. Returns False if they are left to the next member, possibly after a
         `failure`. Raises `PartitionLost` and `RetryAbandoned`."""
-        if self._parking.by_stream:
-            for stream in {event.stream for event in events if self._parking.holds_up(event)}:
-                await self.next_parked(stream)  # deleted events do not hold up their stream
-            if self.failure is not None:
-                return False
+        if self._parking.discarded and not (events := self._not_discarded(events)):
+            return True
+        if self._parking.by_stream and not await self._release_streams(events):
+            return False
         if self.is_careful and events[0].position >= self._claim.suspect:
             self._careful -= 1
             if not self._parking.holds_up(events[0]):
@@ -157,6 +168,23 @@ class Attempts:
                 free.append(event)
         return not free or await self._handle_free(free)
 
+    async def _release_streams(self, events: list[Event]) -> bool:
+        """Deleted events do not hold up their stream. Returns False after a `failure`."""
+        for stream in {event.stream for event in events if self._parking.holds_up(event)}:
+            await self.next_parked(stream)
+        return self.failure is None
+
+    def _not_discarded(self, events: list[Event]) -> list[Event]:
+        """A discarded event arrives again if the group's position was not saved after it."""
+        discarded = self._parking.discarded
+        for event in events:
+            if event.position in discarded:
+                LOG.get().warning(
+                    "group %s: passing over the discarded version %d of stream %r",
+                    *(self._options.group, event.version, event.stream),
+                )
+        return [event for event in events if event.position not in discarded]
+
     async def handle_together(self, events: list[Event], parts: Sequence[Context]) -> bool:
         """Handle a batch of several partitions, whose last event is of this one. Returns False if the
         attempts are used up. Raises as `handle` does."""
@@ -164,6 +192,12 @@ class Attempts:
 
     async def next_parked(self, stream: str) -> Event | None:
         """`Parking.next_event_of`. Deleted events that must not be dropped are a `failure`."""
+        parking = self._parking
+        for position in parking.discarded.intersection(parking.by_stream.get(stream, ())):
+            if position != self._replaying:  # that call may still succeed, so nothing overtakes it
+                if self._table is not None:
+                    await self._table.record_discard(stream, position)
+                parking.forget(stream, position)
         try:
             return await self._parking.next_event_of(stream)
         except EventsDeleted as error:
@@ -219,6 +253,13 @@ class Attempts:
     async def replay(self, event: Event) -> bool:
         """Handle a parked event, and record that. Returns False if it failed again. Raises as `handle`
         does."""
+        self._replaying = event.position
+        try:
+            return await self._replay(event)
+        finally:
+            self._replaying = 0
+
+    async def _replay(self, event: Event) -> bool:
         table = self._table
         try:
             error = await self._attempt([event], is_replay=True)
@@ -226,7 +267,13 @@ class Attempts:
             await self._parking.replay_abandoned(event)
             raise
         if error is not None and not (table is not None and await table.is_replayed(event)):
-            return False
+            # It may have been parked only for an earlier event, and have no error of its own yet.
+            if not (self._given_up.is_set() or event.position in self._parking.crashed):
+                attempts = (
+                    error.attempts if isinstance(error, LastAttempt) else self._options.retry.attempts
+                )
+                await self._parking.failed_again(event, await _stored_text(error, event), attempts)
+            return event.position in self._parking.discarded
         if table is None:
             await self._parking.replayed(event.stream, event.position)
         else:
@@ -271,8 +318,8 @@ class Attempts:
                 try:
                     if self._given_up.is_set():
                         raise RetryAbandoned
-                    if is_replay and attempt == 1:
-                        await self._parking.replay_begins(events[0])
+                    if is_replay and not await self._may_replay(events[0], attempt):
+                        return _Discarded()
                     if crashes is not None:
                         await self._record(crashes + 1)
                     error = await self._call(events, context)
@@ -281,6 +328,7 @@ class Attempts:
                 finally:
                     self._isolation.release(call)
             if error is None:
+                await self._advances.returned(events[-1], context)
                 return None
             if self._database is not None and await self._database.excuses(
                 error, context, allowance, report
@@ -288,20 +336,20 @@ class Attempts:
                 if await self._database.has_committed(context):
                     return None
                 continue
-            LOG.get().warning(
-                "group %s: attempt %d at event %d of partition %d failed: %r",
-                self._options.group,
-                attempt,
-                position,
-                claim.partition,
-                error,
-            )
+            failed = _failed_of(events, error)
+            what = named(failed[0]) if len(failed) == 1 else f"a batch of {len(failed)} events"
+            LOG.get().warning("group %s: attempt %d at %s failed: %r", context.group, attempt, what, error)
             if attempt >= retry.attempts or self._given_up.is_set() or isinstance(error, LastAttempt):
                 return error
-            report(_text_of(error), attempt, *events)
+            report(_text_of(error), attempt, *failed)
             wait_s = retry.wait_s(attempt)
             await (pause(wait_s, self._given_up) if is_replay else self._delay(wait_s))
             attempt += 1
+
+    async def _may_replay(self, event: Event, attempt: int) -> bool:
+        """Prepare an attempt at a parked event. Returns False if the event has been discarded."""
+        await (self._parking.replay_begins(event) if attempt == 1 else self._parking.read_discards())
+        return event.position not in self._parking.discarded
 
     async def _delay(self, seconds: float) -> None:
         """Hold up the partition's events. A replay does not."""
@@ -333,14 +381,16 @@ class Attempts:
             await table.move_past(event)
 
     async def _give_in(self, event: Event, error: BaseException, attempts: int) -> bool:
-        text = _text_of(error)
-        stored = text if isinstance(error, HandlerFailed) else await redact(text, event)
+        stored = await _stored_text(error, event)
         parks = self._options.poison == "park"
         if isinstance(error, LastAttempt):
             attempts, parks = error.attempts, parks or error.parks
         if parks:
             if self._table is None or not await self._table.is_handled(event):
                 await self._park(event, stored, attempts)
+                LOG.get().warning(
+                    "group %s: %s is parked, and holds back its stream", self._options.group, named(event)
+                )
             return True
         what = (
             f"group {self._options.group!r}: the handler failed {pluralize(attempts, 'time')} at event "
@@ -359,8 +409,18 @@ class Attempts:
         return False
 
 
+def _failed_of(events: list[Event], error: BaseException) -> list[Event]:
+    """The events of a call that may have caused its error."""
+    return [error.event] if isinstance(error, ReportedError) and error.event is not None else events
+
+
 def _text_of(error: BaseException) -> str:
     return str(error) if isinstance(error, ReportedError) else repr(error)
+
+
+async def _stored_text(error: BaseException, event: Event) -> str:
+    text = _text_of(error)
+    return text if isinstance(error, HandlerFailed) else await redact(text, event)
 
 
 def _is_cancelled() -> bool:

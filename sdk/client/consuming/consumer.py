@@ -14,6 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from itertools import compress
 from math import inf
 from typing import Any, Generic, TypeVar
 
@@ -26,10 +27,12 @@ from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.rebuild import rebuild
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.store import Access, ConsumerStore
+from allsource.client.consuming.vitals import Vitals
 from allsource.client.errors import ClientClosed, HandlerFailed
 from allsource.cluster.protocol.requests import MemberShare
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value, is_async
 from allsource.storage.model.errors import (
+    AllsourceError,
     EventsDeleted,
     InvalidRequest,
     NotFound,
@@ -40,6 +43,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import Event
 from allsource.storage.model.group_filter import Activity, Definition, decide_filter
 from allsource.storage.model.groups import DELETED, PAUSED, stream_of_group
+from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.subscriptions.causes import HandlerCall
 from allsource.storage.subscriptions.group_records import defining, read_definition
 from allsource.storage.subscriptions.outputs import batch_handler
@@ -56,6 +60,7 @@ _START_CHECK_S = 2.0
 """How long a member with `start="end"` looks for partitions without a position in an existing group."""
 SILENT_S = 5.0
 """A member without a response to its heartbeats for this long is not ready."""
+_PROBE_S = 0.5
 LEAVING_S = 2.0
 """The timeout of the last heartbeat. If it is lost, the other members wait for the session to expire."""
 
@@ -219,6 +224,7 @@ class Consumer(Generic[_H]):
         self._failure: HandlerFailed | EventsDeleted | None = None
         self._is_running = False
         self._has_start = False
+        self._vitals = Vitals(options)
         self._partition_count = 0
         self._heard_at = -inf
         """When the coordinator last responded to a heartbeat."""
@@ -262,18 +268,37 @@ class Consumer(Generic[_H]):
             raise InvalidRequest("this consumer is already running")
         self._is_running = True
         self.member = self.member or _new_name()
+        self._vitals = Vitals(self._options)
+        watching = asyncio.create_task(self._vitals.watch(self._troubles))
         try:
             await self._work()
         finally:
+            watching.cancel()
+            self._vitals.advances.report()
             for task in self._worker_tasks.values():
                 task.cancel()
-            await asyncio.gather(*self._worker_tasks.values(), return_exceptions=True)
+            await asyncio.gather(watching, *self._worker_tasks.values(), return_exceptions=True)
             self._worker_tasks.clear()
             self._held.clear()
             self._stop.clear()
             self._failure = None
             self._is_running = False
             await self._leave()
+
+    async def _troubles(self) -> dict[int, AllsourceError]:
+        """The errors of the partitions that cannot be read. An ordered member logs its own."""
+        workers = [each for each in self._held.values() if isinstance(each, PartitionWorker)]
+        errors = {each.source.partition: each.trouble for each in workers if each.trouble is not None}
+        # A subscription keeps its error until its long poll has returned, so a read confirms it.
+        down = await asyncio.gather(*map(self._is_unavailable, errors))
+        return dict(compress(errors.items(), down))
+
+    async def _is_unavailable(self, partition: int) -> bool:
+        with suppress(AllsourceError, TimeoutError):
+            async with asyncio.timeout(_PROBE_S):
+                await self._access.feed.newest(EventSource("partition", partition))
+            return False
+        return True
 
     async def _work(self) -> None:
         options = self._options
@@ -360,7 +385,7 @@ class Consumer(Generic[_H]):
 
     async def _beat(self, check: FilterCheck) -> MemberShare:
         behind = sum([worker.behind for worker in self._held.values()])
-        share = await self._access.beat(
+        beat = self._access.beat(
             self._options.group,
             self.member,
             self.partitions,
@@ -369,16 +394,32 @@ class Consumer(Generic[_H]):
             ordered=self._options.ordered,
             has_prefixes=bool(self._options.filter.prefixes),
         )
+        try:
+            share = await beat
+        except (Unavailable, OutcomeUnknown) as error:
+            self._vitals.outages.heartbeat(error)
+            raise
+        self._vitals.outages.heartbeat(None)
         self._heard_at = time.monotonic()
         return share
 
     def _worker(self, partition: int) -> PartitionWorker:
         fenced_by = self._fenced_by.get(partition, 0)
-        return PartitionWorker(self._access, self._options, self._handle, partition, self._slots, fenced_by)
+        return PartitionWorker(
+            self._access,
+            self._options,
+            self._handle,
+            partition,
+            self._slots,
+            fenced_by,
+            vitals=self._vitals,
+        )
 
     def _ordered_worker(self, share: MemberShare) -> OrderedWorker:
         fenced_by = self._fenced_by.get(0, 0)
-        return OrderedWorker(self._access, self._options, self._handle, share.version, fenced_by)
+        return OrderedWorker(
+            self._access, self._options, self._handle, share.version, fenced_by, self._vitals
+        )
 
     async def _fence(self) -> None:
         partitions = range(self._partition_count)

@@ -10,6 +10,9 @@ import asyncio
 
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Access
+from allsource.client.consuming.waiting import Appended, Wait
+from allsource.storage.model.answers import AppendResult
+from allsource.storage.model.arguments import describe_value, seconds
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest, MarkRefused
 from allsource.storage.model.events import NewEvent
@@ -26,6 +29,7 @@ from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.subscriptions.group_control import ABOVE_CLAIMS, GroupControl
 from allsource.storage.subscriptions.group_control import GroupPartition as GroupPartition
 from allsource.storage.subscriptions.group_control import GroupState as GroupState
+from allsource.storage.subscriptions.group_records import DiscardedEvent as DiscardedEvent
 from allsource.storage.subscriptions.group_records import ParkedEvent as ParkedEvent
 from allsource.storage.subscriptions.group_records import read_definition
 from allsource.storage.subscriptions.subscription import Start, check_start, first_of
@@ -38,8 +42,24 @@ class ConsumerGroup(GroupControl):
         super().__init__(name, access.store, access.feed, access.beat, access.count_lag, persist)
         self._access = access
 
+    async def wait_for(self, append: AppendResult, *, timeout_s: float = 5.0) -> None:
+        """Return when the group has handled the events of an append, or its filter passes over them. With a
+        table, their effects are committed by then.
+
+        Raises `EventNotHandled` if one of them is parked, discarded or skipped, `WaitTimeout` after
+        `timeout_s`, and `HistoryChanged` if a restore has lost the append.
+        """
+        if not isinstance(append, AppendResult):
+            raise InvalidRequest(f"wait_for takes the result of an append, not {describe_value(append)}")
+        seconds("timeout_s", timeout_s, 86_400)
+        partition = self._checked(append.partition)
+        events = Appended(partition, append.first_position, append.last_position, append.token)
+        wait = Wait(self._access.store, self._count_lag, self.name, len(self._partitions), events)
+        await wait.run(timeout_s, persist)
+
     async def reset(self, start: Start = "beginning", partition: int | None = None) -> None:
-        """Move the group to `start`, in one partition or in all, to repeat or skip events. Raises
+        """Move the group to `start`, in one partition or in all, to repeat or skip events. Parked and
+        discarded events from there on are delivered again, and earlier ones stay as they are. Raises
         `InvalidRequest` for a group with a table, unless `start` is "end"."""
         check_start(start)
         chosen = self._partitions if partition is None else [self._checked(partition)]

@@ -25,6 +25,7 @@ from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.retry import RetryAbandoned, persist, unless_given_up
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.consuming.tables import SqlTable
+from allsource.client.consuming.vitals import Vitals
 from allsource.client.errors import PartitionLost
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, EventsDeleted, MarkRefused
@@ -44,7 +45,7 @@ class OrderedWorker:
     `PartitionWorker`. `version` is that of the group's stream when the partitions were assigned."""
 
     def __init__(
-        self, access: Access, options: Options, handle: Handle, version: int, fenced_by: int
+        self, access: Access, options: Options, handle: Handle, version: int, fenced_by: int, vitals: Vitals
     ) -> None:
         self._access, self._options, self._version = access, options, version
         self._given_up = asyncio.Event()
@@ -52,7 +53,9 @@ class OrderedWorker:
         """Set when no more events go to the handler."""
         one_call = asyncio.Semaphore()
         self._partitions = [
-            _OrderedPartition(self, access, options, handle, partition, one_call, fenced_by, self._given_up)
+            _OrderedPartition(
+                self, access, options, handle, partition, one_call, fenced_by, self._given_up, vitals=vitals
+            )
             for partition in range(access.feed.partition_count)
         ]
         self.cut = StoredCut(access.store, options.group, self._partitions)
@@ -191,6 +194,8 @@ class OrderedWorker:
                 return False
         for number, following in delivery.ends.items():
             self._partitions[number].progress.reach(following - 1)
+        for number in {event.partition for event in wanted}:
+            self._partitions[number].save_if_caught_up()
         return True
 
     async def _handle(self, events: list[Event]) -> bool:
@@ -280,8 +285,10 @@ class _OrderedPartition(PartitionWorker):
         slots: asyncio.Semaphore,
         fenced_by: int,
         given_up: asyncio.Event,
+        *,
+        vitals: Vitals,
     ) -> None:
-        super().__init__(access, options, handle, partition, slots, fenced_by)
+        super().__init__(access, options, handle, partition, slots, fenced_by, vitals=vitals)
         self._owner, self._given_up = owner, given_up
         self.is_claimed = asyncio.Event()
 
@@ -292,8 +299,9 @@ class _OrderedPartition(PartitionWorker):
 
     @property
     def is_plain(self) -> bool:
-        """Whether none of its next events can be a suspect, or be parked after another."""
-        return not (self.attempts.is_careful or self.parking.by_stream)
+        """Whether none of its next events can be a suspect, be discarded, or be parked after another."""
+        has_discarded = max(self.parking.discarded, default=0) > self.progress.position
+        return not (self.attempts.is_careful or self.parking.by_stream or has_discarded)
 
     def _update_unchecked(self) -> None:
         self._isolation.unchecked.discard(self)  # an event must not wait for suspects that come after it

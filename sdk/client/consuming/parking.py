@@ -10,6 +10,9 @@ followed by the live links. So the cost of a claim depends on what is parked now
 A parked event that was deleted is dropped when a replay or a later event of its stream reaches it. With
 `on_deleted="raise"`, only a skip drops it.
 
+A discard is a link that an operator appends. It moves the parking mark, so a member cannot write another
+link before it has read the discard. A member of release 0.4 loses its claim instead, and claims again.
+
 An event is counted as parked in memory first and stored afterwards. No later event can overtake it in
 between, and a member that dies before the write has not moved the group's mark past it.
 """
@@ -31,11 +34,23 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import EventsDeleted, MarkRefused, TooLarge, WrongExpectedVersion
 from allsource.storage.model.events import Event, Events, NewEvent
 from allsource.storage.model.expected import Expectation
-from allsource.storage.model.groups import DELETED, PARKED, REPLAY_ASKED, REPLAY_BEGUN, REPLAYED
+from allsource.storage.model.groups import (
+    DELETED,
+    DISCARDS_BASE,
+    PARKED,
+    REPLAY_ASKED,
+    REPLAY_BEGUN,
+    REPLAYED,
+)
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.stored_errors import CRASHED, LOST
-from allsource.storage.subscriptions.group_records import links_that_count
+from allsource.storage.subscriptions.group_records import (
+    DeadLetters,
+    discard_link,
+    discarded_event,
+    links_that_count,
+)
 from allsource.storage.subscriptions.subscription import OnDeleted
 
 ERROR_CHARACTERS_MAX = 1000
@@ -77,14 +92,20 @@ class Parking:
         """Streams whose replay was requested before the claim and is not finished."""
         self.crashed: set[int] = set()
         """Positions of events that were parked because they crashed members."""
+        self.discarded: set[int] = set()
+        """Positions of events that the handler must not get. They stay in `by_stream` until `forget`."""
+        self._version = 0
+        """The links up to here were searched for discards."""
 
     async def load(self) -> int:
         """Read the stored links, and return the last version of `links` that was read."""
         version = count = 0
         parked: dict[str, set[int]] = {}
         asked: set[str] = set()
+        letters = DeadLetters()
         async for link in links_that_count(self._store, self.links):
             version, count = link.version, count + 1
+            letters.apply(link)
             said = link.json()
             stream = said.get("stream", "")
             if link.type == PARKED:
@@ -100,32 +121,53 @@ class Parking:
                 asked.discard(stream)
             elif link.type == REPLAYED and stream in parked:
                 parked[stream].discard(said["position"])
-                asked.add(stream)  # the replay continues with the next event
+                asked |= set() if said.get("reset") else {stream}  # a replay continues with the next event
                 if not parked[stream]:
                     del parked[stream]
                     asked.discard(stream)
         self.by_stream = {stream: dict.fromkeys(sorted(parked[stream])) for stream in parked}
         self.replay_requested = [stream for stream in parked if stream in asked]
-        left = sum(map(len, parked.values()))
+        self.discarded, self._version = set(letters.discarded), version
+        left = sum(map(len, parked.values())) + len(self.discarded)
         if count - left > STALE_LINKS_MAX and left <= REWRITE_LINKS_MAX:
-            return await self._rewrite_links(version)
-        return version
+            self._version = await self._rewrite_links(version)
+        return self._version
 
     async def _rewrite_links(self, version: int) -> int:
         """Invalidate the links up to this version and rewrite the live ones. Returns the new last
         version."""
         left: dict[int, NewEvent] = {}
+        discards: dict[int, NewEvent] = {}
         async for link in links_that_count(self._store, self.links):
-            if link.type == PARKED:
+            if (event := discarded_event(link)) and event.position in self.discarded:
+                discards[event.position] = NewEvent.json(
+                    REPLAYED, {"time_us": link.timestamp_us, **link.json()}
+                )
+            elif link.type == PARKED:
                 position, stream = link.json()["position"], link.json()["stream"]
                 if position in self.by_stream.get(stream, ()):
                     left[position] = NewEvent.json(PARKED, link.json())
         asked = [NewEvent.json(REPLAY_ASKED, {"stream": stream}) for stream in self.replay_requested]
-        links = [NewEvent.json(DELETED, {}), *left.values(), *asked]
+        links = [NewEvent.json(DELETED, {}), *discards.values(), *left.values(), *asked]
         with suppress(WrongExpectedVersion, TooLarge):  # or the next claim does it
             await self._append(links, version)
             version += len(links)
         return version
+
+    async def read_discards(self) -> None:
+        """Add the discards since the last call to `discarded`."""
+
+        async def read() -> None:
+            async for link in self._store.stream(
+                self.links, from_version=self._version + 1, types=[REPLAYED]
+            ):
+                if (event := discarded_event(link)) and event.position in self.by_stream.get(
+                    event.stream, ()
+                ):
+                    self.discarded.add(event.position)
+                self._version = max(self._version, link.version)
+
+        await persist(read, self._given_up)
 
     def holds_up(self, event: Event) -> bool:
         """Whether this event, or an earlier event of its stream, is parked."""
@@ -140,13 +182,28 @@ class Parking:
         """Park an event."""
         await self._park(event.stream, event.position, event.version, event.type, reason, attempts)
 
+    async def failed_again(self, event: Event, reason: str, attempts: int) -> None:
+        """Store the error of a replay, unless the event was deleted and dropped meanwhile."""
+        if self.is_parked(event):
+            await self.park(event, reason, attempts)
+
     async def park_again(self, stream: str, position: int) -> None:
         """Park an event whose link a restore has lost. If it is deleted, its version and type are
         unknown."""
+        await self._park(stream, position, *await self._version_and_type(stream, position), LOST, 0)
+
+    async def discard_again(self, stream: str, position: int) -> None:
+        """Repeat a discard that a restore has lost."""
+        link = discard_link(stream, position, *await self._version_and_type(stream, position))
+        async with self._writing:
+            await self._append([link, NewEvent.json(REPLAY_ASKED, {"stream": stream})])
+        self.discarded.add(position)
+        self.forget(stream, position)
+
+    async def _version_and_type(self, stream: str, position: int) -> tuple[int, str]:
         page = await persist(partial(self._read, stream, position), self._given_up)
         remaining = [(event.version, event.type) for event in page.events if event.position == position]
-        version, kind = remaining[0] if remaining else (0, "")
-        await self._park(stream, position, version, kind, LOST, 0)
+        return remaining[0] if remaining else (0, "")
 
     async def _park(
         self, stream: str, position: int, version: int, kind: str, reason: str, attempts: int
@@ -239,23 +296,35 @@ class Parking:
     async def replayed(self, stream: str, position: int) -> None:
         """Record that a parked event was handled or dropped."""
         await self._write(REPLAYED, position, {"stream": stream})
+        self.discarded.discard(position)  # the handler was already running, and has succeeded
+        self.forget(stream, position)
+
+    def forget(self, stream: str, position: int) -> None:
+        """Stop holding up a stream for an event."""
         waiting = self.by_stream.get(stream, {})
         waiting.pop(position, None)  # it may have been deleted and dropped during its replay
         if not waiting:
             self.by_stream.pop(stream, None)
 
     async def _write(self, kind: str, position: int, facts: dict[str, Any]) -> None:
-        """Append a link idempotently."""
+        """Append a link idempotently. Only a replay that has succeeded overrules a discard."""
         link = NewEvent.json(kind, {"position": position, **facts})
         async with self._writing:
-            await self._append(link)
+            await self._append(link, unless_discarded=0 if kind == REPLAYED else position)
 
-    async def _append(self, links: Events, expected_version: Expectation = "any") -> None:
-        self._mark = mark = self._mark._replace(position=self._mark.position + 1)
-        try:
-            await persist(
-                lambda: self._store.append(self.links, links, expected_version, marks=[mark]),
-                self._given_up,
-            )
-        except MarkRefused as refused:
-            raise PartitionLost("another member has claimed the partition", **refused.details) from refused
+    async def _append(
+        self, links: Events, expected_version: Expectation = "any", *, unless_discarded: int = 0
+    ) -> None:
+        while unless_discarded not in self.discarded:
+            self._mark = mark = self._mark._replace(position=self._mark.position + 1)
+            append = partial(self._store.append, self.links, links, expected_version, marks=[mark])
+            try:
+                await persist(append, self._given_up)
+            except MarkRefused as refused:
+                stored = refused.details
+                if stored.get("generation") != mark.generation or stored.get("position", 0) < DISCARDS_BASE:
+                    raise PartitionLost("another member has claimed the partition", **stored) from refused
+                await self.read_discards()
+                self._mark = mark._replace(position=stored["position"])
+            else:
+                return

@@ -1,7 +1,8 @@
 """`PartitionWorker`: handles one partition for this member, from its claim to its release.
 
-Events go to the handler in order: one at a time, or with `concurrency` in one queue for each stream. A few
-times a second, and at the end, the group's mark moves to the end of the gapless handled prefix.
+Events go to the handler in order: one at a time, or with `concurrency` in one queue for each stream. The
+group's mark moves to the end of the gapless handled prefix a few times a second, when the partition has
+caught up, and at the end.
 
 The work ends in one of three ways. *Released*: the events in progress finish, the mark moves, and the next
 member may claim the partition. *Lost*: the mark rejects a move because another member has claimed it, and
@@ -44,9 +45,17 @@ from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.table_parking import TableParking
 from allsource.client.consuming.tables import RetryingTable, ahead_of_store
+from allsource.client.consuming.vitals import Vitals
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import EventsDeleted, HistoryChanged, MarkRefused, Rejected, Unavailable
+from allsource.storage.model.errors import (
+    AllsourceError,
+    EventsDeleted,
+    HistoryChanged,
+    MarkRefused,
+    Rejected,
+    Unavailable,
+)
 from allsource.storage.model.events import Event
 from allsource.storage.model.groups import (
     REPLAY_ASKED,
@@ -60,7 +69,7 @@ from allsource.storage.model.notices import Notice
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import EventSource, write_cursor
-from allsource.storage.subscriptions.group_records import newest_deletion, read_definition
+from allsource.storage.subscriptions.group_records import discarded_event, newest_deletion, read_definition
 from allsource.storage.subscriptions.subscription import Subscription, first_of
 
 MARK_EVERY_S = 0.25
@@ -112,7 +121,12 @@ class PartitionWorker:
         partition: int,
         member_slots: asyncio.Semaphore,
         fenced_by: int = 0,
+        *,
+        vitals: Vitals,
     ) -> None:
+        self._vitals = vitals
+        self._is_save_due = asyncio.Event()
+        self._events: Subscription | None = None
         self.fenced_by = fenced_by
         """The highest generation that has refused a claim of this member here."""
         self._member_slots = member_slots
@@ -166,6 +180,17 @@ class PartitionWorker:
         back without its last commits. The next claim waits for the database, and reads the position."""
         if self._table is not None and self._table.has_position:
             self.give_up()
+
+    @property
+    def trouble(self) -> AllsourceError | None:
+        """The error of the last read of the partition, if it has failed."""
+        return None if self._events is None else self._events.trouble
+
+    def save_if_caught_up(self) -> None:
+        """Move the mark without delay after the last event, because its writer may wait for that."""
+        is_caught_up = self.progress.is_idle and not self.behind
+        if is_caught_up and not self._is_save_due.is_set() and self._vitals.early_saves.take():
+            self._is_save_due.set()
 
     def give_up(self) -> None:
         """Finish the events in progress and release the partition."""
@@ -257,7 +282,9 @@ class PartitionWorker:
             self._member_slots,
             reports=self._reports,
             database=self._table,
+            advances=self._vitals.advances,
         )
+        self._vitals.advances.claimed(self._claim.position)
         self._update_unchecked()
         self.progress = HandledPositions(self._claim.position)
         # After a crash or a skip, a table can be ahead of the mark.
@@ -356,7 +383,7 @@ class PartitionWorker:
 
     async def _follow(self, work: asyncio.TaskGroup) -> None:
         selection, source = self._options.selection, self.source
-        events = Subscription(
+        events = self._events = Subscription(
             BoundedFeed(self._feed, self._stage_bytes),
             selection._replace(partition=source.partition),
             after=write_cursor({source: self.progress.position + 1}, {source: self.lineage}),
@@ -382,6 +409,8 @@ class PartitionWorker:
                 ):
                     return
                 self.progress.reach(span.next - 1)
+                if wanted:
+                    self.save_if_caught_up()
                 if span.next > span.newest:
                     self.attempts.end_care()
                 self._update_unchecked()
@@ -465,12 +494,14 @@ class PartitionWorker:
             self._queued -= 1
             self._queued_bytes -= size_of(event)
         del self._stream_queues[stream]
+        self.save_if_caught_up()
 
     # -- marks
 
     async def _keep_marking(self) -> None:
         while True:
-            await asyncio.sleep(MARK_EVERY_S)
+            await pause(MARK_EVERY_S, self._is_save_due)
+            self._is_save_due.clear()
             if self._is_doubtful:
                 self._is_doubtful = False
                 await self._check_claim()
@@ -550,6 +581,9 @@ class PartitionWorker:
             async for link in links:
                 if link.type == REPLAY_ASKED:
                     yield link
+                elif discarded_event(link):  # a request for its stream follows
+                    with suppress(RetryAbandoned):
+                        await self.parking.read_discards()
 
     async def _replay_stream(self, stream: str) -> None:
         """Replay a stream's parked events in order, until one fails again."""

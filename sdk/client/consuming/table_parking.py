@@ -22,7 +22,7 @@ from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.tables import RetryingTable
 from allsource.storage.model.events import Event
 
-_OWED, _REPLAYED, _VOID = 1, 0, -1
+_DISCARDED, _OWED, _REPLAYED, _VOID = 2, 1, 0, -1
 """The states of an event's row. A void row counts as absent: the role of a worker may not delete rows."""
 
 
@@ -59,28 +59,40 @@ class TableParking:
         replayed = await self._table.fence(self._row, self._partition, self._generation)
         for position, stream in sorted(listed.union(states)):
             is_listed = (position, stream) in listed
-            stored = state = states.get((position, stream), _VOID)
-            if position > self._claim.position:  # it will be delivered again, as after a rebuild
-                state = _VOID
-            elif position == replayed:
-                state = _REPLAYED
-            elif state == _VOID and is_listed:
-                state = _OWED
-            elif state == _OWED and not is_listed and not is_restored:  # dropped, or the group was deleted
-                state = _VOID
+            stored = states.get((position, stream), _VOID)
+            state = self._state(position, stored, replayed, is_listed=is_listed, is_restored=is_restored)
             if state != stored:
                 await self._put(position, stream, state)
-            if state == _REPLAYED and is_listed:
+            if state == _REPLAYED and (is_listed or position in self._parking.discarded):
                 await self._parking.replayed(stream, position)
+            elif state == _DISCARDED and is_listed:
+                await self._parking.discard_again(stream, position)
             elif state == _OWED and not is_listed:
                 LOG.get().warning(
-                    "group %s: parking event %d of partition %d again",
+                    "group %s: parking the event of stream %r at position %d of partition %d again",
                     self._group,
+                    stream,
                     position,
                     self._partition,
                 )
                 await self._parking.park_again(stream, position)
         await self._open()
+
+    def _state(
+        self, position: int, stored: int, replayed: int | None, *, is_listed: bool, is_restored: bool
+    ) -> int:
+        """The state that an event's row must have. `replayed` is the position in the replay row."""
+        if position > self._claim.position:  # it will be delivered again, as after a rebuild
+            return _VOID
+        if position == replayed:
+            return _REPLAYED
+        if stored == _OWED and position in self._parking.discarded:
+            return _DISCARDED
+        if stored == _VOID and is_listed:
+            return _OWED
+        if stored == _OWED and not is_listed and not is_restored:  # dropped, or the group was deleted
+            return _VOID
+        return stored
 
     async def open(self) -> None:
         """Claim the replay row. Call it before anything is parked."""
@@ -115,6 +127,10 @@ class TableParking:
         await self._put(event.position, event.stream, _REPLAYED)
         await self._parking.replayed(event.stream, event.position)
         await self._end_replay()
+
+    async def record_discard(self, stream: str, position: int) -> None:
+        """Record a discard in the table, where a restore does not undo it."""
+        await self._put(position, stream, _DISCARDED)
 
     async def _end_replay(self) -> None:
         await self._table.begin(self._row, self._partition, self._generation, 0)

@@ -166,6 +166,21 @@ async def test_a_replay_that_the_restore_undid_is_not_repeated(cluster, db):
     assert projection.applied == [1, 2, 3, 4]
 
 
+async def test_a_discard_that_the_restore_undid_is_repeated(cluster, db):
+    projection = Projection(cluster, db)
+    await cluster.append(1, 2, 3)
+    await run_until_parked(cluster, projection, {2}, 2)
+    await cluster.back_up()
+    group = cluster.client.group("g")
+    await group.discard((await group.parked())[0].stream)
+    await run_until_parked(cluster, projection, {2}, 0)
+    await cluster.restore()
+    await cluster.append(4)
+    assert await projection.catch_up(replays=True) == []
+    assert projection.applied == [1, 3, 4]
+    assert [event.version for event in await cluster.client.group("g").discarded()] == [2]
+
+
 async def test_a_rebuilt_table_owes_what_it_has_replayed_before(cluster, db):
     projection = Projection(cluster, db)
     await cluster.append(1)

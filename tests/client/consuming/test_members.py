@@ -315,6 +315,7 @@ async def test_a_reset_does_not_count_as_a_member_crash(
     """Neither does the member's final mark update, which is rejected because of the reset."""
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
     monkeypatch.setattr(holding_module, "MARK_EVERY_S", 3600)
+    monkeypatch.setattr("allsource.client.consuming.vitals.EARLY_SAVES_BURST", 0)
     handled: list[int] = []
 
     @client.consumer("g", retry=Backoff(1), poison="park")

@@ -87,7 +87,8 @@ async def test_the_error_of_a_retry_goes_with_its_event(client):
         await client.erase("order-1", [1])
         await until_state(client, lambda state: [each.error for each in state.retries] == [REMOVED])
     records = await client.read_stream(retries_stream("g", retry.partition, 2))
-    assert [record.json()["error"] for record in records.events] == [REMOVED]
+    errors = [record.json().get("error") for record in records.events]
+    assert errors in ([REMOVED], [REMOVED, None]), "the member may have recorded the end of the retry"
 
 
 async def test_a_member_that_waits_for_its_database_says_so(client):

@@ -308,6 +308,19 @@ ROUTES = [
     ),
     Route("POST /v1/groups/{name}/pause", "/v1/groups/billing/pause", CONSUME_BILLING),
     Route("POST /v1/groups/{name}/resume", "/v1/groups/other/resume", CONSUME_ALL),
+    Route(
+        "POST /v1/groups/{name}/wait",
+        "/v1/groups/billing/wait",
+        CONSUME_BILLING | OPS,
+        {"partition": 0, "first_position": 0, "last_position": 0, "token": ""},
+    ),
+    Route("GET /v1/groups/{name}/discarded", "/v1/groups/billing/discarded", CONSUME_BILLING | OPS),
+    Route(
+        "POST /v1/groups/{name}/discard",
+        "/v1/groups/billing/discard",
+        CONSUME_BILLING,
+        {"stream": "order-1", "version": 1},
+    ),
     Route("POST /v1/groups/{name}/replay", "/v1/groups/billing/replay", CONSUME_BILLING, {}),
     Route(
         "POST /v1/groups/{name}/skip",
@@ -396,6 +409,8 @@ COMMANDS = [
     Command("groups skip billing 0 1", CONSUME_BILLING),
     Command("groups parked billing", CONSUME_BILLING | OPS),
     Command("groups replay billing", CONSUME_BILLING | OPS),  # nothing is parked, so it only reads
+    Command("groups discard billing order-1 --yes", CONSUME_BILLING | OPS),  # as above
+    Command("groups discarded billing", CONSUME_BILLING | OPS),
     Command("groups delete billing --yes", CONSUME_BILLING),
     Command("relay OUTBOX --once", CONSUME_ALL),  # it has no rows, so the relay only moves its marks
     Command("backup DEST", ADMIN),

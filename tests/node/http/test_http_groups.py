@@ -190,6 +190,43 @@ async def test_parked_events_are_paged_and_replayed(api, client):
         assert sorted(handled) == list(range(12))
 
 
+async def test_a_repeated_discard_gives_up_one_event(api, client):
+    handled = []
+    await client.append("s", [NewEvent.json("T", number) for number in range(3)])
+    async with Running() as running:
+        running.start(member(client, {0, 1}, handled, poison="park"))
+        await api.until("/g", parked=3)
+        first = await api.post("/g/discard", {"stream": "s", "version": 1})
+        assert await api.post("/g/discard", {"stream": "s", "version": 1}) == first
+        await api.until("/g", parked=2)
+        second = await api.post("/g/discard", {"stream": "s", "version": 2})
+        await api.until("/g", parked=0)
+    assert handled == [2]
+    page = await api.get("/g/discarded", limit=1)
+    assert page["events"] == [first]
+    assert await api.get("/g/discarded", after=page["next_after"]) == {
+        "next_after": None,
+        "events": [second],
+    }
+
+
+async def test_a_writer_waits_for_its_append(api, client):
+    handled, keys = [], ("partition", "first_position", "last_position", "token")
+    appends = [await client.append(f"s{number}", NewEvent.json("T", number)) for number in range(2)]
+    good, bad = [{key: getattr(append, key) for key in keys} for append in appends]
+    async with Running() as running:
+        running.start(consumer := member(client, {1}, handled, poison="park"))
+        await until(lambda: consumer.partitions)
+        await api.post("/g/wait", good, wait="60s")
+        assert handled == [0]
+        status, refused = await api.ask("POST", "/g/wait", bad, wait="60s")
+        assert (status, refused["reason"], refused["stream"]) == (409, "parked", "s1")
+    late = await client.append("s0", NewEvent.json("T", 2))
+    body = {key: getattr(late, key) for key in keys}
+    status, refused = await api.ask("POST", "/g/wait", body, wait="50ms")
+    assert (status, refused["error"]) == (503, "wait_timeout")
+
+
 async def test_skip_and_replay_reach_a_group_with_a_table(api, client):
     db, broken, applied = sqlite3.connect(":memory:"), {1, 3}, []
     table = SqliteTable(db)

@@ -260,6 +260,15 @@ async def test_a_position_is_dated_after_the_clock_of_its_worker(client, http, a
     assert ((await fill(client, "s-1", 2)).timestamp_us > seen_us) == is_followed
 
 
+async def test_the_warnings_name_the_event_that_the_worker_has_reported(client, http):
+    await fill(client, "s-1", 1, 2, 3)
+    member = await join(http, attempts=2)
+    await member.send("retry", await member.next(), index=1, error="no")
+    assert data_of(await member.next()) == [2, 3]
+    [warning] = member.warnings
+    assert "version 2 of stream 's-1'" in warning
+
+
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("is_fetched", [False, True])
 async def test_a_fetch_returns_no_data_that_was_erased_before(client, http, ordered, is_fetched):
@@ -835,6 +844,7 @@ async def test_a_node_that_is_cut_off_sends_its_workers_away(tmp_path, monkeypat
 @pytest.mark.long
 async def test_a_node_that_stops_gracefully_stores_the_positions_of_its_members(tmp_path, monkeypatch):
     monkeypatch.setattr(partition_worker, "MARK_EVERY_S", 3600)
+    monkeypatch.setattr("allsource.client.consuming.vitals.EARLY_SAVES_BURST", 0)
     async with running(tmp_path, 3) as nodes, nodes.client() as client:
         await fill(client, "s-1", 1, 2, 3)
         async with aiohttp.ClientSession(url_of(nodes, "n1")) as http:

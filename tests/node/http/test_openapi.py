@@ -24,7 +24,7 @@ from allsource.node.http.queries import milliseconds
 from allsource.node.http.schemas import TIMEOUT
 from allsource.node.http.shapes import Removed
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.groups import CREATED
+from allsource.storage.model.groups import CREATED, PARKED, parked_stream
 from tests.support.http_app import closed, http_app
 from tests.support.nodes import Nodes, settings_in
 from tests.toy_service import ToyService
@@ -203,10 +203,28 @@ async def test_the_examples_match_real_responses(node: str) -> None:
                 assert (
                     await http.post("/v1/streams/%24group%2Fbilling/events", json=created)
                 ).status == 201
+            if path.endswith("/discard"):  # as a member whose handler has failed would
+                link = {
+                    "position": 1,
+                    "stream": "order-1",
+                    "version": 1,
+                    "type": "T",
+                    "attempts": 1,
+                    "error": "no",
+                }
+                links = quote(parked_stream("billing", 0, 32), safe="")
+                await http.post(
+                    f"/v1/streams/{links}/events", json={"events": [{"type": PARKED, "data": link}]}
+                )
+            example = operation.example
+            if path.endswith("/wait"):  # as a member that has handled the append would
+                mark = {"name": "group/billing", "position": 2, "generation": 1}
+                moved = await http.post("/v1/append", json={"partition": 8, "marks": [mark]})
+                example = {**example, "token": (await moved.json())["token"]}
             url = url_of(route, operation)
             if "{member}" in path:
                 url = re.sub(r"/groups/.*/members/[^/?]+", await member_with_a_batch(http, operation), url)
-            answer = await http.request(method, url, json=operation.example)
+            answer = await http.request(method, url, json=example)
             status, body = answer.status, await answer.json()
             if path.endswith("/members"):
                 await http.delete(f"/v1/groups/billing/members/{body['member']}")

@@ -1,4 +1,4 @@
-/** Pause, resume, replay and skip. A replay repeats work and a skip loses it, so both ask first. */
+/** Pause, resume, replay, discard and skip. A replay repeats work, and a discard or a skip loses it, so they ask first. */
 
 import { send } from "../../lib/api.js";
 import { h, name } from "../../lib/dom.js";
@@ -29,6 +29,18 @@ export function controlsOf(id, onChange) {
     confirm("Replay parked events", body, { action: "Replay", kind: "primary" }, async () => {
       const { events } = await post("replay", { stream });
       toast(events ? `${plural(events, "event")} will be replayed${ifIdle()}.` : "Nothing is parked.");
+    });
+  }
+
+  /** Give up a stream's first parked event. With its version, a repeated request discards no other. */
+  function discard({ stream, version }) {
+    const body = [
+      h("p", null, "The group will ", h("strong", null, "never handle"), ` version ${count(version)} of `, name(stream), ". The event stays in the store."),
+      h("p", null, `The handler gets the stream's other parked events again${ifIdle()}.`),
+    ];
+    confirm("Discard a parked event", body, { action: "Discard", kind: "danger" }, async () => {
+      await post("discard", { stream, version });
+      toast("The event is discarded.");
     });
   }
 
@@ -79,7 +91,7 @@ export function controlsOf(id, onChange) {
       h("p", null, "The group moves past events without handling them."));
   }
 
-  return { isAllowed, replay, skip, panel, setGroup: (latest) => (group = latest) };
+  return { isAllowed, replay, discard, skip, panel, setGroup: (latest) => (group = latest) };
 }
 
 /** A dialog that calls `act` on confirmation. If the request fails, it stays open and shows the error. */

@@ -11,7 +11,7 @@ const PAGE_SIZE = 100;
 const ROWS_COLLAPSED = 5;
 /** A failed replay changes an event's error, but no count. */
 const STALE_MS = 10_000;
-const HINT = "Events on which the handler failed, and the later events of their streams. They wait for a replay.";
+const HINT = "Events on which the handler failed, and the later events of their streams. They wait for a replay or a discard.";
 
 /**
  * @param {?string} after Where the page starts.
@@ -68,12 +68,14 @@ function eventTable(events, controls, expanded, redraw) {
   if (controls.isAllowed) columns.push({ label: h("span", { class: "visually-hidden" }, "Actions"), class: "numeric" });
   const replay = ({ stream }) =>
     button("Replay…", () => controls.replay(stream), { "aria-label": `Replay stream ${visible(stream)}` });
+  const discard = (event) =>
+    button("Discard…", () => controls.discard(event), { "aria-label": `Discard ${visible(event.stream)} #${event.version}` });
   const row = (event) => [
     streamLink(event.stream, event.version),
     name(event.type),
     h("time", { datetime: event.time }, time(event.time)),
     count(event.attempts),
-    controls.isAllowed && event.attempts > 0 && replay(event),
+    controls.isAllowed && event.attempts > 0 && [replay(event), " ", discard(event)],
   ].slice(0, columns.length);
   const heading = (error, { length }) => {
     const toggle = () => {

@@ -1,0 +1,157 @@
+"""What all partitions of a member share: its budget for early saves, and the checks that it logs.
+
+A member keeps running through an outage of the cluster, and with a handler that never calls `advance`. Both
+look like a member at work, so each is logged, a bounded number of times.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from allsource.client.consuming.log import LOG
+from allsource.client.consuming.options import Context, Options, ParkingTable
+from allsource.storage.model.errors import AllsourceError
+from allsource.storage.model.events import Event
+from allsource.storage.model.printable import pluralize
+
+EARLY_SAVES_PER_S, EARLY_SAVES_BURST = 100, 20
+"""How often a member may save a position as soon as a partition has caught up, which `wait_for` notices."""
+TICK_S = 1.0
+"""The checks count ticks and not time, so a stalled process does not report an outage."""
+LATE_TICKS = 5
+"""An outage, or a handler without `advance`, is reported after this many ticks."""
+REMINDER_TICKS = 300
+CALLS_WITHOUT_ADVANCE = 1000
+"""A table that has advanced in an earlier run is reported only after this many calls without it."""
+
+
+def named(event: Event) -> str:
+    """An event as messages name it."""
+    return (
+        f"version {event.version} of stream {event.stream!r}"
+        f" (position {event.position} of partition {event.partition})"
+    )
+
+
+class SaveBudget:
+    """A token bucket for early saves. Without a token, a position waits for its periodic save."""
+
+    def __init__(self) -> None:
+        self._tokens, self._at = float(EARLY_SAVES_BURST), 0.0
+
+    def take(self) -> bool:
+        """Use a token, if there is one."""
+        now = asyncio.get_running_loop().time()
+        self._tokens = min(EARLY_SAVES_BURST, self._tokens + max(0.0, now - self._at) * EARLY_SAVES_PER_S)
+        self._at = now
+        if self._tokens < 1:
+            return False
+        self._tokens -= 1
+        return True
+
+
+class AdvanceCheck:
+    """Reports once that a handler with a table never calls `advance`. A handler may omit it for an event
+    without an effect, so the first call that has moved the table ends the check."""
+
+    def __init__(self, options: Options) -> None:
+        self._options = options
+        self._table = options.table if isinstance(options.table, ParkingTable) else None
+        """None once the check has ended."""
+        self._has_advanced_before = False
+        self._first = ""
+        self._calls = self._ticks = 0
+
+    def claimed(self, position: int) -> None:
+        """Note the table's position in a partition."""
+        self._has_advanced_before |= position > 0 and self._options.start == "beginning"
+
+    async def returned(self, event: Event, context: Context) -> None:
+        """Note a successful call of the handler, whose last event this is."""
+        if self._table is None:
+            return
+        with suppress(Exception):  # whatever the database's library raises; the next call is checked too
+            if await self._table.position(context.row, context.partition) >= context.position:
+                self._table = None
+            self._first = self._first or named(event)
+            self._calls += 1
+        if self._calls >= CALLS_WITHOUT_ADVANCE:
+            self.report()
+
+    def tick(self) -> None:
+        """Report calls without `advance` once they are some ticks old."""
+        self._ticks += bool(self._calls)
+        if self._ticks >= LATE_TICKS:
+            self.report()
+
+    def report(self) -> None:
+        """Log the warning, if the calls so far justify it."""
+        if self._table is not None and self._calls >= (
+            CALLS_WITHOUT_ADVANCE if self._has_advanced_before else 1
+        ):
+            self._table = None
+            LOG.get().warning(
+                "group %s: the handler has returned %s without committing the table's `advance`, first at"
+                " %s. These events are delivered again after a restart or a rebalance. Call `advance` in"
+                " the transaction of each event that has an effect",
+                *(self._options.group, pluralize(self._calls, "time"), self._first),
+            )
+
+
+class OutageLog:
+    """Logs when a member cannot reach the cluster or one of its partitions, and when it can again."""
+
+    def __init__(self, group: str) -> None:
+        self._group = group
+        self._error: AllsourceError | None = None
+        self._silent_ticks = self._troubled_ticks = 0
+        self._outage_ticks = 0
+
+    def heartbeat(self, error: AllsourceError | None) -> None:
+        """Note the outcome of a heartbeat."""
+        self._error = error
+        if error is None:
+            self._silent_ticks = 0
+
+    def tick(self, troubles: dict[int, AllsourceError]) -> None:
+        """`troubles` has the error of each held partition that cannot be read."""
+        self._silent_ticks += 1
+        self._troubled_ticks = self._troubled_ticks + 1 if troubles else 0
+        late = max(self._silent_ticks, self._troubled_ticks)
+        if late < LATE_TICKS and not (self._outage_ticks and troubles):
+            if self._outage_ticks:
+                LOG.get().warning(
+                    "group %s: the cluster is available again after about %.0f s",
+                    *(self._group, (self._outage_ticks + LATE_TICKS) * TICK_S),
+                )
+            self._outage_ticks = 0
+            return
+        if self._outage_ticks % REMINDER_TICKS == 0:
+            LOG.get().warning(
+                "group %s: %s for about %.0f s (%s). The member keeps trying",
+                self._group,
+                "the cluster has answered no heartbeat"
+                if self._silent_ticks >= LATE_TICKS
+                else f"the partitions {sorted(troubles)} have been unavailable",
+                (self._outage_ticks + LATE_TICKS) * TICK_S,
+                self._error or next(iter(troubles.values()), "no response"),
+            )
+        self._outage_ticks += 1
+
+
+class Vitals:
+    """The shared state of one run of a member."""
+
+    def __init__(self, options: Options) -> None:
+        self.early_saves = SaveBudget()
+        self.advances = AdvanceCheck(options)
+        self.outages = OutageLog(options.group)
+
+    async def watch(self, troubles: Callable[[], Awaitable[dict[int, AllsourceError]]]) -> None:
+        """Run the checks until cancelled. For `troubles`, see `OutageLog.tick`."""
+        while True:
+            await asyncio.sleep(TICK_S)
+            self.outages.tick(await troubles())
+            self.advances.tick()
