@@ -92,6 +92,7 @@ nav:
       - Repository: reference/python/repository.md
       - Typed events: reference/python/typed.md
       - Outbox: reference/python/outbox.md
+      - Django: reference/python/django.md
       - Testing: reference/python/testing.md
       - Tracing: reference/python/telemetry.md
   - HTTP API:

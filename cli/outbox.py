@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 from allsource.cli.loop import run_loop
 from allsource.cli.options import json_option
 from allsource.cli.output import echo_json, echo_table, note, say
 from allsource.cli.targets import Target, target_options
-from allsource.outbox import HeldRows, Relay
+from allsource.cli.worker import process_options
+from allsource.outbox import HeldRows
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.worker.process import run_worker
+from allsource.worker.relays import relay_target
 
 _ROW = click.IntRange(1, NUMBER_MAX)
 
@@ -18,23 +23,17 @@ _ROW = click.IntRange(1, NUMBER_MAX)
 @target_options
 @click.argument("url")
 @click.option("--once", is_flag=True, help="Exit when no row is left to send.")
-def relay(target: Target, url: str, once: bool) -> None:
+@process_options
+def relay(target: Target, url: str, once: bool, **options: Any) -> int:
     """Move the rows of an outbox into the store.
 
     URL is the application's database: postgresql://USER@HOST/DATABASE or sqlite:///FILE. Give a password in
     $PGPASSWORD or ~/.pgpass, where other users cannot see it.
 
     Each committed append is stored exactly once. Several relays may run, of which one is active. A relay
-    waits out outages of the database and the cluster.
+    waits out outages of the database and the cluster. SIGTERM and Ctrl-C let the appends in flight finish.
     """
-
-    async def run() -> None:
-        client = target.connect()
-        relaying = Relay(client, url, once=once)
-        async with client:
-            await relaying.run()
-
-    run_loop(run())
+    return run_worker([relay_target(target.connect(), url, once=once)], **options)
 
 
 @click.group()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -11,37 +12,53 @@ import click
 from allsource.cli.targets import DurationOption
 from allsource.worker.process import STOP_TIMEOUT_S, run_worker
 
+_PROCESS_OPTIONS = (
+    click.option(
+        "--health",
+        metavar="[HOST:]PORT",
+        help="Serve /health/live and /health/ready here. HOST is 127.0.0.1 by default.",
+    ),
+    click.option(
+        "--stop-timeout",
+        "stop_timeout_s",
+        type=DurationOption(0.05, 86_400),
+        default=STOP_TIMEOUT_S,
+        show_default=True,
+        metavar="S",
+        help="How long the work in progress may take to finish after SIGTERM or Ctrl-C.",
+    ),
+    click.option(
+        "--log-format",
+        type=click.Choice(["console", "json"]),
+        default="console",
+        show_default=True,
+        help="Lines for people, or one JSON object per line.",
+    ),
+    click.option(
+        "--log-level",
+        type=click.Choice(["debug", "info", "warning", "error"]),
+        default="info",
+        show_default=True,
+        help="The lowest level that is logged.",
+    ),
+)
+
+
+def process_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options of `run_worker` that concern the process."""
+    for option in reversed(_PROCESS_OPTIONS):
+        command = option(command)
+    return command
+
 
 @click.command()
 @click.argument("targets", nargs=-1, required=True, metavar="MODULE:NAME...")
 @click.option(
-    "--health",
-    metavar="[HOST:]PORT",
-    help="Serve /health/live and /health/ready here. HOST is 127.0.0.1 by default.",
+    "--relay",
+    metavar="URL",
+    help="Also relay the outbox in this database, with the client of the first consumer.",
 )
-@click.option(
-    "--stop-timeout",
-    "stop_timeout_s",
-    type=DurationOption(0.05, 86_400),
-    default=STOP_TIMEOUT_S,
-    show_default=True,
-    metavar="S",
-    help="How long handlers may take to finish after SIGTERM or Ctrl-C.",
-)
-@click.option(
-    "--log-format",
-    type=click.Choice(["console", "json"]),
-    default="console",
-    show_default=True,
-    help="Lines for people, or one JSON object per line.",
-)
-@click.option(
-    "--log-level",
-    type=click.Choice(["debug", "info", "warning", "error"]),
-    default="info",
-    show_default=True,
-    help="The lowest level that is logged.",
-)
+@process_options
 def worker(targets: tuple[str, ...], **options: Any) -> int:
     """Run an application's consumers.
 

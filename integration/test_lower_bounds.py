@@ -29,6 +29,8 @@ SMOKE_TESTS = (
     "tests/config",
     "tests/node/http/test_http_reference.py",
     "tests/node/observe",
+    "tests/outbox/test_django.py::test_migrate_append_and_relay",
+    "tests/outbox/test_writer.py::test_sqlalchemy",
     "tests/pyeventsourcing/test_postgres.py",
     "tests/storage/model/test_entry.py",
     "tests/storage/postgres/test_postgres_schema.py",

@@ -31,6 +31,7 @@ MODULES = (
     "allsource.typed",
     "allsource.outbox",
     "allsource.worker",
+    "allsource.django",
     "allsource.testing",
     "allsource.testing.node",
     "allsource.telemetry",
@@ -89,6 +90,19 @@ PAGES = {
         "Import these names from `allsource.outbox`. [The outbox](../../guides/outbox.md) is the guide.",
         "Outbox Relay HeldRows HeldRow",
     ),
+    "django": Page(
+        "Django",
+        "Import these names from `allsource.django`, which needs the "
+        "[`django` extra](../../install.md#extras) and an entry in `INSTALLED_APPS`. "
+        "`manage.py migrate` creates the tables of the "
+        "[outbox](../../guides/outbox.md) and of [read models](../../guides/read-models.md). The setting "
+        "`ALLSOURCE` is a dict with the arguments of [`Client`](client.md) and [`Outbox`](outbox.md) in "
+        "capitals, of which `ADDRESSES` and `SECRET` are required. The management commands "
+        "`allsource_worker`, `allsource_relay` and `allsource_outbox` work like these "
+        "[commands](../cli.md), but take the cluster and the database (`--database ALIAS`) from the "
+        "settings.",
+        "append get_client new_client database_url DjangoTable",
+    ),
     "testing": Page(
         "testing",
         "The pytest plugin `allsource.testing` provides the fixtures. Import `MemoryNode` from "
@@ -109,6 +123,7 @@ INTERNAL = {
     "Codec": "__init__",
     "Consumer": "__init__",
     "ConsumerGroup": "__init__",
+    "DjangoTable": _TABLE,
     "ErasedEvent": "__init__",
     "EventStream": "reconstruct committed saved",
     "EventStreamRepository": "__init__",

@@ -63,7 +63,10 @@ MAY_IMPORT = {
         *("allsource.client.consuming", "allsource.client.errors", "allsource.client.unpacking"),
     ),
     "allsource.cli": ("allsource",),
-    "allsource.django": ("allsource.django", "allsource.client", "allsource.storage.model"),
+    "allsource.django": (
+        *("allsource.django", "allsource.client", "allsource.storage.model"),
+        *("allsource.outbox", "allsource.worker", "allsource.cli.app"),  # its commands run these
+    ),
     "allsource.eventsourcing": ("allsource.eventsourcing", "allsource.client", "allsource.storage"),
     "allsource.client": (
         "allsource.client",
@@ -96,7 +99,7 @@ MAY_IMPORT = {
     "allsource.typed": ("allsource.typed", "allsource.client", "allsource.storage"),
     "allsource.worker": (  # it logs as a node does
         *("allsource.worker", "allsource.client", "allsource.config", "allsource.node.observe.logging"),
-        *("allsource.storage.concurrency", "allsource.storage.model"),
+        *("allsource.outbox", "allsource.storage.concurrency", "allsource.storage.model"),
     ),
 }
 """Imports point down: cli -> node -> cluster -> storage -> config.schema. The command line may import both

@@ -7,11 +7,20 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from allsource.django.appending import append
+    from allsource.django.clients import get_client, new_client
+    from allsource.django.conf import database_url
     from allsource.django.tables import DjangoTable
 
-__all__ = ["DjangoTable"]
+__all__ = ["DjangoTable", "append", "database_url", "get_client", "new_client"]
 
-_MODULES = {"DjangoTable": "tables"}
+_MODULES = {
+    "DjangoTable": "tables",
+    "append": "appending",
+    "database_url": "conf",
+    "get_client": "clients",
+    "new_client": "clients",
+}
 
 
 def __getattr__(name: str) -> Any:

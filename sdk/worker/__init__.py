@@ -2,6 +2,7 @@
 
 targets   finds the consumers that `module:name` stands for, and opens their clients
 process   runs them until a signal or a failure, and bounds the stop
+relays    the relays of outboxes, as jobs
 health    the health endpoint
 """
 

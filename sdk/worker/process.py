@@ -28,6 +28,7 @@ from allsource.storage.concurrency.threads import in_own_thread
 from allsource.storage.model.arguments import describe_value, is_async, seconds
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 from allsource.worker.health import health_address, reasons_of, serving
+from allsource.worker.relays import relay_beside
 from allsource.worker.targets import Job, load, start
 
 STOP_TIMEOUT_S = 20.0
@@ -39,6 +40,7 @@ FAILED = 1
 def run_worker(
     targets: Sequence[object],
     *,
+    relay: str | None = None,
     health: str | None = None,
     stop_timeout_s: float = STOP_TIMEOUT_S,
     log_format: Literal["console", "json"] = "console",
@@ -48,6 +50,7 @@ def run_worker(
 
     A target is `"module:name"`, or what that may name: an object with `run()` and `stop()`, a list, or a
     factory. `health` is the `[HOST:]PORT` of the health endpoint. The log goes to standard error.
+    `relay` is the URL of an outbox, whose `Relay` then runs too, with the client of the first consumer.
 
     Returns the exit status: 0 after a graceful stop, and 1 if a consumer or the start has failed, or the
     stop took longer than `stop_timeout_s`. If even cancelled consumers do not end, it ends the process.
@@ -61,7 +64,7 @@ def run_worker(
     address = None if health is None else health_address(health)
     name = f"{socket.gethostname()}-{os.getpid()}"
     with worker_log(LogSettings(log_format, log_level), name) as log:
-        worker = _Worker(log, address, stop_timeout_s)
+        worker = _Worker(log, address, stop_timeout_s, relay)
         try:
             worker.run(targets)
         except InvalidRequest:
@@ -74,9 +77,14 @@ def run_worker(
 
 class _Worker:
     def __init__(
-        self, log: FilteringBoundLogger, address: tuple[str, int] | None, timeout_s: float
+        self,
+        log: FilteringBoundLogger,
+        address: tuple[str, int] | None,
+        timeout_s: float,
+        relay: str | None,
     ) -> None:
         self.status = 0
+        self._relay = relay
         self._log, self._address, self._timeout_s = log, address, timeout_s
         self._jobs: list[Job] = []
         self._loop = new_event_loop()
@@ -125,6 +133,8 @@ class _Worker:
                 interrupting = asyncio.create_task(interrupt())
                 try:
                     self._jobs = await start(loaded, stack)
+                    if self._relay is not None:
+                        self._jobs.append(relay_beside(self._jobs, self._relay))
                 finally:
                     interrupting.cancel()
         except TimeoutError:

@@ -11,6 +11,7 @@ import asyncpg
 import psycopg
 import pytest
 import sqlalchemy
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from allsource.client import Client, InvalidRequest, NewEvent, Timer, TooLarge
@@ -78,6 +79,22 @@ async def test_asynchronous_connections(postgres: Shop, client: Client) -> None:
             await OUTBOX.append_async(pool, "order-1", NewEvent.json("Lost"))
     await postgres.drain(client)
     assert await types_of(client, "order-1") == ["Kept", "Kept"]
+
+
+async def test_sqlalchemy_with_asyncpg(postgres: Shop) -> None:
+    engine = create_async_engine(
+        "postgresql+asyncpg://",
+        async_creator=lambda: asyncpg.connect(postgres.url),
+        poolclass=sqlalchemy.NullPool,
+    )
+    for kind in (engine.connect, lambda: AsyncSession(engine)):
+        async with kind() as connection:
+            await OUTBOX.create_async(connection)
+            await OUTBOX.append_async(connection, "lost", NewEvent.json("Placed"))
+            await connection.rollback()
+            await OUTBOX.append_async(connection, "kept", NewEvent.json("Placed"))
+            await connection.commit()
+    assert postgres.sql("SELECT stream FROM allsource_outbox") == [("kept",), ("kept",)]
 
 
 def test_processes_may_create_the_tables_together(postgres: Shop) -> None:

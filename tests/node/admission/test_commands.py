@@ -123,7 +123,7 @@ def test_a_command_follows_the_matrix(shop: Shop, row: Command, capsys: pytest.C
         capsys.readouterr()
         status = shop.run(user, row.line)
         said = capsys.readouterr()
-        if f"[{AccessDenied.code}]" in said.err:
+        if f"[{AccessDenied.code}]" in said.err or f"code={AccessDenied.code}" in said.err:  # or in a log
             assert status == 1
             assert user in said.err
             refused.add(user)

@@ -1,0 +1,28 @@
+"""Creates the tables of the outbox and of read models, unless they exist.
+
+Reversing it keeps them, because they may hold appends that are not stored yet. A database that is neither
+PostgreSQL nor SQLite gets none: `append` and `DjangoTable` reject it.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.db import migrations
+
+from allsource.client.consuming.tables import _CREATE as CREATE_MARKS
+from allsource.outbox import Outbox
+
+
+def create_tables(_: Any, schema_editor: Any) -> None:
+    connection = schema_editor.connection
+    if connection.vendor in ("postgresql", "sqlite"):
+        Outbox().create(connection)
+        schema_editor.execute(CREATE_MARKS)
+
+
+class Migration(migrations.Migration):
+    """The first migration."""
+
+    initial = True
+    operations = (migrations.RunPython(create_tables, migrations.RunPython.noop),)
