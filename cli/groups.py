@@ -28,6 +28,7 @@ from allsource.client import (
     GroupState,
     NotFound,
     ParkedEvent,
+    StreamStanding,
 )
 from allsource.storage.model.groups import check_group, group_exists, group_of_stream
 from allsource.storage.model.partition import GROUPS
@@ -140,10 +141,59 @@ async def _states(target: Target) -> list[GroupState]:
 
 async def states_of_groups(client: Client) -> list[GroupState]:
     """The state of every existing group, sorted by name."""
+    return list(await asyncio.gather(*[client.group(name).state() for name in await _names(client)]))
+
+
+async def _names(client: Client) -> list[str]:
     streams = await client.list_streams(prefix=GROUPS, limit=None)
     names = [name for stream in streams if (name := group_of_stream(stream.stream))]
-    known = [name for name in names if group_exists(await newest_type(client, name))]
-    return list(await asyncio.gather(*[client.group(name).state() for name in known]))
+    return [name for name in names if group_exists(await newest_type(client, name))]
+
+
+@groups.command("stream")
+@target_options
+@click.argument("stream")
+@click.argument("names", nargs=-1, metavar="[GROUP]...")
+@json_option()
+def stream_(target: Target, stream: str, names: tuple[str, ...], as_json: bool) -> int:
+    """Show where each group stands with STREAM.
+
+    Name the groups to see only those, or if your grants do not cover all groups.
+    """
+
+    async def ask() -> list[StreamStanding]:
+        async with target.connect() as client:
+            for name in names:
+                await _check_known(client, name, deleted=False)
+            chosen = names or await _names(client)
+            await client.read_stream(stream, limit=1)  # its errors do not depend on the groups
+            return [await client.group(name).standing(stream) for name in chosen]
+
+    standings = run_loop(ask())
+    if as_json:
+        echo_json([standing._asdict() for standing in standings])
+    else:
+        echo_table("", ("group", "state", "handled up to", "why"), list(map(_standing_row, standings)))
+    return 0
+
+
+def _standing_row(standing: StreamStanding) -> list[str]:
+    status, handled = standing.status, f"{standing.handled_version:,} of {standing.current_version:,}"
+    why = {
+        "retrying": f"{pluralize(standing.attempts, 'attempt')} so far",
+        "parked": pluralize(standing.parked, "parked event"),
+        "resume": "the group is paused",
+        "member": "no member holds its partition",
+        "stream": f"behind stream {standing.blocking_stream}",
+    }.get(standing.waits_for or status)
+    discarded = pluralize(standing.discarded, "discarded event") if standing.discarded else ""
+    details = "; ".join(filter(None, (discarded, why, standing.error))) or "-"
+    return [
+        standing.group,
+        status.replace("_", " "),
+        "-" if status == "outside_filter" else handled,
+        details,
+    ]
 
 
 @groups.command()

@@ -109,6 +109,7 @@ class GroupStates:
 class _Page(NamedTuple):
     events: list[Event]
     next_from: int
+    current_version: int
 
 
 class _Reads:
@@ -157,7 +158,7 @@ class _Reads:
     ) -> _Page:
         read = ReadStream(stream, from_version or 0, limit, not backward, types, local=True)
         page = await self._ask(read, StreamPage)
-        return _Page(of_types(page.events(), types, ()), page.next_from)
+        return _Page(of_types(page.events(), types, ()), page.next_from, page.current_version)
 
     async def stream(
         self,
@@ -169,7 +170,7 @@ class _Reads:
         page: int = _PAGE,
     ) -> AsyncGenerator[Event, None]:
         while from_version != 0:
-            events, from_version = await self.read_stream(
+            events, from_version, _ = await self.read_stream(
                 stream, from_version=from_version, limit=page, backward=backward, types=tuple(types)
             )
             for event in events:

@@ -40,7 +40,7 @@ def working(page, nodes, group, prefix, broken=(), poison="park", **options):
         client = await stack.enter_async_context(
             Client(addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S)
         )
-        consumer = client.consumer(group, prefix=prefix, retry=Backoff(1), poison=poison, **options)(
+        consumer = client.consumer(group, prefix=prefix, poison=poison, **{"retry": Backoff(1), **options})(
             worker.handle
         )
         running = asyncio.create_task(consumer.run())
@@ -135,6 +135,31 @@ def test_parked_events_are_shown_paged_and_replayed(page, cluster):
         page.get_by_role("dialog").get_by_role("button", name="Replay", exact=True).click()
         expect(parked).to_contain_text("No parked events")
         assert worker.handled[22:] == [100]
+
+
+def test_a_retry_is_shown_with_its_group_and_each_standing_with_its_stream(page, cluster):
+    append(cluster, "stands-<i>", 1, 2, 3)
+    patient = Backoff(100_000, 0.2, 0.2)
+    with (
+        working(page, cluster, "retries", "stands-", broken={2}, retry=patient) as worker,
+        working(page, cluster, "gives-up", "stands-", broken={3}),
+        working(page, cluster, "elsewhere", "other-"),
+    ):
+        page.goto(cluster.url("/groups"))
+        row = page.get_by_role("row").filter(has_text="retries")
+        expect(row).to_contain_text(re.compile("Retrying.*not valid: 2"))
+        row.get_by_role("link").click()
+        expect(fact(page, "Oldest unhandled")).to_have_text(re.compile(r"\d"))
+        expect(page.get_by_role("main")).to_contain_text(f"{MARKUP} is ")
+        page.get_by_role("link", name="stands-<i> #2").click()
+
+        rows = page.get_by_role("region", name="Consumer groups").get_by_role("row")
+        expect(rows.filter(has_text="retries")).to_contain_text(re.compile("Retrying1 of 3.*not valid: 2"))
+        expect(rows.filter(has_text="gives-up")).to_contain_text("Parked2 of 31 parked event")
+        expect(rows.filter(has_text="elsewhere")).to_contain_text("Outside its filter")
+        assert page.get_by_role("main").locator("img").count() == 0
+        worker.broken.clear()
+        expect(rows.filter(has_text="retries")).to_contain_text("Handled3 of 3")
 
 
 def test_parked_events_are_grouped_by_error_and_spoil_the_overviews_verdict(page, cluster):

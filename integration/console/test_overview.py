@@ -217,6 +217,9 @@ CHECKS = [
     (groups(status="stopped"), "ok", []),
     (groups(status="paused"), "ok", []),
     (groups(lag=10_001), "warn", [("warn", "10,001 events")]),
+    (groups(lag=1, oldest_unhandled_age_s=299), "ok", []),
+    (groups(lag=1, oldest_unhandled_age_s=360), "warn", [("warn", "6 min old")]),
+    (groups(retries=[{"since": "2020-01-01T00:00:00Z"}]), "warn", [("warn", "retrying")]),
     (groups(status="stopped", lag=1), "warn", [("warn", "no worker")]),
     (groups(status="paused", lag=1), "warn", [("warn", "paused")]),
     (

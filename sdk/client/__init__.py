@@ -93,6 +93,7 @@ from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.model.timers import PendingTimer, Timer
 from allsource.storage.subscriptions.group_records import GroupFailure, GroupRetry
 from allsource.storage.subscriptions.searches import LabelErasure
+from allsource.storage.subscriptions.stream_standing import StreamStanding
 from allsource.storage.subscriptions.subscription import Batch, Subscription
 
 __all__ = [
@@ -158,6 +159,7 @@ __all__ = [
     "StreamDeleted",
     "StreamEvents",
     "StreamInfo",
+    "StreamStanding",
     "Subscription",
     "TagEvents",
     "Timer",

@@ -210,6 +210,7 @@ class BlockingGroup(Blocking):
         self._target = group
 
     state = blocking(ConsumerGroup.state)
+    standing = blocking(ConsumerGroup.standing)
     pause = blocking(ConsumerGroup.pause)
     resume = blocking(ConsumerGroup.resume)
     reset = blocking(ConsumerGroup.reset)

@@ -7,6 +7,7 @@ Modules
     searches         `find`, a tag's query and erasure by label, over any source of pages
     group_control    inspects and changes a consumer group, for the client and the HTTP API
     group_records    reads a consumer group's parked events, failures and retries
+    stream_standing  where a group stands with one stream
     parked_index     counts and pages parked events, without reading their links twice
 
 Selections, cursors and spans are in `storage.model.subscriptions`.

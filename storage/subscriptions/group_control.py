@@ -45,7 +45,7 @@ from allsource.storage.model.groups import (
     skipped_marks,
     stream_of_group,
 )
-from allsource.storage.model.partition import check_stream_id
+from allsource.storage.model.partition import check_stream_id, partition_of
 from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.subscriptions.group_records import (
     DeadLetters,
@@ -61,6 +61,7 @@ from allsource.storage.subscriptions.group_records import (
     read_definition,
 )
 from allsource.storage.subscriptions.parked_index import ParkedIndex
+from allsource.storage.subscriptions.stream_standing import GroupFacts, StreamStanding, standing_of
 
 ABOVE_CLAIMS = 1000
 """A change raises the generation by this much. A member that read the mark earlier claims the next
@@ -286,6 +287,34 @@ class GroupControl:
         elif progress.lag:
             progress.oldest_unhandled_age_s = None
         return progress
+
+    async def standing(self, stream: str) -> StreamStanding:
+        """Return where the group stands with a stream. It reads the stream, so it needs the role `read`
+        there, and raises `NotFound` if there is no such stream."""
+        check_stream_id(stream)
+        count, store, name = len(self._partitions), self._store, self.name
+        share, stored = await self._beat(name), await read_definition(store, name)
+        home, holders = partition_of(stream, count), dict(share.holders)
+        shared = self._partitions if stored.ordered else [home]
+        marks = await asyncio.gather(*[store.read_mark(each, mark_of_group(name)) for each in shared])
+        retries = await asyncio.gather(
+            *[
+                current_retry(store, retries_stream(name, each, count), mark.generation)
+                for each, mark in zip(shared, marks, strict=True)
+                if each in holders
+            ]
+        )
+        facts = GroupFacts(
+            name,
+            stored.filter or EVERYTHING,
+            marks[shared.index(home)].position,
+            share.paused,
+            home in holders,
+            await self._dead_letters(home),
+            [retry for retry in retries if retry is not None],
+            [each for each in await current_failures(store, name, count) if each.partition in shared],
+        )
+        return await standing_of(store, stream, facts)
 
     async def pause(self) -> None:
         """Make all members finish their events in progress and then wait until `resume`."""

@@ -56,6 +56,9 @@ class RecordPage(Protocol):
     @property
     def events(self) -> list[Event]: ...
 
+    @property
+    def current_version(self) -> int: ...
+
 
 class GroupReader(Protocol):
     """The reads of a group's streams and marks, as `Client` has them."""

@@ -56,6 +56,10 @@ def test_a_group_from_its_first_event_to_its_end(node: MemoryNode, groups: Run) 
         try:
             assert _until(lambda: bool(bill.partitions)), "before, there may be no such group"
             assert _until(lambda: "order-1" in groups("parked", "billing"))
+            assert "no such customer" in groups("stream", "order-1", "billing")
+            [standing] = json.loads(groups("stream", "order-1", "--json"))
+            assert (standing["group"], standing["status"]) == ("billing", "parked")
+            assert "no consumer group" in groups("stream", "order-1", "biling", status=1)
             parked = groups("parked", "billing").splitlines()
             assert parked[1].split(maxsplit=4) == [
                 "order-1",

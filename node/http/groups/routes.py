@@ -34,10 +34,12 @@ from allsource.node.http.queries import (
     ID,
     LIMIT,
     PREFIX,
+    STREAM,
     TIMEOUTS,
     Query,
     group_in,
     milliseconds,
+    stream_of,
 )
 from allsource.node.http.reads import STREAMS_MAX
 from allsource.node.http.responses import respond
@@ -49,6 +51,7 @@ from allsource.storage.model.errors import (
     NotFound,
     OutcomeUnknown,
     Rejected,
+    StreamDeleted,
 )
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.groups import (
@@ -141,6 +144,37 @@ class GroupRoutes(ServiceRoutes):
         store = self._store(request)
         group = await _existing(store, group_in(request), self.parked)
         return _respond(request, _details(await group.state()))
+
+    @Operation(
+        "GET /v1/streams/{stream}/groups",
+        "listStreamGroups",
+        {200: Returns("A page of groups.", shapes.StandingList)},
+        errors=(*NEEDS_LEADER, NotFound, StreamDeleted),
+        parameters=(
+            STREAM,
+            ID,
+            PREFIX._replace(name="after", about="Only groups after this name, which need not exist."),
+            LIMIT._replace(about=f"The maximum number of groups, capped at {GROUPS_MAX}."),
+            *_READ,
+        ),
+    )
+    async def list_standings(self, request: web.Request) -> web.Response:
+        """List where each consumer group stands with a stream.
+
+        It needs the role `read` on the stream, and lists the groups that `listGroups` does.
+        """
+        query, stream, store = Query(request), stream_of(request), self._store(request)
+        after, limit = query.beginning("after"), query.limit(GROUPS_MAX)
+        names = await _visible_groups(store, caller_of(request).user, "", after, limit + 1)
+        await store.read_stream(stream, limit=0)  # its errors do not depend on the groups
+        standings = [await _control(store, name).standing(stream) for name in names[:limit]]
+        groups = [
+            {key: None if value == "" else value for key, value in each._asdict().items()}
+            for each in standings
+        ]
+        return _respond(
+            request, {"next_after": names[limit - 1] if names[limit:] else None, "groups": groups}
+        )
 
     @Operation(
         "GET /v1/groups/{name}/parked",

@@ -102,6 +102,29 @@ class GroupDetails(GroupSummary):
     failures: list[MemberFailure]
 
 
+class GroupStanding(TypedDict):
+    """Where a group stands with a stream. It is past every event up to `handled_version`. `error` is that
+    of the stream's next event, or of what the stream waits for."""
+
+    group: str
+    status: Literal["handled", "waiting", "retrying", "parked", "failed", "outside_filter"]
+    handled_version: _Count
+    current_version: _Count
+    parked: _Count
+    discarded: _Count
+    attempts: _Count
+    error: str | None
+    waits_for: Literal["resume", "member", "database", "stream"] | None
+    blocking_stream: str | None
+
+
+class StandingList(TypedDict):
+    """The groups' standings with a stream, in the order of their names' UTF-8 bytes."""
+
+    next_after: Annotated[str | None, Meta(description="The `after` of the next page; null on the last.")]
+    groups: list[GroupStanding]
+
+
 class DeadLetter(TypedDict):
     """A parked event. `attempts` is 0 if it waits for an earlier parked event of its stream. `time` is
     when it was last parked."""

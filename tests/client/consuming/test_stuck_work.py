@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from allsource import Backoff, NewEvent, SqliteTable
+from allsource import Backoff, HandlerFailed, NewEvent, NotFound, SqliteTable
 from allsource.client.consuming import retry_reports
 from allsource.client.consuming.attempts import PLACEHOLDER
 from allsource.node.retention import stored_errors
@@ -130,3 +130,54 @@ async def test_without_a_member_the_state_has_the_parked_count_and_the_oldest_ev
     oldest = (await client.read_stream("order-2")).events[1].timestamp.timestamp()
     before, state, after = time.time(), await client.group("g").state(), time.time()
     assert before - oldest - 0.001 <= state.oldest_unhandled_age_s <= max(0, after - oldest) + 0.001
+
+
+async def test_the_standing_of_a_stream_follows_the_position_and_the_filter(client):
+    async def standing(stream):
+        found = await client.group("g").standing(stream)
+        return found.status, found.handled_version, found.waits_for
+
+    await place(client, "order-1", *["Paid"] * 5)
+
+    @client.consumer("g", prefix="order-", types=["Paid"])
+    async def handle(event, context): ...
+
+    async with running(handle):
+        await caught_up(client)
+    await place(client, "order-1", "Viewed")
+    await place(client, "order-2", "Viewed")
+    await place(client, "user-1", "Paid")
+    assert await standing("order-1") == ("handled", 6, "")
+    assert [(await standing(stream))[0] for stream in ("order-2", "user-1")] == ["outside_filter"] * 2
+    await place(client, "order-1", "Paid", "Paid")
+    assert await standing("order-1") == ("waiting", 6, "member")
+    await client.truncate("order-1", before=8)
+    await client.group("g").pause()
+    assert await standing("order-1") == ("waiting", 7, "resume")
+    await client.truncate("order-1", before=9)
+    assert await standing("order-1") == ("handled", 8, "")
+    with pytest.raises(NotFound):
+        await standing("order-3")
+
+
+async def test_in_an_ordered_group_every_stream_waits_behind_a_retry_or_a_failure(client):
+    streams = [f"order-{number}" for number in range(6)]
+    for stream in streams:
+        await place(client, stream)
+
+    async def handle(event, context):
+        if event.stream == "order-0":
+            raise ValueError("refused")
+
+    async def check(status):
+        first, *others = [await client.group("g").standing(stream) for stream in streams]
+        assert (first.status, first.handled_version) == (status, 0)
+        assert {(each.status, each.blocking_stream) for each in others} == {("waiting", "order-0")}
+        assert all("refused" in each.error for each in (first, *others))
+
+    async with running(client.consumer("g", ordered=True, retry=ONE_LONG_WAIT)(handle)):
+        await until_state(client, lambda state: state.retries)
+        await check("retrying")
+    with pytest.raises(HandlerFailed):
+        await client.consumer("g", ordered=True, retry=Backoff(1))(handle).run()
+    await check("failed")

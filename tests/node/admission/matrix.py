@@ -287,6 +287,7 @@ ROUTES = [
     Route("GET /v1/groups", "/v1/groups", SOME_CONSUME | OPS),
     Route("GET /v1/groups/{name}", "/v1/groups/billing", CONSUME_BILLING | OPS),
     Route("GET /v1/groups/{name}", "/v1/groups/-?id=other", CONSUME_ALL | OPS),
+    Route("GET /v1/streams/{stream}/groups", "/v1/streams/order-1/groups", READ_ORDERS & SOME_CONSUME),
     Route("GET /v1/groups/{name}/parked", "/v1/groups/billing/parked", CONSUME_BILLING | OPS),
     Route(
         "POST /v1/groups/{name}/members",
@@ -402,6 +403,7 @@ COMMANDS = [
     Command("delete invoice-1 --dry-run", DELETE_ALL),
     Command("groups list", CONSUME_ALL | OPS),
     Command("groups show billing", CONSUME_BILLING | OPS),
+    Command("groups stream order-1 billing", NOBODY),  # no user here may read both
     Command("groups pause billing", CONSUME_BILLING),
     Command("groups resume billing", CONSUME_BILLING),
     Command("groups reset billing --yes", CONSUME_BILLING),

@@ -29,6 +29,7 @@ USERS = {
     "biller": [grant("consume", groups="billing"), grant("consume", groups="never-started")],
     "importer": [grant("consume", groups="import:*"), grant("consume", groups="a/mark*")],
     "reader": [grant("read")],
+    "support": [grant("read", streams="s"), grant("consume", groups="billing")],
 }
 
 
@@ -106,6 +107,30 @@ def link(position, kind=groups.PARKED):
         {"version": position, "type": "T", "attempts": 1, "error": "no"} if kind == groups.PARKED else {}
     )
     return NewEvent.json(kind, {"position": position, "stream": "s", **facts})
+
+
+async def test_a_stream_is_shown_with_the_groups_that_the_user_may_see(api, client):
+    async def ask(stream, user=None, **params):
+        return await api.ask("GET", f"/../streams/{stream}/groups", user=user, **params)
+
+    await create(client, "billing", "g")
+    await client.append("t", NewEvent.json("T"))
+    place = await client.append("s", [NewEvent.json("T"), NewEvent.json("T")])
+    await client.append(groups.parked_stream("g", place.partition, PARTITIONS), link(2))
+    await client.group("g").skip(place.partition, place.first_position + 1)
+    billing, g = (await ask("s"))[1]["groups"]
+    assert billing.items() >= {"status": "waiting", "waits_for": "member", "error": None}.items()
+    assert g.items() >= {"status": "parked", "handled_version": 1, "parked": 1, "error": "no"}.items()
+    assert (await ask("s", limit=1))[1] == {"next_after": "billing", "groups": [billing]}
+    assert (await ask("s", after="billing"))[1] == {"next_after": None, "groups": [g]}
+    assert (await ask("s", "support"))[1]["groups"] == [billing]
+    denied = [("t", "support"), ("s", "reader"), ("s", "operator"), ("s", "importer")]
+    assert [(await ask(*each))[0] for each in denied] == [403] * 4
+    assert (await ask("missing"))[0] == 404
+    await client.group("g").discard("s")
+    standing = await client.group("g").standing("s")
+    assert (standing.status, standing.parked, standing.discarded) == ("handled", 0, 1)
+    assert (await client.group("g").state()).parked == 0
 
 
 async def test_an_ordered_group_is_shown_with_its_prefixes(api, client):

@@ -342,6 +342,18 @@ async def test_park_needs_no_attempts_and_no_option(client, http, body, versions
     assert len(await client.group("g").parked()) == len(versions)
 
 
+async def test_the_state_shows_the_event_that_a_worker_retries(client, http, monkeypatch):
+    monkeypatch.setattr(retry_reports, "QUIET_S", 0.02)
+    await fill(client, "s-1", "first-value", "second-value")
+    member = await join(http)
+    await member.send("retry", await member.next(), index=1, error="no first-value, no second-value")
+    (retry,) = (await until_state(client, lambda state: state.retries)).retries
+    assert (retry.stream, retry.version, retry.events, retry.attempt) == ("s-1", 2, 1, 1)
+    assert retry.error == "no [event data], no [event data]"
+    assert await member.take(1) == ["second-value"]
+    await until_state(client, lambda state: not state.retries)
+
+
 async def test_the_last_attempt_stops_the_member_by_default(client, http):
     await fill(client, "s-1", 1, 2)
     member = await join(http, attempts=1)

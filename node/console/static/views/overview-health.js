@@ -25,6 +25,8 @@ export const LAG_MAX = 1000;
 
 /** The thresholds of the alerts AllsourceConsumerGroupLagging and AllsourceBackupOld. */
 const GROUP_LAG_MAX = 10_000;
+/** The threshold of the alerts AllsourceConsumerGroupRetrying and AllsourceConsumerGroupStalled. */
+const GROUP_STUCK_MS_MAX = 300_000;
 const BACKUP_AGE_MS_MAX = 26 * 3_600_000;
 const TIMER_LATE_MS_MAX = 60_000;
 const GROUP_WARNINGS_MAX = 5;
@@ -269,15 +271,18 @@ function consumerGroups(cluster, partitions, { groups }) {
   return [...warnings, { level: "warn", title: `Consumer groups have ${plural(rest.length, "more problem")}`, steps }];
 }
 
-function groupWarnings({ group, status, lag, parked, last_error: error }) {
+function groupWarnings({ group, status, lag, parked, last_error: error, retries = [], oldest_unhandled_age_s: age }) {
   const warning = (problem, text, verb) =>
     ({ level: "warn", title: `Consumer group “${group}” ${problem}`, steps: [{ text, command: about(verb, group) }] });
   const waiting = `${plural(lag, "event")} to handle`;
+  const retryMs = retries.length ? Date.now() - Date.parse(retries[0].since) : 0;
   const progress =
     status === "paused" ? lag > 0 && warning(`is paused with ${waiting}`, "To let it continue:", "resume")
     : error ? warning("is stuck at an error", "Fix the handler, or skip the event. To see the error:", "show")
     : status === "stopped" ? lag > 0 && warning(`has ${waiting} and no worker`, "Start a worker. To see its state:", "show")
-    : lag > GROUP_LAG_MAX && warning(`has ${waiting}`, "Check its workers, or start more. To see its state:", "show");
+    : retryMs > GROUP_STUCK_MS_MAX ? warning(`has been retrying for ${duration(retryMs)}`, "To see the event and the error:", "show")
+    : lag > GROUP_LAG_MAX ? warning(`has ${waiting}`, "Check its workers, or start more. To see its state:", "show")
+    : age * 1000 > GROUP_STUCK_MS_MAX && warning(`has an unhandled event that is ${duration(age * 1000)} old`, "Check its workers. To see its state:", "show");
   const deadLetters = parked > 0 && warning(`has ${plural(parked, "parked event")}`, "Fix the handler, then replay:", "replay");
   return [progress, deadLetters].filter(Boolean);
 }

@@ -1,4 +1,4 @@
-/** A consumer group's page: its lag, members, failures, controls and parked events. */
+/** A consumer group's page: its lag, members, failures, retries, controls and parked events. */
 
 import { lineChart } from "../../lib/chart.js";
 import { h, name } from "../../lib/dom.js";
@@ -8,7 +8,7 @@ import { can } from "../../lib/session.js";
 import { button, card, empty, facts, loading, notice, page, table, update } from "../../lib/ui.js";
 import { controlsOf } from "./controls.js";
 import { parkedEvents } from "./parked.js";
-import { errorText, failed, statusBadge, streamLink } from "./parts.js";
+import { errorText, failed, oldestOf, statusBadge, streamLink } from "./parts.js";
 import { follow, getGroup, HISTORY_MS, record, watch } from "./sampling.js";
 
 const MEANINGS = {
@@ -52,7 +52,7 @@ export function renderGroup(root, params, signal) {
       controls.setGroup(group);
       chart.update([{ name: "Lag", color: "var(--accent)", points: record(group) }]);
       update(summary, summaryOf(group));
-      update(failures, group.failures.map((failure) => failureNotice(failure, controls)));
+      update(failures, group.failures.map((failure) => failureNotice(failure, controls)), retryNotices(group.retries ?? []));
       update(bars, lagBars(group.partitions));
       update(positions, partitionTable(group.partitions));
       update(members, memberTable(group));
@@ -60,7 +60,7 @@ export function renderGroup(root, params, signal) {
       update(body, content);
       const reads = await parked.load(group, consistency);
       update(problem);
-      return 4 + reads;
+      return 5 + reads;
     } catch (error) {
       const isMissing = error.code === "not_found";
       update(problem, !isMissing && failed(error, refresh));
@@ -74,8 +74,9 @@ export function renderGroup(root, params, signal) {
 function summaryOf(group) {
   return h("div", { class: "group-summary" },
     facts([
-      ["Status", statusBadge(group.status)],
+      ["Status", statusBadge(group)],
       ["Lag", `${group.lag_is_exact === false ? "about " : ""}${count(group.lag)}`],
+      ["Oldest unhandled", oldestOf(group)],
       ["Parked", count(group.parked)],
       ["Members", count(group.members.length)],
     ]),
@@ -105,6 +106,19 @@ function failureNotice({ partition, position, stream, error, time: at }, control
     errorText(error));
   if (position !== null && controls.isAllowed) box.append(button("Skip this event…", () => controls.skip(partition, position)));
   return box;
+}
+
+/** The members' database fails in all their partitions at once, so each of its errors is shown once. */
+function retryNotices(retries) {
+  const isNew = (retry, at) => retry.stream !== null || retries.findIndex((other) => other.error === retry.error) === at;
+  return retries.filter(isNew).map(({ stream, version, events, attempt, error, since }) =>
+    notice("warn",
+      h("p", null,
+        h("strong", null, "A worker is retrying"),
+        events > 1 && ` a batch of ${plural(events, "event")} from`,
+        stream !== null && [" ", streamLink(stream, version)],
+        ` since ${time(since)}, with ${plural(attempt, "attempt")} so far.`),
+      errorText(error)));
 }
 
 /** A failure has no version, so only a user who may read the whole partition gets a link to its event. */

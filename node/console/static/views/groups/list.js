@@ -7,7 +7,7 @@ import { go, href } from "../../lib/router.js";
 import { can, me } from "../../lib/session.js";
 import { button, card, copyButton, empty, loading, page, table, update } from "../../lib/ui.js";
 import { program } from "../streams/snippets.js";
-import { failed, pager, statusBadge } from "./parts.js";
+import { failed, oldestOf, pager, statusBadge } from "./parts.js";
 import { record, watch } from "./sampling.js";
 
 const PAGE_SIZE = 15;
@@ -16,6 +16,7 @@ const COLUMNS = [
   "Status",
   { label: "Lag", numeric: true },
   { label: "Trend", class: "group-wide" },
+  { label: "Oldest unhandled", numeric: true, class: "group-wide" },
   { label: "Parked", numeric: true },
   { label: "Members", numeric: true, class: "group-wide" },
   { label: "Last error", class: "group-wide" },
@@ -54,7 +55,7 @@ export function renderList(root, params, signal) {
       update(body,
         card(null, isFirstUse ? firstUse() : groupTable(found.groups)),
         pager(after, found.next_after, turn));
-      return 2 * found.groups.length + 4;
+      return 3 * found.groups.length + 4;
     } catch (error) {
       update(problem, failed(error, refresh));
       body.querySelector(".loading")?.remove();
@@ -79,12 +80,13 @@ function groupTable(groups) {
       h("a", { class: "group-name", href: href("/group", { id: group.group }) }, name(group.group)),
       group.ordered && h("div", { class: "hint" }, "Ordered"),
     ],
-    statusBadge(group.status),
+    statusBadge(group),
     count(group.lag),
     sparkline(record(group)),
+    oldestOf(group),
     h("span", { class: group.parked ? "group-parked" : "muted" }, count(group.parked)),
     count(group.members.length),
-    h("bdi", { class: "group-last-error muted" }, visible(group.last_error?.replace(/\s+/g, " ") ?? "–")),
+    h("bdi", { class: "group-last-error muted" }, visible((group.retries?.[0]?.error ?? group.last_error)?.replace(/\s+/g, " ") ?? "–")),
   ]));
 }
 

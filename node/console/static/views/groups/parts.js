@@ -1,6 +1,7 @@
 /** The pieces that the list of groups and a group's page share. */
 
 import { h, name, visible } from "../../lib/dom.js";
+import { duration } from "../../lib/format.js";
 import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { badge, button, errorBox } from "../../lib/ui.js";
@@ -12,9 +13,16 @@ const STATUSES = {
   paused: ["info", "Paused"],
 };
 
-/** A group's status. */
-export function statusBadge(status) {
+/** A group's status. A running group with stuck work is not green. */
+export function statusBadge({ status, retries, parked }) {
+  if (status === "running" && retries?.length) return badge("warn", "Retrying");
+  if (status === "running" && parked) return badge("warn", "Running");
   return badge(...(STATUSES[status] ?? ["muted", status]));
+}
+
+/** The age of a group's oldest unhandled event. */
+export function oldestOf({ lag, oldest_unhandled_age_s: age }) {
+  return duration(lag && age != null ? age * 1000 : null);
 }
 
 /** A handler's error. Its line breaks stay, and other control characters are visible. */

@@ -4,6 +4,7 @@ import { count } from "../../lib/format.js";
 import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { button, card, empty, errorBox, loading, page, tabs } from "../../lib/ui.js";
+import { followStandings } from "../groups/standings.js";
 import { openAppend } from "./append.js";
 import { deleteStream, eraseStream } from "./deletions.js";
 import { filterForm, selectionOf } from "./filters.js";
@@ -46,12 +47,17 @@ export function renderEvents(kind, root, params, signal) {
   if (isLive) return content.append(liveCard(source, source.prefix, selection.types, signal));
 
   const result = content.appendChild(h("div"));
+  let standings = null;
   const load = async () => {
     result.replaceChildren(card(null, loading()));
     try {
       const found = await pageCard(source, selection, signal);
       result.replaceChildren(found.element);
       facts.replaceChildren(...factsOf(source, found.page));
+      if (kind === "stream" && !id.startsWith("$") && !standings) {
+        standings = content.insertBefore(h("div", { class: "group-standings" }), result.nextSibling);
+        followStandings(standings, id, signal);
+      }
     } catch (error) {
       if (signal.aborted) return;
       if (error.name !== "ApiError") throw error;
