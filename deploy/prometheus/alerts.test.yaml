@@ -218,7 +218,7 @@ tests:
       - series: 'allsource_group_retry_age_seconds{job="allsource", instance="n1", group="shipping"}'
         values: 0+60x19 stale
       - series: 'allsource_group_retry_age_seconds{job="allsource", instance="n2", group="shipping"}'
-        values: _x22 1320+60x7 0+0x10
+        values: _x22 0 1380+60x6 0+0x10
       - series: 'allsource_group_oldest_unhandled_age_seconds{job="allsource", instance="n1", group="mail"}'
         values: 0+60x19 stale
       - series: 'allsource_group_oldest_unhandled_age_seconds{job="allsource", instance="n2", group="mail"}'
@@ -251,5 +251,5 @@ tests:
           - {labels: '{alertname="AllsourceConsumerGroupRetrying", cluster="shop", group="shipping"}', value: 1}
           - {labels: '{alertname="AllsourceConsumerGroupStalled", cluster="shop", group="mail"}', value: 1}
       - expr: count by (alertname, cluster, group) (ALERTS{alertstate="firing"})
-        eval_time: 32m
+        eval_time: 34m
         exp_samples: []

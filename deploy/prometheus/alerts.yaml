@@ -70,8 +70,9 @@ groups:
           summary: "The consumer group {{ $labels.group }} of {{ $labels.cluster }} has {{ $value }} parked events."
           description: "allsource groups parked lists them with their errors. Replay or discard them."
       - alert: AllsourceConsumerGroupRetrying
+        # A new coordinator shows no retry until it has heard from the member.
         expr: >-
-          last_over_time((max by (job, cluster, group)
+          max_over_time((max by (job, cluster, group)
           (allsource_group_retry_age_seconds * on (job, instance) group_left (cluster) allsource_node_info))[3m:15s]) > 300
         labels: {severity: warning}
         annotations:
