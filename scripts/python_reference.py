@@ -69,7 +69,8 @@ PAGES = {
         "[consumer groups](../../guides/consumer-groups.md). `run_worker` is in `allsource.worker`.",
         """Subscription Batch Notice Consumer Context Backoff SqliteTable PostgresTable
         PsycopgTable SqlAlchemyTable run_worker ConsumerGroup
-        GroupState GroupPartition GroupFailure GroupRetry GroupFilter ParkedEvent DiscardedEvent StreamStanding""",
+        GroupState GroupPartition GroupFailure GroupRetry GroupFilter ParkedEvent DiscardedEvent
+        StreamStanding""",
     ),
     "repository": Page(
         "repository",

@@ -113,15 +113,19 @@ async def test_a_member_that_waits_for_its_database_says_so(client):
             await until_state(client, lambda state: not state.retries)
 
 
-async def test_without_a_member_the_state_has_the_parked_count_and_the_oldest_event(client):
+@pytest.mark.parametrize("has_table", [False, True])
+async def test_without_a_member_the_state_has_the_parked_count_and_the_oldest_event(client, has_table):
+    database = sqlite3.connect(":memory:")
+    table = SqliteTable(database) if has_table else None
     await place(client, "order-1", "Paid", "Paid")
 
-    @client.consumer("g", types=["Paid"], retry=Backoff(attempts=1), poison="park")
+    @client.consumer("g", types=["Paid"], retry=Backoff(attempts=1), poison="park", table=table)
     async def handle(event, context):
         raise ValueError("refused")
 
-    async with running(handle):
-        await caught_up(client)
+    with closing(database):
+        async with running(handle):
+            await caught_up(client)
     await place(client, "order-2", "Viewed")
     state = await client.group("g").state()
     assert (state.parked, state.oldest_unhandled_age_s) == (2, 0)

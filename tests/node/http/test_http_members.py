@@ -25,7 +25,7 @@ from allsource.client import (
     Overloaded,
     Unavailable,
 )
-from allsource.client.consuming import attempts, consumer, partition_worker
+from allsource.client.consuming import attempts, consumer, partition_worker, retry_reports
 from allsource.cluster.budgets.memory import MemoryAccount
 from allsource.node.consumer_groups import coordinator
 from allsource.node.http.connection import HttpConnection
