@@ -124,7 +124,7 @@ def _retry_text(retry: GroupRetry) -> str:
     if retry.stream:
         what = f"version {retry.version} of stream {retry.stream}"
     if retry.events > 1:
-        what = f"a batch of {retry.events:,} events from {what}"
+        what = f"a batch of {pluralize(retry.events, 'event')} from {what}"
     return (
         f"is retrying {what} since {retry.since:%Y-%m-%dT%H:%M:%SZ}; attempt {retry.attempt}: {retry.error}"
     )

@@ -440,7 +440,7 @@ COMMANDS = [
 
 WITH_FILES_ALONE = frozenset(
     {
-        "outbox",
+        *("outbox", "worker"),  # the first uses only a database, the second the application's own client
         *("launch", "node", "drill", "bench"),  # they run nodes, with the secrets from the config file
         *("config check", "config secret", "config client-secret", "verify", "restore", "unsafe-recover"),
         *("init", "compile", "backup list", "backup verify", "backup prune"),
