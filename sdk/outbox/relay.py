@@ -30,7 +30,7 @@ _STANDBY_S = 0.25
 _BUSY_POLL_S, _IDLE_POLL_S = 0.005, 0.04
 """The relay polls, because PostgreSQL's NOTIFY would make the application's commits wait for each other."""
 _FIRST_RETRY_S, _LAST_RETRY_S = 0.05, 1.0
-_REMINDER_S = 30.0
+_REMINDER_S = 60.0
 _PERMANENT = (AccessDenied, ClientClosed, ConnectionRefused, InvalidRequest, StorageFault)
 
 
@@ -113,8 +113,11 @@ class Relay:
         if self.last_error is None:
             LOG.info("this relay is active")
         self.is_active = True
-        poll_s = _BUSY_POLL_S
+        poll_s, reviewed_at = _BUSY_POLL_S, time.monotonic()
         while not must_end():
+            if time.monotonic() - reviewed_at >= _REMINDER_S:
+                await term.review()
+                reviewed_at = time.monotonic()
             found = await term.relay_page(must_end)
             self._recovered()
             if found:

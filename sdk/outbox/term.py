@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from allsource.client.client import Client, partition_count, send_append
@@ -83,7 +83,12 @@ class Term:
                 if isinstance(found, BaseException):
                     raise found
                 receipts += found
-        if held := await self._table.recover(filter(None, receipts)):
+        await self.review(filter(None, receipts))
+
+    async def review(self, receipts: Iterable[int] = ()) -> None:
+        """Delete the rows with these receipts, and report the held ones. It also releases the rows that
+        wait for one that was deleted by hand."""
+        if held := await self._table.recover(receipts):
             LOG.warning("held rows in the outbox: %d; `allsource outbox list URL` shows them", held)
 
     async def _fence(self, partition: int) -> list[int]:

@@ -66,6 +66,19 @@ async def test_retry_and_discard_while_a_relay_runs(shop: Shop, client: Client) 
     assert shop.rows() == 0
 
 
+async def test_a_stream_continues_if_its_held_row_is_deleted_by_hand(
+    shop: Shop, client: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("allsource.outbox.relay._REMINDER_S", 0)
+    shop.append("order-1", "Rejected", 5)
+    shop.append("order-1", "Next")
+    async with shop.relaying(client):
+        await until(lambda: "held rows in the outbox: 1" in caplog.text)
+        shop.sql("DELETE FROM allsource_outbox WHERE id = 1")
+        await until(lambda: not shop.rows())
+    assert await types_of(client, "order-1") == ["Next"]
+
+
 def test_the_commands(sqlite: Shop, node: MemoryNode, capsys: pytest.CaptureFixture[str]) -> None:
     for stream in ("order-1", "order-1", "order-2", "order-3"):
         sqlite.append(stream, "Rejected", 5)

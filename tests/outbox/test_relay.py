@@ -98,6 +98,14 @@ async def test_transactions_keep_their_order_across_partitions_and_relays(
     assert stored == list(range(60))
 
 
+async def test_a_new_term_dates_its_rows_after_those_of_the_last(
+    sqlite: Shop, node: MemoryNode, client: Client
+) -> None:
+    earlier = await client.append("order-1", NewEvent.json("Placed"))
+    async with node.client(timeout_s=60) as other, old_term(sqlite, other):
+        assert other._clock.seen_us >= earlier.timestamp_us
+
+
 async def test_a_late_commit_with_an_early_number_is_stored(postgres: Shop, client: Client) -> None:
     with closing(postgres.connect()) as late:
         OUTBOX.append(late, "order-1", NewEvent.json("Late"))
