@@ -85,7 +85,7 @@ _UNKNOWN_ORIGIN = (
     " earlier export and import that"
 )
 _MAY_CANCEL_AGAIN = (
-    "allsource: a consumer group that handles the imported events again may cancel or replace newer"
+    "allsource: a consumer group that handles the imported events again may cancel or set"
     " timers of {}, such as {!r}, because {}. Start such a group at the end"
 )
 
@@ -457,7 +457,7 @@ class InputTimers:
                 if (head := await destination.head(stream)) is not None and head.first_version > 1:
                     truncated.append(stream)
 
-        await for_each([name for name in every if self._newest.get(name)], examine)
+        await for_each(every, examine)
         for streams, why in (
             (sorted(truncated), "it repeats an append whose events were deleted"),
             (missing, "the event that it handled last is not in the cluster, or cannot be read"),

@@ -231,7 +231,7 @@ class _Changes:
         sizes = yield from self.scan.examine("idle", list(every)[remembers:], log, size_if_idle)
         needed = first + [stream for stream, size in sizes.items() if size is None]
         idle = sorted([(size, stream) for stream, size in sizes.items() if size is not None])
-        leaves_rows = self.request.cause is not None
+        leaves_rows = self.request.cause is not None and not self.request.parts
         return [(name, False) for name in needed] + [(name, True) for _, name in idle if leaves_rows]
 
     def _unmade(self, original: Place) -> Pausing[ExpectationFailed | None]:

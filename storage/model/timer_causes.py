@@ -139,11 +139,6 @@ class Row(NamedTuple):
             return Action.SKIP if _is_covered(cause, self.cancelled) else Action.DIVIDE
         return Action.SKIP if current.has_fired and self.is_before(cause, current) else Action.MAKE
 
-    def has_cancelled(self, cause: Cause) -> bool:
-        """Whether the consumer has made a cancellation for this cause, or in order for a later one."""
-        is_covered = cause.is_in_order and _is_covered(cause, self.cancelled)
-        return is_covered or self.cancelled == _stamp_of(cause)
-
     def may_end_own(self, cause: Cause, current: Current) -> bool:
         """Whether the consumer has set the current timer, and a change with this cause may follow that."""
         return current.digest == self.timer and not _precedes(cause, self.changed)

@@ -114,7 +114,6 @@ class Asked:
         """The names that the append at `original` did not change like this, nor any later one."""
         fired = set(timers.fired)
         pending = {timer.name: timer for timer in timers.pending}
-        plan = None if self.cause is None else Plan(timers, self.cause, (), has_events=True)
         for name in {*self.cancelled, *self.new}:
             key = key_of(name)
             life = life_in(timers.history, key)
@@ -123,7 +122,6 @@ class Asked:
                 changed_at = timers.history_after
             if name not in self.new:
                 is_made = name not in pending and key not in fired
-                is_made = is_made or (plan is not None and plan.has_cancelled(name))
             elif name in self.repeated:  # an append before `original` may have set it
                 is_made = name not in pending or not _differs(self.new[name], pending[name], life)
             else:

@@ -67,8 +67,7 @@ class Plan:
         the batch must be divided."""
         row, current = self._state(name)
         action = Action.MAKE
-        has_lost_events = self._has_events and self.has_cancelled(name)  # the original's are deleted
-        if has_lost_events or (is_known and not self.follows_own_timer(name)):
+        if is_known and not self.follows_own_timer(name):
             action = Action.SKIP
         elif self._may_repeat:
             action = row.cancellation(self._cause, current, has_events=self._has_events)
@@ -80,14 +79,6 @@ class Plan:
             self.cancelled.append(name)
             self.rows.append(row.after_change(self._cause, current))
         return action is not Action.DIVIDE
-
-    def has_cancelled(self, name: str) -> bool:
-        """Whether the group has made this cancellation before, and has set no timer that it must end."""
-        row, current = self._state(name)
-        if current.exists and row.may_end_own(self._cause, current):
-            return False
-        by_others = cancellation_by_others(self._timers.causes, row, self._cause)
-        return by_others is Action.SKIP or row.has_cancelled(self._cause)
 
     def _may_end_other(self, row: Row, current: Current) -> bool:
         """Whether a cancellation without events meets no timer that the consumer has set before it. That

@@ -157,26 +157,10 @@ def test_import_warns_if_a_handler_may_repeat_an_append_with_deleted_events(star
     assert "whose events were deleted. Start such a group at the end" in start().load()
 
 
-@pytest.mark.parametrize("is_imported", [False, True], ids=["after the window", "after an import"])
-@pytest.mark.parametrize("had_timer", [False, True])
-@pytest.mark.parametrize("is_batch", [False, True], ids=["single events", "batches"])
-def test_a_cancellation_stays_made_if_the_events_of_its_append_are_deleted(
-    start, is_batch, had_timer, is_imported
-):
-    cluster = start(window_ms=0)
-    set_by_another(cluster, *"a"[:had_timer])
-    cluster.db.append("in-a", command("Pay", "a"))
-    handle_all(cluster, is_batch=is_batch)
-    cluster.add("a", 1)
-    set_by_another(cluster, "a")
-    cluster.db.truncate("a", before=2)
-    assert cluster.run("scavenge", "--wait")[0] == 0
-    if is_imported:
-        cluster.export()
-        (cluster := start()).load()
-    for _ in range(2):
-        handle_all(cluster, is_batch=is_batch)
-        assert pending(cluster) == {"a": "other"}
-    cluster.db.append("in-a", command("Pay", "a"))
-    handle_all(cluster, is_batch=is_batch)
-    assert pending(cluster) == {}
+def test_import_warns_of_deleted_outputs_in_a_stream_without_pending_timers(start):
+    source = start()
+    source.db.append("in-a", [command("Open", "a"), command("Pay", "a")])
+    handle_all(source)
+    source.db.delete("a")
+    source.export()
+    assert "whose events were deleted" in start().load()
