@@ -189,7 +189,7 @@ class InputCheck:
         self.is_done = False
         """Whether the rest needs no check. An export with new times is checked while it is put in order."""
         self.unindexed: set[Place] = set()
-        """After `end`, the exported events whose ids later ones have too."""
+        """After `end`, the result of `ReusedIds.take` for all exports."""
         self._reused: ReusedIds | None = None
         self._new_reader = new_reader
         self._reader = new_reader()

@@ -12,7 +12,7 @@ events:
 The cluster indexes only the first id of each part of an append. An exported event whose id a handler may
 have derived therefore begins a part, so that the handler's append is still recognized as a retry. That is
 any id except those that allsource has generated, because a hash or a field of the handled event can look
-like a random id. An event whose id a later one has too stays in the part before it (`reused_ids`).
+like a random id. An event whose id another one has too may stay in the part before it (`reused_ids`).
 
 `deleted` sorts out the events that the cluster has deleted, and `deletions` applies those of the input.
 """
@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, OrderedDict
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
@@ -118,7 +118,7 @@ class Storing:
         self.removed_from: set[str] = set()
         """The streams that the input's deletions have changed."""
         self.unindexed: set[Place] = set()
-        """The events whose ids later events have too."""
+        """The events that must not begin a part, because others have their ids."""
         self.renumbers = behind or undelete or not whole
         """Whether events may be stored at other versions than in the input."""
         self._destination = destination = Destination(client, partitions)
@@ -222,8 +222,7 @@ class Storing:
 
     async def _append(self, events: Sequence[Stored]) -> None:
         """Append the missing events, in one request if the size limit allows."""
-        indexed = [run[0].event.id for run in _runs(events, self._index, self.unindexed)]
-        are_distinct = len(set(indexed)) == len(indexed)
+        are_distinct = len({incoming.event.id for incoming in events}) == len(events)
         index: Index = self._index if are_distinct else "first"
         while events:
             parts = self._parts(events, index)
@@ -297,7 +296,8 @@ class Storing:
         """Halve a rejected append, until it fits or one event is the cause. Returns the other half."""
         if len(events) == 1:
             raise at_line(events[0].place, error)
-        half = len(events) // 2
+        cuts = [at for at in range(1, len(events)) if events[at].place not in self.unindexed]
+        half = cuts[len(cuts) // 2] if cuts else len(events) // 2
         await self._append(events[:half])
         return events[half:]
 
@@ -491,22 +491,23 @@ def _runs(events: Sequence[Stored], index: Index, unindexed: Container[Place]) -
 
 
 def appends_of(
-    events: Sequence[Stored], *, whole: bool, unindexed: Container[Place] = ()
+    events: Sequence[Stored], *, whole: bool, unindexed: Collection[Place] = ()
 ) -> Iterator[list[Stored]]:
     """Split a partition's events into appends, in order. An event whose version does not follow its
-    stream's previous one, or that has another time, starts a new append. An `unindexed` event stays with
-    the one before it, even in an append that is full."""
+    stream's previous one, or that has another time, starts a new append."""
     some: list[Stored] = []
     versions: dict[str, int] = {}
     size = 0
-    for incoming in events:
+    cuts = _cuts(events, unindexed) if unindexed else set()
+    for at, incoming in enumerate(events):
         weight = len(incoming.event.data) + len(incoming.event.metadata)
         if incoming.labels:
             weight += label_bytes([incoming.labels])
         before = versions.get(incoming.stream)
         is_full = len(some) >= APPEND_EVENTS_MAX or size + weight > APPEND_BYTES_MAX
         if some and (
-            (is_full and not (incoming.place in unindexed and incoming.stream == some[-1].stream))
+            at in cuts
+            or (is_full and not (incoming.place in unindexed and incoming.stream == some[-1].stream))
             or incoming.timestamp_us != some[0].timestamp_us
             or (before is not None and not _follows(before, incoming.version, whole=whole))
         ):
@@ -517,6 +518,22 @@ def appends_of(
         size += weight
     if some:
         yield some
+
+
+def _cuts(events: Sequence[Stored], unindexed: Container[Place]) -> set[int]:
+    """Where appends must start, so that none has an id twice. An `unindexed` event stays with the events
+    before it, unless one of these has its id."""
+    cuts: set[int] = set()
+    last_with: dict[bytes, int] = {}
+    cut = start = 0
+    for at, incoming in enumerate(events):
+        if incoming.place not in unindexed:
+            start = at
+        if (earlier := last_with.get(incoming.event.id, -1)) >= cut:
+            cut = start = max(start, earlier + 1)
+            cuts.add(cut)
+        last_with[incoming.event.id] = at
+    return cuts
 
 
 def _follows(before: int, version: int, *, whole: bool) -> bool:

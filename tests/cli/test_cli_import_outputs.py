@@ -1,7 +1,8 @@
 """After an export and an import, a handler that gets its events again stores no output twice."""
 
 import asyncio
-from contextlib import nullcontext
+import random
+from contextlib import nullcontext, suppress
 from hashlib import sha256
 from uuid import NAMESPACE_URL, UUID, uuid4, uuid5
 
@@ -98,6 +99,18 @@ def test_an_import_takes_an_id_that_begins_a_later_append_of_the_source(start, b
         target.load("--again", *options)
         assert target.state("out") == source.state("out")
     assert all(handle(target, outputs(number)).duplicate for number in (2, 3))
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_an_import_takes_any_reuse_of_ids_that_the_source_has_taken(start, seed):
+    source, target, chance = start(1), start(1), random.Random(seed)
+    for numbers in ([0], [1, 0], *(chance.sample(range(40), chance.randint(1, 4)) for _ in range(60))):
+        with suppress(EventIdConflict):
+            source.db.append(chance.choice("aab"), outputs(*numbers))
+    source.export()
+    for _ in range(2):
+        target.load("--again", *["--keep-times"][: seed % 2])
+        assert [target.state(each) for each in "ab"] == [source.state(each) for each in "ab"]
 
 
 def test_an_id_of_two_partitions_is_indexed_in_both(start):
