@@ -948,8 +948,7 @@ class Client:
     def _access(self) -> Access:
         return Access(self, self._feed, self._beat, self._count_lag)
 
-    async def _read_notice(self, partition: int, position: int, prefix: Prefix) -> PartitionEvents:
-        read = ReadPartition(partition, position, 1, notices=True).among(prefix)
+    async def _read_page(self, read: ReadPartition) -> PartitionEvents:
         call = await self._start(read, self._timeout_s)
         return unpacking.partition_events(await call.future, call)
 

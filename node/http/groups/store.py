@@ -43,7 +43,6 @@ from allsource.storage.model.errors import Overloaded, TimestampAhead
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.queries import append_of, marks_alone
 from allsource.storage.model.subscriptions import EventSource, Selection
 from allsource.storage.subscriptions.subscription import Subscription
@@ -250,12 +249,9 @@ class MemberStore(ServiceStore):
     async def read_partition(
         self, partition: int, *, from_position: int = 1, limit: int = 1000, prefix: str = ""
     ) -> PartitionEvents:
-        return await self._events(ReadPartition(partition, from_position, limit, prefix=prefix))
+        return await self._read_page(ReadPartition(partition, from_position, limit, prefix=prefix))
 
-    async def _read_notice(self, partition: int, position: int, prefix: Prefix) -> PartitionEvents:
-        return await self._events(ReadPartition(partition, position, 1, notices=True).among(prefix))
-
-    async def _events(self, read: ReadPartition) -> PartitionEvents:
+    async def _read_page(self, read: ReadPartition) -> PartitionEvents:
         page = await self.ask(read, PartitionPage)
         events = page.events()
         return PartitionEvents(page.partition, events, page.last_position, page.next_from, page.deleted)

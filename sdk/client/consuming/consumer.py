@@ -474,6 +474,8 @@ class Consumer(Generic[_H]):
 
         def call_of(events: list[Event], context: Context) -> HandlerCall:
             is_in_order = options.concurrency == 1 and type(context) is not ReplayContext
+            if options.ordered and isinstance(worker := self._held.get(0), OrderedWorker):
+                is_in_order = is_in_order and not worker.late.has_any(events)
             return HandlerCall(
                 context.group, None if options.ordered else context.partition, events, is_in_order
             )

@@ -19,6 +19,7 @@ from contextlib import aclosing, suppress
 from itertools import groupby
 from operator import attrgetter
 
+from allsource.client.consuming.late_events import LateEvents
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Context, Handle, Options
 from allsource.client.consuming.partition_worker import PartitionWorker
@@ -60,6 +61,7 @@ class OrderedWorker:
         ]
         self.cut = StoredCut(access.store, options.group, self._partitions)
         self._replays: asyncio.Queue[Event] = asyncio.Queue()
+        self.late = LateEvents(access.store, options.selection, ())
 
     @property
     def fenced_by(self) -> int:
@@ -165,6 +167,7 @@ class OrderedWorker:
         cursor = {partition.source: partition.progress.position + 1 for partition in partitions}
         after = write_cursor(cursor, {partition.source: partition.lineage for partition in partitions})
         selection = options.selection._replace(ordered=True)
+        self.late = LateEvents(self._access.store, selection, [first - 1 for first in cursor.values()])
         events = OrderedSubscription(
             self._access.feed, selection, after=after, on_deleted=options.on_deleted
         )
@@ -188,6 +191,7 @@ class OrderedWorker:
             count = pluralize(delivery.deleted, "deleted event")
             LOG.get().warning("group %s: passing over %s", self._options.group, count)
         wanted = [event for event in delivery.events if not is_bookkeeping(event.stream, event.type)]
+        await persist(lambda: self.late.begin(wanted), self._given_up)
         size = max(self._options.batch, 1)
         for at in range(0, len(wanted), size):
             if not await self._handle(wanted[at : at + size]):

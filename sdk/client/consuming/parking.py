@@ -42,6 +42,7 @@ from allsource.storage.model.groups import (
     REPLAY_BEGUN,
     REPLAYED,
 )
+from allsource.storage.model.pages import ReadPartition
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.stored_errors import CRASHED, LOST
@@ -275,7 +276,8 @@ class Parking:
 
     async def _read(self, stream: str, position: int) -> PartitionEvents:
         if stream.startswith(DELETIONS):  # a notice, whose stream the user may not be allowed to read
-            return await self._store._read_notice(self._partition, position, self._prefix)
+            read = ReadPartition(self._partition, position, 1, notices=True)
+            return await self._store._read_page(read.among(self._prefix))
         return await self._store.read_partition(
             self._partition, from_position=position, limit=1, prefix=stream
         )

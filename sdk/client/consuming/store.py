@@ -10,7 +10,7 @@ from allsource.client.unpacking import PartitionEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, MemberShare
 from allsource.storage.model.events import Events
 from allsource.storage.model.expected import Expectation
-from allsource.storage.model.prefixes import Prefix
+from allsource.storage.model.pages import ReadPartition
 from allsource.storage.subscriptions.group_control import CountLag
 from allsource.storage.subscriptions.group_records import GroupReader
 from allsource.storage.subscriptions.subscription import Feed, Subscription
@@ -41,7 +41,7 @@ class ConsumerStore(GroupReader, Protocol):
         prefix: str = "",
     ) -> PartitionEvents: ...
 
-    async def _read_notice(self, partition: int, position: int, prefix: Prefix) -> PartitionEvents: ...
+    async def _read_page(self, read: ReadPartition) -> PartitionEvents: ...
 
     def subscribe(self, *, stream: str, after: str) -> Subscription: ...
 

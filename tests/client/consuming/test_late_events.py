@@ -1,0 +1,86 @@
+"""A handler's cancellation of a timer is made once, whatever the timestamps of its events are."""
+
+import asyncio
+from datetime import timedelta
+from uuid import uuid4, uuid5
+
+import pytest
+
+from allsource import EventIdConflict, NewEvent, TimerFired
+from allsource.client.consuming.late_events import LateEvents
+from allsource.storage.model.partition import partition_of
+from allsource.storage.model.subscriptions import Selection
+from allsource.storage.model.times import as_datetime
+from allsource.testing.node import MemoryNode
+from tests.client.consuming.members import caught_up, running
+from tests.storage.timer_contract import timer
+from tests.waiting import DEADLINE_S
+
+FAST, SLOW, ORDER = (
+    next(f"in-{n}" for n in range(99) if partition_of(f"in-{n}", 3) == p) for p in range(3)
+)
+
+
+@pytest.fixture
+def node():
+    with MemoryNode(partitions=3) as node:
+        yield node
+
+
+@pytest.fixture
+async def client(node):
+    async with node.client(timeout_s=60) as client:
+        yield client
+
+
+async def pending(client):
+    return [each.name async for each in client.scan_timers()]
+
+
+@pytest.mark.parametrize("batch", [0, 5])
+async def test_an_ordered_group_cancels_for_an_event_whose_timestamp_steps_back(client, batch):
+    handled = asyncio.Queue()
+
+    @client.consumer("g", types=["Close"], ordered=True, batch=batch)
+    async def close(events, context):
+        await client.append(ORDER, [], cancel_timers=["t"])
+        handled.put_nowait(None)
+
+    async with running(close):
+        await caught_up(client)
+        moment = None
+        for stream in (FAST, SLOW):
+            await client.append(ORDER, [], timers=[timer("t", data=stream)])
+            done = await client.append_many([(stream, NewEvent.json("Close", {}), "any")], timestamp=moment)
+            moment = as_datetime(done.timestamp_us - 1)
+            await asyncio.wait_for(handled.get(), DEADLINE_S)
+            assert not await pending(client)
+
+
+@pytest.mark.parametrize(("type_", "is_late"), [("Close", True), ("Other", False)])
+async def test_a_successor_knows_the_newest_event_that_was_handled(client, type_, is_late):
+    await client.append(SLOW, NewEvent.json("Close", {}))
+    await client.append(FAST, [NewEvent.json(type_, {}), *(NewEvent.json("Other") for _ in range(200))])
+    await client.append(ORDER, NewEvent.json("Close", {}))
+    events = [(await client.read_stream(stream)).events[0] for stream in (SLOW, ORDER)]
+    late = LateEvents(client, Selection(types=("Close",)), [201, 0, 0])
+    await late.begin(events)
+    assert [late.has_any([event]) for event in events] == [is_late, False]
+
+
+async def test_two_outcomes_with_one_id_exclude_each_other_after_the_timer_is_set_again(node, client):
+    async def pay(payment):
+        outcome = uuid5(payment, "outcome")
+        try:
+            await client.append(ORDER, NewEvent.json("Paid", {}, id=outcome), cancel_timers=["t"])
+        except TimerFired:
+            await client.append(ORDER, NewEvent.json("Refunded", {}, id=outcome))
+
+    await client.append(ORDER, [], timers=[timer("t", timedelta(days=1))])
+    node.advance(timedelta(days=1))
+    await pay(payment := uuid4())
+    await client.append(ORDER, [], timers=[timer("t")])
+    with pytest.raises(EventIdConflict):
+        await pay(payment)
+    assert [event.type async for event in client.stream(ORDER)] == ["Due", "Refunded"]
+    assert await pending(client) == ["t"]
