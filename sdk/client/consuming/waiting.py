@@ -106,7 +106,14 @@ class Wait:
             return False
         with suppress(AccessDenied):  # a user who may not read the events waits for the mark
             after = max(position, append.first_position - 1)
-            return not (await self._count_lag(append.partition, after, wanted)).events
+            rest = await self._count_lag(append.partition, after, wanted)
+            if not (rest.events and rest.is_exact):
+                return not rest.events
+            later = await self._count_lag(append.partition, append.last_position, wanted)
+            return later.is_exact and (later.events, later.last_position) == (
+                rest.events,
+                rest.last_position,
+            )
         return False
 
     async def _check_dead_letters(self) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import sqlite3
+import threading
 from contextlib import closing
 
 import pytest
@@ -87,7 +88,10 @@ async def test_a_stopped_group_times_out_unless_its_filter_passes_over_the_appen
         running.start(member(client))
         await wait(client, await client.append("a", NewEvent.json("T", 1)))
     owed = await client.append("a", NewEvent.json("T", 2))
-    await wait(client, await client.append("a", NewEvent.json("Other", 3)))
+    other = await client.append("a", NewEvent.json("Other", 3))
+    await wait(client, other)
+    await client.append("a", NewEvent.json("T", 4))
+    await wait(client, other)
     with pytest.raises(WaitTimeout):
         await wait(client, owed, 0.05)
     with pytest.raises(InvalidRequest):
@@ -114,3 +118,17 @@ async def test_the_position_of_another_history_is_not_trusted(client):
         await wait(client, append)
     with pytest.raises(HistoryChanged):
         await wait(client, append._replace(index=append.index ^ 1 << 43))
+
+
+def test_a_blocking_client_waits():
+    with MemoryNode(partitions=1) as node, node.blocking_client() as client:
+        handled = []
+        projection = client.consumer("g")(lambda event, context: handled.append(event.json()))
+        worker = threading.Thread(target=projection.run)
+        worker.start()
+        try:
+            wait(client, client.append("a", NewEvent.json("T", 1)))
+            assert handled == [1]
+        finally:
+            projection.stop()
+            worker.join()

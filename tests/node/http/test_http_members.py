@@ -260,6 +260,16 @@ async def test_a_position_is_dated_after_the_clock_of_its_worker(client, http, a
     assert ((await fill(client, "s-1", 2)).timestamp_us > seen_us) == is_followed
 
 
+async def test_a_worker_gets_the_events_after_a_discarded_one(client, http):
+    await fill(client, "s-1", 1, 2, 3)
+    member = await join(http)
+    await member.send("park", await member.next(), index=0)
+    await until_parked(client, 3)
+    await client.group("g").discard("s-1", 1)
+    assert await member.take(2) == [2, 3]
+    await until_parked(client, 0)
+
+
 async def test_the_warnings_name_the_event_that_the_worker_has_reported(client, http):
     await fill(client, "s-1", 1, 2, 3)
     member = await join(http, attempts=2)
