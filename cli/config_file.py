@@ -14,6 +14,8 @@ from typing import Any, TypeVar
 
 import click
 
+from allsource.config.pipes import kept
+
 CONFIG_VARIABLE = "ALLSOURCE_CONFIG"
 LOCAL_CONFIG = Path("allsource.yaml")
 DEFAULT_CONFIG = Path("config/three-nodes.yaml")
@@ -75,7 +77,9 @@ def given_or_default(context: click.Context, parameter: click.Parameter, given: 
 
 class _OptionalFile(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        return None if value == _OMITTED else super().convert(value, param, ctx)
+        if value == _OMITTED:
+            return None
+        return Path(value) if kept(Path(value)) is not None else super().convert(value, param, ctx)
 
 
 def _remember_option(context: click.Context, parameter: click.Parameter, given: Path | None) -> None:

@@ -10,12 +10,9 @@ The nodes' output passes through the supervisor's own log, so a blocked standard
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
-import socket
 import subprocess
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from structlog.typing import FilteringBoundLogger
@@ -24,10 +21,12 @@ from allsource.cli.control.adopted import listener
 from allsource.cli.control.processes import NodeProcess, node_command
 from allsource.cli.launch.supervisor import Child, Supervisor
 from allsource.cli.output import note
+from allsource.cli.preflight import read_pipes
 from allsource.config.listening import listen_address
 from allsource.config.schema import NodeSettings, Settings
 from allsource.node.observe.logging import node_log
 from allsource.node.replica.exit import EXIT_LEFT, EXIT_STORAGE, EXIT_SYNC_FAILED
+from allsource.node.service_manager import notify_ready
 
 _NEEDS_OPERATOR = (EXIT_SYNC_FAILED, EXIT_STORAGE, 2, EXIT_LEFT)
 """The statuses that a restart does not cure, the gravest first. 2 means invalid settings."""
@@ -43,6 +42,7 @@ def supervise(
 ) -> int:
     """Run the nodes until a signal arrives or none is left, and return the exit status. Each node's command
     gets `options`. `warnings` are logged first."""
+    read_pipes(settings, nodes)
     with node_log(settings.log, nodes[0].id) as log:
         log = log.bind(process="supervisor")
         for sentence in warnings:
@@ -86,25 +86,28 @@ async def _run(
 async def _announce(
     settings: Settings, nodes: Sequence[NodeSettings], children: Sequence[Child], log: FilteringBoundLogger
 ) -> None:
-    """Report once that all nodes listen, except those that the cluster has removed.
+    """Report once that the machine has started: a node listens, and each other one listens or has exited.
 
-    This does not wait for a quorum, or the first machine of a cluster could never finish starting.
+    A service manager stops a service that does not start in time, so one faulty node must not delay this.
+    Nor does it wait for a quorum, or the first machine of a cluster could never finish starting.
     """
-    for node, child in zip(nodes, children, strict=True):
+
+    def listens(node: NodeSettings, child: Child) -> bool:
         host, port = listen_address(settings, node)
-        while not (child.has_left or (child.is_up and listener(port, host) == child.node.pid)):  # noqa: ASYNC110
-            await asyncio.sleep(_POLL_S)
-    if running := [child.id for child in children if not child.has_left]:
-        log.info("all nodes of this machine are listening", nodes=" ".join(running))
-        _notify_ready()
+        return child.is_up and listener(port, host) == child.node.pid
 
-
-def _notify_ready() -> None:
-    """Tell a service manager that asked for it (sd_notify(3)). `@` begins an abstract socket's name."""
-    if path := os.environ.get("NOTIFY_SOCKET"):
-        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-            manager.setblocking(False)
-            manager.sendto(b"READY=1", f"\0{path[1:]}" if path.startswith("@") else path)
+    while True:
+        up = [child.id for node, child in zip(nodes, children, strict=True) if listens(node, child)]
+        down = [child for child in children if child.id not in up and not child.has_left]
+        if up and all(child.starts > 1 or child.exit_status is not None for child in down):
+            break
+        await asyncio.sleep(_POLL_S)
+    if down:
+        ids = " ".join(child.id for child in down)
+        log.warning("only some nodes of this machine are listening", nodes=" ".join(up), down=ids)
+    else:
+        log.info("all nodes of this machine are listening", nodes=" ".join(up))
+    notify_ready()
 
 
 class _Log:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+from contextlib import ExitStack
 from itertools import chain
 from pathlib import Path
 
@@ -15,9 +16,10 @@ from allsource.cli.preflight import reject_leaving_a_volume, reject_misplaced_da
 from allsource.config.file_permissions import exposures
 from allsource.config.listening import nodes_named
 from allsource.config.load import load_settings
-from allsource.config.machines import nodes_to_run, share_of, stored_nodes, with_nodes
+from allsource.config.machines import nodes_to_run, process_count, share_of, stored_nodes, with_nodes
+from allsource.config.pipes import keeping_pipes
 from allsource.config.schema import NodeSettings, Settings
-from allsource.config.values import written_address
+from allsource.config.values import AUTO, written_address
 
 
 @click.command()
@@ -71,6 +73,8 @@ def node(
     If the entry has several `processes`, the command runs all its nodes and restarts those that exit.
     """
     is_child = die_with_parent()
+    pipes = click.get_current_context().with_resource(ExitStack())
+    pipes.enter_context(keeping_pipes())
     settings = load_settings(file)
     require_platform(settings.storage.traits)
     me = _node_named(settings, file, _id_of_this_machine(settings, file) if node_id is None else node_id)
@@ -86,7 +90,10 @@ def node(
         options = [f"--join={address}" for address in join]
         options += [f"--ignore-cluster={obsolete}"] if obsolete else []
         options += ["--wait-for-disk-check"] if waits else []
-        return supervise(settings, file, neighbours, options, exposed)
+        return supervise(
+            settings, file, neighbours, options, [*exposed, *_beyond_limits(settings, me, neighbours)]
+        )
+    pipes.close()  # a node without a supervisor can reload a named pipe
     warnings = [*settings.warnings, *exposed, *(() if me.machine else _unlisted_stores(settings, me))]
     if me not in settings.nodes:  # the founders do not know it, so it can only join
         first = settings.node(me.machine)
@@ -109,6 +116,17 @@ def _node_named(settings: Settings, file: Path, node_id: str) -> NodeSettings:
             return candidate
     known = ", ".join(node.id for node in settings.nodes)
     raise click.UsageError(f"{file} has no node {node_id!r}; it has {known}")
+
+
+def _beyond_limits(settings: Settings, entry: NodeSettings, nodes: list[NodeSettings]) -> list[str]:
+    """A warning if more nodes have data than `auto` would start."""
+    count = process_count(settings, entry)
+    if entry.processes != AUTO or len(nodes) <= count:
+        return []
+    return [
+        f"`processes: auto` allows {count} here, but {len(nodes)} nodes run, because they have data. Raise"
+        f" the limits on CPU and memory, or write `processes: {count}` and run `allsource cluster apply`"
+    ]
 
 
 def _unlisted_stores(settings: Settings, entry: NodeSettings) -> list[str]:

@@ -19,12 +19,18 @@ from typing import NamedTuple
 import click
 
 from allsource.config.backends import BACKENDS, Traits
+from allsource.config.pipes import is_pipe
 from allsource.config.schema import NodeSettings, Settings
+from allsource.config.text_file import read_bounded
+from allsource.config.values import MIB, file_of
 from allsource.storage.files.format import read_format
 from allsource.storage.model.errors import StorageFault
 from allsource.storage.platform import require_posix, require_rocksdb
 from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.target import node_target
+
+_PIPE_BYTES_MAX = 64 * MIB
+"""More than any of the files may have. The nodes apply the limit of each."""
 
 
 def require_platform(traits: Traits) -> None:
@@ -56,6 +62,18 @@ def schema_fault(settings: Settings) -> str | None:
             except StorageFault as error:
                 return f"{node.id}: {error.message}"
     return None
+
+
+def read_pipes(settings: Settings, nodes: Sequence[NodeSettings]) -> None:
+    """Read the certificates and users that come from pipes, for the child nodes (`config.pipes`)."""
+    tls = settings.tls
+    names = filter(None, (tls.cert, tls.key, tls.peer_ca, tls.ca, settings.auth.users_file))
+    for path in dict.fromkeys(file_of(name, node.id) for name in names for node in nodes):
+        try:
+            if is_pipe(path):
+                read_bounded(path, _PIPE_BYTES_MAX)
+        except OSError as error:
+            raise click.UsageError(f"{path} cannot be read: {error.strerror or error}") from None
 
 
 # -- misplaced data

@@ -16,7 +16,6 @@ a rule between settings only if all of them are valid.
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -38,6 +37,7 @@ from allsource.config.document import (
 )
 from allsource.config.fields import NODES, SECTIONS, SettingField, all_settings, fields_of, keys_of
 from allsource.config.machines import expand
+from allsource.config.pipes import is_descriptor
 from allsource.config.placeholders import exists_literally, resembles_variable, variable_in
 from allsource.config.rules import contradictions, with_frame_headroom
 from allsource.config.schema import (
@@ -70,7 +70,6 @@ _COMPUTED = frozenset(("client_secret", "cluster_id", "replication_factor", "dat
 """Keys without a fixed default that a file may leave out."""
 _EXTENSION = "x-"
 """The prefix of top-level keys that only hold anchors, as in Compose files."""
-_DESCRIPTOR = re.compile(r"/dev/stdin|/dev/fd/\d+|/proc/\w+/fd/\d+")
 
 
 def load_settings(
@@ -106,7 +105,7 @@ def load_unfinished(path: Path) -> Settings:
 def _folder_of(path: Path) -> Path:
     """Where relative paths start. Standard input and a shell's `<(...)` are in no directory."""
     absolute = Path(os.path.abspath(path))
-    if _DESCRIPTOR.fullmatch(str(absolute)) and not (absolute.parent / "data").exists():
+    if is_descriptor(absolute) and not (absolute.parent / "data").exists():
         return Path.cwd()
     return absolute.parent
 

@@ -17,15 +17,17 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from allsource.config.resources import usable_cores, usable_memory
 from allsource.config.schema import NODES_MAX, NodeSettings, Settings
 from allsource.config.values import AUTO, MIB, split_listen_address
 
 AUTO_PROCESSES_MAX = 16
 """The most nodes that `auto` runs on a machine. Four such machines fill a cluster."""
+PROCESS_BYTES = 256 * MIB
+"""The memory that `auto` allows for each process itself. An idle one takes a third of it."""
 
 _WRITE_BUFFER_BYTES_MIN = 8 * MIB
 """A smaller share would flush so often that compaction costs more than the process adds."""
-_CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
 
 
 def process_id(machine_id: str, number: int) -> str:
@@ -110,7 +112,8 @@ def with_nodes(settings: Settings, nodes: Iterable[NodeSettings]) -> Settings:
 
 def process_count(settings: Settings, entry: NodeSettings, cores: int | None = None) -> int:
     """How many processes an entry asks for on this machine. `auto` is one for each core, as far as the
-    cluster has room for them and replicas to give them. Entries with the same host share the cores."""
+    memory holds them, and the cluster has room for them and replicas to give them. Entries with the same
+    host share the cores and the memory."""
     if entry.processes != AUTO:
         return entry.processes or 1
     cores = cores or usable_cores()
@@ -118,17 +121,17 @@ def process_count(settings: Settings, entry: NodeSettings, cores: int | None = N
     neighbours = sum(other.host == entry.host for other in settings.machines)
     room = 1 + (NODES_MAX - len(settings.nodes)) // len(automatic)
     replicas = settings.partitions * settings.replication_factor // len(settings.machines)
-    return max(1, min(cores // neighbours, AUTO_PROCESSES_MAX, room, replicas))
+    fitting = _processes_within(settings, usable_memory() // neighbours)
+    return max(1, min(cores // neighbours, fitting, AUTO_PROCESSES_MAX, room, replicas))
 
 
-def usable_cores() -> int:
-    """The cores that this process may use, within its affinity and its container's CPU quota."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    try:
-        quota, period = map(int, _CPU_QUOTA.read_text().split())
-    except (OSError, ValueError):  # no cgroup, or the quota is `max`
-        return cores
-    return max(1, min(cores, quota // period))
+def _processes_within(settings: Settings, memory: int) -> int:
+    """How many processes fit into the memory, beside the caches and pools that they divide."""
+    storage = settings.storage
+    divided = (
+        storage.block_cache_bytes + 4 * storage.write_buffer_bytes + 3 * settings.limits.held_bytes_max
+    )
+    return (memory - divided) // PROCESS_BYTES
 
 
 def share_of(settings: Settings, processes: int) -> Settings:

@@ -13,6 +13,8 @@ import re
 import unicodedata
 from pathlib import Path
 
+from allsource.config.pipes import keep, kept
+
 BYTES_MAX = 1 << 20
 
 _MARKS = (
@@ -39,8 +41,10 @@ class NotText(OSError):
 def read_bounded(path: Path, bytes_max: int = BYTES_MAX) -> bytes:
     """The content of a file or a pipe, which is opened once. Raises `OSError`, or `NotText` as soon as it
     exceeds `bytes_max` bytes."""
-    with path.open("rb") as file:
-        content = file.read(bytes_max + 1)
+    if (content := kept(path)) is None:
+        with path.open("rb") as file:
+            content = file.read(bytes_max + 1)
+        keep(path, content)
     if len(content) > bytes_max:
         raise NotText(path, f"is too large; allowed: {bytes_max} bytes")
     return content

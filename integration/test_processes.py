@@ -25,7 +25,7 @@ from allsource.cli.targets import connect
 from allsource.client import Client, NewEvent, Timer
 from allsource.cluster.membership.replica_names import node_of
 from allsource.config.load import load_settings
-from allsource.config.machines import AUTO_PROCESSES_MAX, usable_cores, with_nodes
+from allsource.config.machines import AUTO_PROCESSES_MAX, nodes_to_run, with_nodes
 from allsource.config.schema import Settings
 from allsource.node.replica.exit import EXIT_STORAGE
 from allsource.storage.open import open_storage
@@ -138,13 +138,15 @@ def assert_no_machine_ever_had_two_votes(settings: Settings) -> None:
             assert machines == ["n1", "n2", "n3"], voters
 
 
-async def test_the_supervisor_restarts_reloads_and_stops_its_nodes(clusters, monkeypatch) -> None:
+async def test_the_supervisor_restarts_reloads_and_stops_its_nodes(clusters) -> None:
     config = await enable_tls(clusters.config(1, processes=2, partitions=4))
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(f"\0allsource-test-{os.getpid()}")
         manager.settimeout(PATIENCE_S)
-        monkeypatch.setenv("NOTIFY_SOCKET", f"@allsource-test-{os.getpid()}")
-        async with supervised(config) as (cluster, machines):
+        async with supervised(config, "env", f"NOTIFY_SOCKET=@allsource-test-{os.getpid()}") as (
+            cluster,
+            machines,
+        ):
             machine = machines["n1"]
             assert await asyncio.to_thread(manager.recv, 64) == b"READY=1"
             await cluster.settled()
@@ -163,6 +165,47 @@ async def test_the_supervisor_restarts_reloads_and_stops_its_nodes(clusters, mon
             assert len(machine.children()) == 3
             assert not any(map(exists, machine.children()))
             assert len(re.findall(r"\] stopped ", machine.log())) == 2, "both stopped gracefully"
+
+
+@pytest.mark.parametrize("processes", [1, 2])
+async def test_a_machine_reports_its_start_although_a_node_is_faulty(clusters, processes) -> None:
+    config = clusters.config(1, processes=processes, partitions=2)
+    for node in load_settings(config).nodes[1:]:
+        node.data_dir.mkdir()
+        (node.data_dir / "FORMAT").write_text("damaged")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(f"\0allsource-test-{os.getpid()}")
+        manager.settimeout(PATIENCE_S)
+        async with supervised(config, "env", f"NOTIFY_SOCKET=@allsource-test-{os.getpid()}") as (
+            _,
+            machines,
+        ):
+            assert await asyncio.to_thread(manager.recv, 64) == b"READY=1"
+            assert await machines["n1"].stop() == 0
+        manager.setblocking(False)
+        with pytest.raises(BlockingIOError):  # a supervised node sends nothing itself
+            manager.recv(64)
+
+
+async def test_nodes_start_and_restart_with_files_from_pipes(clusters: Clusters) -> None:
+    config = await enable_tls(clusters.config(1, processes=2, partitions=2))
+    document = yaml.safe_load(config.read_text())
+    (config.parent / "secret").write_text(document["secret"])
+    authority = load_settings(config).tls.peer_ca
+    document |= {"secret": {"file": "fifo"}, "tls": document["tls"] | {"peer_ca": "/dev/stdin"}}
+    (config.parent / "piped.yaml").write_text(yaml.safe_dump(document))
+    os.mkfifo(config.parent / "fifo")
+    script = """cd "$0"; timeout 60 cp secret fifo & exec "${@:2:$#-4}" <(cat piped.yaml) --id n1 < "$1" """
+    async with supervised(config, "bash", "-c", script, str(config.parent), authority) as (
+        cluster,
+        machines,
+    ):
+        await cluster.settled()
+        await fill(cluster)
+        os.kill((await status_of(cluster, "n1-2")).pid, signal.SIGKILL)
+        await until(lambda: len(machines["n1"].children()) == 3, PATIENCE_S, "a restart")
+        await cluster.settled()
+        await assert_filled(config)
 
 
 async def test_processes_rise_and_fall_under_writers(clusters: Clusters) -> None:
@@ -308,7 +351,8 @@ async def test_the_status_says_why_timers_wait_for_an_awaited_machine(clusters: 
 async def test_auto_follows_the_cores_and_drops_no_node(clusters: Clusters) -> None:
     config = clusters.config(1, processes=AUTO_PROCESSES_MAX, partitions=2)
     set_processes(config, "auto")
-    count = min(2, usable_cores())  # two partitions leave no work for a third process
+    count = len(nodes_to_run(load_settings(config), "n1"))
+    assert count <= 2, "two partitions leave no work for a third process"
     async with supervised(config) as (cluster, machines):
         await cluster.ready("n1")
         await fill(cluster)

@@ -64,6 +64,7 @@ from allsource.node.replica.exit import (
     recording_failed_syncs,
 )
 from allsource.node.replica.scrub import Suspect
+from allsource.node.service_manager import notify_ready
 from allsource.node.sync_marker import SyncMarker
 from allsource.storage.concurrency.event_loop import new_event_loop
 from allsource.storage.interface import Remote, Storage
@@ -178,6 +179,7 @@ async def _run(  # noqa: C901
     if node.parts.users is not None or node.parts.certificates is not None:
         signals.on_hangup(node.reload)
     _tune_memory()
+    notify_ready()
     await signals.stop.wait()
     log.info("stopping")
     if isinstance(node.parts.storage, Remote):

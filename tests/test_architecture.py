@@ -47,6 +47,7 @@ MAY_IMPORT = {
         "allsource.config.compat",
         "allsource.config.connection_string",
         "allsource.config.placeholders",
+        "allsource.config.resources",
         "allsource.config.text_file",
     ),
     "allsource.cluster": (
@@ -55,6 +56,7 @@ MAY_IMPORT = {
         "allsource.config.addresses",
         "allsource.config.schema",
         "allsource.config.compat",
+        "allsource.config.pipes",
         "allsource.config.text_file",
     ),
     "allsource.node": ("allsource.node", "allsource.cluster", "allsource.storage", "allsource.config"),
@@ -74,6 +76,7 @@ MAY_IMPORT = {
         "allsource.cluster.sockets",
         "allsource.config.addresses",
         "allsource.config.compat",
+        "allsource.config.pipes",
         "allsource.config.text_file",
         "allsource.storage.concurrency",
         "allsource.storage.kernels",

@@ -28,7 +28,7 @@ from allsource.cli.output import echo, echo_json, echo_table, markdown_table, no
 from allsource.cli.targets import DurationOption, connect
 from allsource.config.backends import BACKENDS
 from allsource.config.load import load_settings
-from allsource.config.machines import usable_cores
+from allsource.config.resources import usable_cores
 from allsource.config.text_file import BYTES_MAX, NotText, decoded
 from allsource.storage.model.printable import printable_lines
 

@@ -19,6 +19,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, Protocol
 
+from allsource.config.pipes import HANDOVER_VARIABLE, handover
+from allsource.node.service_manager import NOTIFY_VARIABLE
+
 PARENT_VARIABLE = "ALLSOURCE_PARENT_PID"
 """Environment variable by which a parent asks its child to die with it."""
 
@@ -90,6 +93,7 @@ class NodeProcess:
         """Start the process; it must not be running."""
         assert not self.running, f"{self.node_id} is running already"
         environment = {**os.environ, PARENT_VARIABLE: str(os.getpid())}
+        environment.pop(NOTIFY_VARIABLE, None)  # the parent says when the service has started
         if isinstance(self._output, Path):
             with self._output.open("ab") as file:
                 self._process = self._spawn(environment, file)
@@ -98,14 +102,15 @@ class NodeProcess:
 
     def _spawn(self, environment: dict[str, str], output: int | IO[bytes]) -> subprocess.Popen[bytes]:
         # A separate process group: Ctrl-C reaches only the parent, which then stops the nodes gracefully.
-        return subprocess.Popen(
-            self._command,
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=subprocess.STDOUT,
-            env=environment,
-            process_group=0,
-        )
+        with handover() as pipes:
+            return subprocess.Popen(
+                self._command,
+                stdin=pipes or subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                env=environment | ({HANDOVER_VARIABLE: "1"} if pipes else {}),
+                process_group=0,
+            )
 
     @property
     def running(self) -> bool:

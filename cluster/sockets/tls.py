@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from allsource.config.pipes import kept
 from allsource.config.text_file import NotText, decoded, lookalike_in, read_bounded, trimmed
 
 _ADVICE = {
@@ -61,7 +62,7 @@ def for_openssl(path: Path) -> Iterator[Path]:
     """A path from which OpenSSL can read the file any number of times. Raises like `read_pem`."""
     content = read_bounded(path, _BYTES_MAX)
     plain = _plain(content, path)
-    if plain == content and path.is_file():
+    if plain == content and path.is_file() and kept(path) is None:
         yield path
     elif hasattr(os, "memfd_create"):
         with open(os.memfd_create("pem"), "wb", buffering=0) as memory:

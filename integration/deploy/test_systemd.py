@@ -23,6 +23,10 @@ def test_systemd_accepts_the_unit_and_rates_it_as_hardened(tmp_path: Path) -> No
     run(tool("systemd-analyze"), "security", "--offline=true", "--threshold=20", unit)
 
 
+def test_the_end_of_one_node_does_not_stop_the_others() -> None:
+    assert {"OOMPolicy=continue", "KillMode=mixed"} <= set(UNIT.read_text().splitlines())
+
+
 @pytest.mark.parametrize("options", [[], ["--processes", "2"]], ids=["one node", "two processes"])
 def test_the_command_line_runs_a_file_from_init(network: Network, options: list[str]) -> None:
     unit = configparser.ConfigParser(interpolation=None)

@@ -22,6 +22,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from allsource.config.resources import usable_cores
 from allsource.node.compiled import loading
 from allsource.node.compiled.lowering import lowered
 from allsource.node.compiled.modules import LIBRARY, MODULES
@@ -158,7 +159,7 @@ def _compiled(extensions: list[Any]) -> Path:
         compiles += [["-c", "-fPIC", *options, source, "-o", f"{source}.o"] for source in extension.sources]
         objects = [f"{source}.o" for source in extension.sources]
         links.append(["-shared", *objects, "-o", str(made / loading.file_name(extension.name))])
-    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+    with ThreadPoolExecutor(usable_cores()) as pool:
         for calls in (compiles, links):
             list(pool.map(subprocess.check_call, [[*_compiler(), *arguments] for arguments in calls]))
     return made

@@ -11,7 +11,6 @@ the keys show where the stream ends. Whole keys have Bloom filters.
 
 from __future__ import annotations
 
-import os
 import resource
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,6 +25,7 @@ from rocksdict import (
     Options,
 )
 
+from allsource.config.resources import usable_cores
 from allsource.storage.files.descriptors import database_files
 from allsource.storage.rocksdb.keys import COLUMN_FAMILIES, EVENTS, IDS
 
@@ -47,7 +47,7 @@ _SYNCED_AT_ONCE_BYTES = 256 << 10
 
 
 def _background_jobs() -> int:
-    return max(2, min(8, os.cpu_count() or 2))
+    return max(2, min(8, usable_cores()))
 
 
 @dataclass(frozen=True, slots=True)

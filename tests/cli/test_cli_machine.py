@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+from pathlib import Path
 
 import pytest
 
 from allsource.cli import machine
 from allsource.cli.app import run
 from allsource.cli.control.cluster import write_config
+from allsource.config import machines
 from allsource.config.load import load_settings
 from allsource.node import daemon
 from allsource.node.replica.exit import EXIT_STORAGE
@@ -59,6 +61,19 @@ def test_a_store_that_no_longer_runs_is_reported(tmp_path, started):
     (tmp_path / "n1-2" / "FORMAT").write_text(json.dumps(identity))
     assert run(["node", file, "--id", "n1"]) == 0
     assert [warning for warning in started["warnings"] if "n1-2" in warning]
+
+
+def test_auto_warns_of_nodes_that_run_beyond_the_limits(tmp_path, monkeypatch):
+    file = Path(config(tmp_path, 16))
+    file.write_text(file.read_text().replace("processes: 16", "processes: auto"))
+    (tmp_path / "n1-2").mkdir()
+    identity = {"cluster_id": load_settings(file).cluster_id, "node_id": "n1-2"}
+    (tmp_path / "n1-2" / "FORMAT").write_text(json.dumps(identity))
+    warned = []
+    monkeypatch.setattr(machines, "usable_cores", lambda: 1)
+    monkeypatch.setattr(machine, "supervise", lambda *arguments: warned.extend(arguments[-1]) or 0)
+    assert run(["node", str(file), "--id", "n1"]) == 0
+    assert [warning for warning in warned if "processes: 1" in warning]
 
 
 def test_no_directory_is_created_beside_a_mount_point(tmp_path, started, monkeypatch):

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from allsource.config import machines
 from allsource.config.fields import describe
 from allsource.config.listening import http_listen_address, listen_address, nodes_named
 from allsource.config.machines import AUTO_PROCESSES_MAX, nodes_to_run, process_of, share_of
@@ -31,6 +32,11 @@ def store(settings: Settings, number: int, **identity: str) -> None:
     node.data_dir.mkdir(parents=True)
     marker = {"cluster_id": settings.cluster_id, "node_id": node.id, **identity}
     (node.data_dir / "FORMAT").write_text(json.dumps(marker))
+
+
+@pytest.fixture(autouse=True)
+def ample_memory(monkeypatch) -> None:
+    monkeypatch.setattr(machines, "usable_memory", lambda: 1 << 40)
 
 
 def running(settings: Settings, cores: int = 1) -> list[str]:
@@ -116,6 +122,15 @@ def test_a_node_with_data_runs_although_the_count_has_fallen(load: Load, process
     store(settings, 4, cluster_id="another")
     assert running(settings) == ["n1", "n1-3"]
     assert running(load(file(""), whole=True)) == ["n1"]
+
+
+@pytest.mark.parametrize(("mebibytes", "count"), [(100, 1), (1024, 1), (2048, 3), (4096, 8)])
+def test_auto_stays_within_the_memory(load: Load, monkeypatch, mebibytes: int, count: int) -> None:
+    monkeypatch.setattr(machines, "usable_memory", lambda: mebibytes << 20)
+    settings = load(file("processes: auto"), whole=True)
+    assert len(running(settings, cores=8)) == count
+    store(settings, 9)
+    assert running(settings, cores=8)[count:] == ["n1-9"]
 
 
 def test_processes_share_memory_and_threads(load: Load) -> None:

@@ -1,0 +1,80 @@
+"""The cores and the memory that this process may use.
+
+systemd and container runtimes limit both through control groups (cgroups(7)). A limit can be on the
+process's own group or on any group above it, such as a slice, and the lowest one holds. Version 2 has one
+tree, version 1 a tree for each controller, and a machine can mix them.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+
+_SELF = Path("/proc/self")
+_MEMORY_LIMITS = ("memory.max", "memory.high", "memory.limit_in_bytes")
+"""Above `memory.high`, systemd's `MemoryHigh=`, the kernel throttles a process instead of killing it."""
+
+
+def usable_cores(process: Path = _SELF) -> int:
+    """The whole cores within the CPU affinity and every CPU quota, and at least one. `process` is the
+    directory in `/proc`."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    for group in _groups("cpu", process):
+        match _numbers(group / "cpu.max") or [
+            *_numbers(group / "cpu.cfs_quota_us"),
+            *_numbers(group / "cpu.cfs_period_us"),
+        ]:
+            case [quota, period] if quota > 0 and period > 0:  # version 1 writes -1 for no quota
+                cores = min(cores, quota // period)
+    return max(1, cores)
+
+
+def usable_memory(process: Path = _SELF) -> int:
+    """The bytes within the machine's memory and every memory limit."""
+    files = [group / name for group in _groups("memory", process) for name in _MEMORY_LIMITS]
+    installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return min([installed, *(limit for file in files for limit in _numbers(file))])
+
+
+def _groups(controller: str, process: Path) -> Iterator[Path]:
+    """The directories of the process's groups that may have this controller, and of their ancestors."""
+    own: dict[str, PurePosixPath] = {}
+    for line in _text(process / "cgroup").splitlines():
+        controllers, _, path = line.partition(":")[2].partition(":")
+        if not controllers or controller in controllers.split(","):
+            own["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
+    for kind, root, mount_point in _mounts(controller, process):
+        # A container without a cgroup namespace has only its own part of the tree mounted.
+        if kind in own and own[kind].is_relative_to(root) and ".." not in own[kind].parts:
+            below = own[kind].relative_to(root)
+            yield from (mount_point / group for group in (below, *below.parents))
+
+
+def _mounts(controller: str, process: Path) -> Iterator[tuple[str, str, Path]]:
+    """The type, the mounted group and the mount point of each tree (proc_pid_mountinfo(5))."""
+    for line in _text(process / "mountinfo").splitlines():
+        mount, _, file_system = line.partition(" - ")
+        match mount.split(" "), file_system.split(" "):
+            case [_, _, _, root, point, *_], [kind, _, options]:
+                if kind == "cgroup2" or (kind == "cgroup" and controller in options.split(",")):
+                    yield kind, _unescaped(root), Path(_unescaped(point))
+
+
+def _unescaped(path: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), path)
+
+
+def _numbers(file: Path) -> list[int]:
+    """The numbers in a file; none if it is missing or says `max`."""
+    with suppress(ValueError):
+        return [int(word) for word in _text(file).split()]
+    return []
+
+
+def _text(file: Path) -> str:
+    with suppress(OSError):  # not Linux, or the group lacks the controller
+        return os.fsdecode(file.read_bytes())
+    return ""
