@@ -59,7 +59,7 @@ async def test_the_http_page_shows_the_actual_responses(clusters: Clusters, tmp_
 RUN_IN_ORDER = ("upgrades", "backup-and-restore", "export-import", "membership", "monitoring")
 """The pages whose `sh` blocks run here, one after the other, against one cluster."""
 
-RUN_ELSEWHERE = ("audit", "deploy", "tls", "users", "secure-running-cluster")
+RUN_ELSEWHERE = ("audit", "deploy", "tls", "users", "secure-running-cluster", "workers")
 """The pages whose `sh` blocks have tests of their own, most of them under `tests/node`."""
 
 RUN_IN_PART = ("containers", "kubernetes", "systemd")

@@ -367,6 +367,8 @@ class Command(NamedTuple):
     who: frozenset[str]
     before: str = ""
     """A command that an administrator runs before each attempt."""
+    error: str = "checkpoints_unsupported"
+    """The code with which it may fail for a user who is allowed to run it."""
 
 
 _JOIN = "cluster apply FILE --yes --no-wait"
@@ -411,7 +413,7 @@ COMMANDS = [
     Command("groups skip billing 0 1", CONSUME_BILLING),
     Command("groups parked billing", CONSUME_BILLING | OPS),
     Command("groups replay billing", CONSUME_BILLING | OPS),  # nothing is parked, so it only reads
-    Command("groups discard billing order-1 --yes", CONSUME_BILLING | OPS),  # as above
+    Command("groups discard billing order-1 --yes", CONSUME_BILLING | OPS, error="not_found"),
     Command("groups discarded billing", CONSUME_BILLING | OPS),
     Command("groups delete billing --yes", CONSUME_BILLING),
     Command("relay OUTBOX --once", CONSUME_ALL),  # it has no rows, so the relay only moves its marks

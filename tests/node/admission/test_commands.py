@@ -14,7 +14,7 @@ from allsource.cli.app import cli, run
 from allsource.cli.targets import SECRET_VARIABLE
 from allsource.client import NewEvent
 from allsource.outbox import Outbox
-from allsource.storage.model.errors import AccessDenied, CheckpointsUnsupported
+from allsource.storage.model.errors import AccessDenied
 from allsource.testing.node import MemoryNode
 from tests.node.admission.matrix import COMMANDS, USERS, WITH_FILES_ALONE, Command
 from tests.node.users import listed, token_of, write_users
@@ -128,6 +128,6 @@ def test_a_command_follows_the_matrix(shop: Shop, row: Command, capsys: pytest.C
             assert user in said.err
             refused.add(user)
         else:
-            assert status == 0 or f"[{CheckpointsUnsupported.code}]" in said.err, said
+            assert status == 0 or f"[{row.error}]" in said.err, said
             served.add(user)
     assert served == row.who
