@@ -6,6 +6,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from typing import Any
+from uuid import uuid4
 
 import aiohttp
 import click
@@ -64,6 +65,8 @@ class AdminClient:
         """The body of a successful response. `address` is `host:port`, and `body` is JSON. Raises
         `AdminError`."""
         headers = {FOUNDING_HEADER: self.founding_id} if self.founding_id else {}
+        if method != "GET":  # a proxy may send it twice
+            headers["Idempotency-Key"] = str(uuid4())
         if body is not None:
             headers["Content-Type"] = "application/json"
         limit = self._timeout if timeout_s is None else timeout_s

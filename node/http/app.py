@@ -50,6 +50,7 @@ from allsource.node.http.operations import handlers_of, operation_of, route_of
 from allsource.node.http.proxies import Proxies
 from allsource.node.http.queries import check_query
 from allsource.node.http.reads import ReadRoutes
+from allsource.node.http.repeats import Repeats
 from allsource.node.http.responses import JSON_TYPE, PAGE_TYPES, VALUE_TYPES
 from allsource.node.http.retention import RetentionRoutes
 from allsource.node.http.scavenge import ScavengeRoutes
@@ -248,7 +249,9 @@ def _counting(insecure: InsecureCallers, access: Access) -> Middleware:
     return counting
 
 
-async def _guarded(request: web.Request, handler: Handler, access: Access) -> web.StreamResponse:
+async def _guarded(
+    request: web.Request, handler: Handler, access: Access, repeats: Repeats
+) -> web.StreamResponse:
     """Run the guards, and then the handler."""
     headers, forwarded, console = request.headers, access.proxies.forwarded(request), access.console
     check_host(headers, access.hosts, forwarded)
@@ -268,15 +271,18 @@ async def _guarded(request: web.Request, handler: Handler, access: Access) -> we
     check_acceptable(request, _media_types(request))
     if (operation := operation_of(request)) is not None and operation.is_versioned:
         check_query(request, operation)
+        if operation.takes_key and operation.is_remembered:
+            return await repeats.respond(request, handler)
     return await handler(request)
 
 
 def _every_answer(answered: Callable[[int], None], error_log: ClientErrorLog, access: Access) -> Middleware:
     """The middleware: runs the guards, and turns any exception into an error response."""
+    repeats = Repeats()
 
     async def answer_to(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
-            return await _guarded(request, handler, access)
+            return await _guarded(request, handler, access, repeats)
         except AllsourceError as error:
             return error_response(request, error)
         except web.HTTPException as error:

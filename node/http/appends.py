@@ -15,9 +15,9 @@
               "encoding"?: "json" | "base64", "metadata_encoding"?: "json" | "base64"}
 
 `expected_version` defaults to "any". Without an `id` the node generates one, so retries are idempotent only
-with ids. In a JSON body, `data` is any JSON value and is stored byte for byte. In a msgpack body it is bin:
-binary data, or JSON text with `"encoding": "json"`. Marks without streams need `partition`. A part without
-events only checks its stream, or sets and cancels timers.
+with ids or a key. In a JSON body, `data` is any JSON value and is stored byte for byte. In a msgpack body
+it is bin: binary data, or JSON text with `"encoding": "json"`. Marks without streams need `partition`. A
+part without events only checks its stream, or sets and cancels timers.
 
 `json_bodies` and `msgpack_bodies` decode their formats into the same drafts, which this module turns
 into the arguments of the Python call.
@@ -39,6 +39,7 @@ import msgspec
 
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
+from allsource.node.http.identity import Identity
 from allsource.storage.kernels.twins import split_ids
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.append import (
@@ -73,7 +74,7 @@ from allsource.storage.model.partition import (
     check_stream_id,
 )
 from allsource.storage.model.queries import append_request
-from allsource.storage.model.timers import TIMERS_MAX, Timer, cancellations_of
+from allsource.storage.model.timers import TIMERS_MAX, CancelTimer, Timer, cancellations_of
 
 UUID_FORM = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
@@ -199,9 +200,17 @@ def from_base64(text: bytes | None, where: str) -> Content:
 
 
 def request_of(
-    draft: AppendDraft, limits: Limits, partitions: int, stream: str | None = None
+    draft: AppendDraft,
+    limits: Limits,
+    partitions: int,
+    stream: str | None = None,
+    identity: Identity | None = None,
 ) -> AppendRequest:
-    """The request of `POST /v1/append`, or of `POST /v1/streams/{stream}/events` with that `stream`."""
+    """The request of `POST /v1/append`, or of `POST /v1/streams/{stream}/events` with that `stream`. The
+    ids that the draft lacks derive from the `identity`, if there is one."""
+    if identity is not None:
+        named = [_identified(part, identity, at) for at, part in enumerate(draft.streams)]
+        draft = draft._replace(streams=named)
     if stream is not None:
         _check_reserved(stream, parse_expected(draft.streams[0].expected_version), limits)
         appends = [_append(stream, part, "", limits) for part in draft.streams]
@@ -223,7 +232,28 @@ def request_of(
     size = sum(part.size for part in request.parts)
     if size > limits.append_bytes_max:
         raise too_many_bytes(limits.append_bytes_max, size)
+    if identity is not None and request.cancelled_timers:
+        cancelled = [
+            CancelTimer(stream, name, identity.event_id(f"cancellation {at}"))
+            for at, (stream, name, *_) in enumerate(request.cancelled_timers)
+        ]
+        return request._replace(cancelled_timers=tuple(cancelled))
     return request
+
+
+def _identified(draft: StreamDraft, identity: Identity, number: int) -> StreamDraft:
+    """The part with this number, with an id for each of its events and those of its timers."""
+
+    def with_id(event: EventDraft, purpose: str) -> EventDraft:
+        return event._replace(id=identity.event_id(f"{purpose} of {number}")) if event.id is None else event
+
+    events = draft.events
+    if type(events) is not EventColumns or None in events.ids:
+        events = [with_id(event, f"event {at}") for at, event in enumerate(events)] or events
+    timers = [
+        each._replace(event=with_id(each.event, f"timer {at}")) for at, each in enumerate(draft.timers)
+    ]
+    return draft._replace(events=events, timers=timers)
 
 
 def _request(draft: AppendDraft, appends: list[StreamAppend], where: str) -> AppendRequest:

@@ -31,6 +31,8 @@ from allsource.node.http.clock import advance_clock, clock_in
 from allsource.node.http.cloudevents.incoming import EFFORT
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.errors import error_body, retry_after_s, status_of
+from allsource.node.http.idempotency import identity_of
+from allsource.node.http.identity import Identity
 from allsource.node.http.operations import Operation, Parameter, Returns
 from allsource.node.http.queries import TIMEOUTS, Query
 from allsource.node.http.submission import ServiceRoutes
@@ -123,6 +125,7 @@ class BatchRoutes(ServiceRoutes):
         body=AppendBatch,
         example=_EXAMPLE,
         takes_clock=True,
+        is_remembered=False,
     )
     async def append_batch(self, request: web.Request) -> web.Response:
         """Make many independent appends, each to one stream.
@@ -136,6 +139,9 @@ class BatchRoutes(ServiceRoutes):
         body = await read_body(request, body_bytes_max(self.limits))
         context = connection_context_of(request)
         appends = await context.work(len(body.data) // 2, partial(_appends_in, body))
+        if (identity := identity_of(request)) is not None:
+            for number, append in enumerate(appends):
+                append.identity = Identity(b"%b%d" % (identity.digest, number))
         await _Batch(self, request, body, timeout_ms).run(_first_in_line(appends, is_ordered=is_ordered))
         await context.turn(len(appends) * _APPEND_EFFORT // 2)
         outcomes = [append.outcome for append in appends if append.outcome is not None]
@@ -151,6 +157,7 @@ class _Append:
 
     stream: Any
     text: bytes
+    identity: Identity | None = None
     successor: _Append | None = None
     """The append that waits for this one's outcome."""
     conflicting: AppendRequest | None = None
@@ -272,7 +279,8 @@ class _Batch:
         check_stream_id(append.stream)
         limits = self._routes.limits
         draft = self._read(append.text, limits.append_events_max)
-        return with_after(request_of(draft, limits, self._routes.partitions, append.stream), self._seen_us)
+        asked = request_of(draft, limits, self._routes.partitions, append.stream, append.identity)
+        return with_after(asked, self._seen_us)
 
     def _answer(
         self, append: _Append, comparable: AppendRequest | None, outcome: Result | AllsourceError

@@ -125,6 +125,8 @@ async def read_bytes(request: web.Request, bytes_max: int) -> bytes:
     """Like `read_body`, but leaves checking the content type to the caller."""
     ahead: bytes | None = request.get(_READ_AHEAD)
     if ahead is not None:
+        if len(ahead) > bytes_max:
+            raise _too_large(bytes_max, len(ahead))
         return ahead
     _check_not_compressed(request)
     length = request.content_length or 0

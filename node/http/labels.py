@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, NotRequired, TypedDict
 
@@ -19,6 +20,7 @@ from allsource.cluster.protocol.requests import AppendResult, ReadTimers, Timers
 from allsource.node.http import responses, schemas, shapes
 from allsource.node.http.bodies import read_object
 from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.idempotency import RECEIPT, identity_of, stored_event
 from allsource.node.http.operations import (
     NEEDS_LEADER,
     ORDERED_APPENDS,
@@ -38,9 +40,10 @@ from allsource.node.http.queries import (
     Query,
 )
 from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
+from allsource.node.requests.internal import within
 from allsource.storage.model import deletions, queries
 from allsource.storage.model.append import deletion_request
-from allsource.storage.model.errors import OutcomeUnknown, UpgradeRequired
+from allsource.storage.model.errors import AllsourceError, EventIdConflict, OutcomeUnknown, UpgradeRequired
 from allsource.storage.model.events import Event, new_event_id
 from allsource.storage.model.finding import (
     CURSOR,
@@ -184,7 +187,13 @@ class LabelRoutes(ServiceRoutes):
         The streams are changed one at a time. After `outcome_unknown`, repeat the request.
         """
         body = await read_object(request, EraseByLabel, BODY_BYTES_MAX)
-        left_ms = self._timer(request)
+        left_ms, identity = self._timer(request), None if body.dry_run else identity_of(request)
+        search = queries.find_read(body.labels)
+        receipt_id = identity and identity.event_id(f"{RECEIPT} {sorted(search.labels)!a}")
+        submit = within(self.service.submit, left_ms())
+        if receipt_id and await stored_event(submit, range(self.partitions), receipt_id):
+            return responses.respond(request, ErasedByLabel(dry_run=False, events=0, streams={}))
+        last: list[deletions.Deletion] = []
 
         async def timers() -> AsyncIterator[PendingTimer]:
             reads = [ReadTimers(partition) for partition in range(self.partitions)]
@@ -197,13 +206,16 @@ class LabelRoutes(ServiceRoutes):
         async def remove(command: deletions.Deletion) -> None:
             asked = deletion_request(command, new_event_id(), self.partitions)
             await self.call(request, asked, AppendResult, left_ms())
+            last[:] = [command]
 
         async def fetch(read: Search) -> Found:
             return await self._fetch(request, left_ms, read, is_kept=False)
 
         erased = await searches.erase_by_label(
-            queries.find_read(body.labels), self.partitions, fetch, timers(), remove, dry_run=body.dry_run
+            search, self.partitions, fetch, timers(), remove, dry_run=body.dry_run
         )
+        if receipt_id and last:
+            await self._store_receipt(request, last[0], receipt_id, left_ms())
         result: ErasedByLabel = {
             "dry_run": body.dry_run,
             "events": erased.events,
@@ -214,6 +226,21 @@ class LabelRoutes(ServiceRoutes):
         if erased.is_restricted:
             result["restricted"] = True
         return responses.respond(request, result)
+
+    async def _store_receipt(
+        self, request: web.Request, last: deletions.Deletion, receipt_id: bytes, left_ms: int
+    ) -> None:
+        """Repeat an erasure's last command, so that a late copy leaves newer events alone. Until then, a
+        copy completes the erasure."""
+        try:
+            with suppress(EventIdConflict):  # a concurrent copy has stored its own
+                await self.call(
+                    request, deletion_request(last, receipt_id, self.partitions), AppendResult, left_ms
+                )
+        except AllsourceError as error:
+            raise OutcomeUnknown(
+                f"the events are erased, but the request's key may not be stored: {error.message}"
+            ) from error
 
     async def _fetch(
         self, request: web.Request, left_ms: Callable[[], int], read: Search, *, is_kept: bool = True

@@ -114,6 +114,9 @@ class Operation:
     """False if the `body` may be left out."""
     allows_head: bool = True
     """Whether a `GET` route also serves `HEAD`."""
+    is_remembered: bool = True
+    """Whether a node keeps the response to a write for later copies (`repeats`). False for a frequent
+    request that recognizes its copies itself."""
     summary: str = ""
     description: str = ""
 
@@ -133,6 +136,11 @@ class Operation:
     def is_versioned(self) -> bool:
         """Whether the route is under `/v1`. The others are for tools, which may add parameters."""
         return " /v1" in self.route
+
+    @property
+    def takes_key(self) -> bool:
+        """Whether the route may change something, and so takes an `Idempotency-Key`."""
+        return not self.route.startswith("GET ")
 
     @property
     def has_clock(self) -> bool:

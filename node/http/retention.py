@@ -22,6 +22,7 @@ from allsource.node.http import schemas
 from allsource.node.http.bodies import read_body, read_bytes
 from allsource.node.http.callers import SIGNED_BYTES_MAX, caller_of
 from allsource.node.http.errors import PreconditionFailed
+from allsource.node.http.idempotency import identity_of, receipt_id, stored_event
 from allsource.node.http.operations import APPENDS, NEEDS_LEADER, Operation, Parameter, Returns
 from allsource.node.http.queries import TIMEOUTS, Query
 from allsource.node.http.responses import respond
@@ -42,11 +43,11 @@ from allsource.storage.model.errors import (
     UpgradeRequired,
     WrongExpectedVersion,
 )
-from allsource.storage.model.events import new_event_id
-from allsource.storage.model.partition import POLICY_STREAM, STREAM_ID_BYTES_MAX
+from allsource.storage.model.partition import POLICY_STREAM, STREAM_ID_BYTES_MAX, partition_of
 from allsource.storage.model.retention import (
     POLICIES_MAX,
     RESUMED,
+    Policies,
     StoredPolicies,
     encode_policies,
     policies_of,
@@ -198,17 +199,19 @@ class RetentionRoutes(ServiceRoutes):
         if is_local and not is_dry:
             raise InvalidRequest("query parameter 'local' needs dry_run=true; nothing was changed")
         submit = within(self.service.submit, query.timeout_ms(self.limits))
-        given = None
-        if resumes := request.method == "POST":
-            if (await read_bytes(request, SIGNED_BYTES_MAX)).strip() not in (b"", b"{}"):
-                raise InvalidRequest("this route takes no body; nothing was changed")
-        else:
-            body = (await read_body(request, SIGNED_BYTES_MAX)).decoded(PolicyList)
-            given = policies_of(map(msgspec.structs.asdict, body.policies))
+        given, resumes = await _policies_in(request), request.method == "POST"
+        identity, home = identity_of(request), partition_of(POLICY_STREAM, self.partitions)
+        needs_receipt = identity is not None and request.headers.get("If-Match", "*") == "*"
         while True:
             old = await read_policies(submit)
             caller.check_again()
             authorize(caller.user, [])
+            if (
+                identity is not None
+                and not is_dry
+                and (stored := await stored_event(submit, [home], receipt_id(identity)))
+            ):
+                return _repeated(request, StoredPolicies.of(stored), given)
             if not _matches(request, old.version):
                 raise PreconditionFailed(
                     f'If-Match is not the current ETag, "{old.version}" with its quotes; nothing was'
@@ -222,9 +225,9 @@ class RetentionRoutes(ServiceRoutes):
                 return _respond(
                     request, new, **await self._preview(request, new, prefixes, is_local=is_local)
                 )
-            if new == old:
+            if new == old and not needs_receipt:  # else a late copy could undo the next change
                 return _respond(request, old)
-            chunks = policy_chunks(policies, new_event_id(), RESUMED if resumes else b"")
+            chunks = policy_chunks(policies, receipt_id(identity), RESUMED if resumes else b"")
             append = AppendRequest((AppendPart(POLICY_STREAM, old.version, chunks),))
             try:
                 await change_policies(submit, self.audit, caller.user, request.remote or "", append)
@@ -286,6 +289,23 @@ class RetentionRoutes(ServiceRoutes):
                 every.sort(key=lambda effect: (effect.events, effect.held))
                 by_partition[part["partition"]] = list({effect.prefix: effect for effect in every}.values())
         return failures
+
+
+async def _policies_in(request: web.Request) -> Policies | None:
+    """The policies in the body; None for a request to resume."""
+    if request.method == "PUT":
+        body = (await read_body(request, SIGNED_BYTES_MAX)).decoded(PolicyList)
+        return policies_of(map(msgspec.structs.asdict, body.policies))
+    if (await read_bytes(request, SIGNED_BYTES_MAX)).strip() not in (b"", b"{}"):
+        raise InvalidRequest("this route takes no body; nothing was changed")
+    return None
+
+
+def _repeated(request: web.Request, stored: StoredPolicies, given: Policies | None) -> web.Response:
+    """The response to a request whose key has already stored policies."""
+    if given is not None and encode_policies(given) != encode_policies(stored.policies):
+        raise InvalidRequest("this Idempotency-Key was used for other policies; nothing was changed")
+    return _respond(request, stored)
 
 
 def _incomplete(unexamined: list[int], failures: list[str]) -> Unavailable:

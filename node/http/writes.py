@@ -7,6 +7,7 @@ events: an empty body, `null` and `[]` are errors.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Annotated, Any
 
@@ -34,9 +35,11 @@ from allsource.node.http.cloudevents.incoming import (
     stored_pages,
 )
 from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.idempotency import identity_of, receipt_id
 from allsource.node.http.listener import INLINE_BYTES
 from allsource.node.http.operations import ORDERED_APPENDS, WITH_BODY, Operation, Parameter, Returns
 from allsource.node.http.queries import ID, STREAM, TIMEOUTS, Query, stream_of
+from allsource.node.http.repeats import Repeats
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
 from allsource.node.requests.internal import call, within
@@ -57,7 +60,6 @@ from allsource.storage.model.errors import (
     WrongExpectedTag,
     WrongExpectedVersion,
 )
-from allsource.storage.model.events import new_event_id
 from allsource.storage.model.labels import labels_of
 
 REMOVAL_BYTES_MAX = 128 << 10
@@ -134,6 +136,7 @@ _REMOVAL_ERRORS = (
     *WITH_BODY,
     NotFound,
     WrongExpectedVersion,
+    EventIdConflict,
     UpgradeRequired,
     OutcomeUnknown,
 )
@@ -146,8 +149,12 @@ def _removed(position: int) -> dict[int, Returns]:
     return {200: Returns("The deletion is committed.", shapes.Removed, example)}
 
 
+@dataclass
 class WriteRoutes(ServiceRoutes):
     """The handlers."""
+
+    moved_marks: Repeats = field(default_factory=Repeats)
+    """The responses to appends of marks alone, which store no id."""
 
     @Operation(
         "POST /v1/streams/{stream}/events",
@@ -166,6 +173,7 @@ class WriteRoutes(ServiceRoutes):
             ],
         },
         takes_cloud_events=True,
+        is_remembered=False,
         note=_BINARY,
     )
     async def append(self, request: web.Request) -> web.Response:
@@ -218,16 +226,24 @@ class WriteRoutes(ServiceRoutes):
             "marks": [{"name": "payments", "position": 17, "generation": 1}],
         },
         takes_cloud_events=True,
+        is_remembered=False,
         note=_BINARY,
     )
-    async def append_several(self, request: web.Request) -> web.Response:
+    async def append_several(self, request: web.Request) -> web.StreamResponse:
         """Append to several streams of one partition and move its marks, atomically.
 
         Streams are in one partition if their ids share a `{tag}`. The `subject` of a CloudEvent names its
         stream.
         """
-        result = await self._append(request, await self._read_append(request, None))
-        return respond(request, responses.appended(result), _status(result))
+        asked = await self._read_append(request, None)
+
+        async def append(request: web.Request) -> web.Response:
+            result = await self._append(request, asked)
+            return respond(request, responses.appended(result), _status(result))
+
+        if asked.parts or asked.timers or asked.cancelled_timers:
+            return await append(request)
+        return await self.moved_marks.once(request, append, ascii(asked).encode())
 
     @Operation(
         "POST /v1/streams/{stream}/erase",
@@ -298,7 +314,9 @@ class WriteRoutes(ServiceRoutes):
 
     async def _remove(self, request: web.Request, command: deletions.Deletion) -> web.Response:
         result = await self.call(
-            request, deletion_request(command, new_event_id(), self.partitions), AppendResult
+            request,
+            deletion_request(command, receipt_id(identity_of(request)), self.partitions),
+            AppendResult,
         )
         removed: shapes.Removed = {
             "stream": command.stream,
@@ -349,7 +367,7 @@ class WriteRoutes(ServiceRoutes):
         """Read the append in the body: to `stream` if the URL names one, else to several. `expected` is the
         URL's expected version, for CloudEvents, which have no field for it."""
         limits, bytes_max = self.limits, body_bytes_max(self.limits)
-        events_max = limits.append_events_max
+        events_max, identity = limits.append_events_max, identity_of(request)
         labels = labels_of("query parameter 'label'", request.query.getall("label", None))
         read: Callable[[], AppendDraft]
         if mode := mode_of(request.headers):
@@ -375,7 +393,7 @@ class WriteRoutes(ServiceRoutes):
             why = "'expected_version' in the URL is for CloudEvents only; put it in the body instead"
             raise InvalidRequest(why)
         return await connection_context_of(request).work(
-            effort, lambda: request_of(read(), limits, self.partitions, stream)
+            effort, lambda: request_of(read(), limits, self.partitions, stream, identity)
         )
 
     async def _usual_append(
@@ -387,9 +405,9 @@ class WriteRoutes(ServiceRoutes):
         if body.is_msgpack or not effort <= INLINE_BYTES < len(body.data):
             return None
         await connection_context_of(request).turn(effort)
-        limits = self.limits
+        limits, identity = self.limits, identity_of(request)
         draft = json_bodies.usual(body.text(), limits.append_events_max, is_one_stream=stream is not None)
-        return None if draft is None else request_of(draft, limits, self.partitions, stream)
+        return None if draft is None else request_of(draft, limits, self.partitions, stream, identity)
 
 
 def _status(result: AppendResult) -> int:

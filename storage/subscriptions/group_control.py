@@ -336,8 +336,12 @@ class GroupControl:
                 )
                 return
 
+    def _event_id(self, purpose: str) -> bytes:
+        """The id of an event that a change writes. A subclass can derive it from the change's identity."""
+        return new_event_id()
+
     async def _record(self, kind: str, expected: Expectation = "any") -> None:
-        event = NewEvent.json(kind)
+        event = NewEvent.json(kind, id=self._event_id(kind))
         await self._retry(lambda: self._store.append(stream_of_group(self.name), event, expected))
 
     def _checked(self, partition: int) -> int:
@@ -470,9 +474,11 @@ class GroupControl:
     async def _discard(self, event: ParkedEvent, letters: DeadLetters) -> DiscardedEvent:
         """The order of the links decides between this discard and a concurrent replay."""
         links = self._links(event.partition)
+        discard = discard_link(event.stream, event.position, event.version, event.type)
+        which = f"{event.version} {event.stream}"
         request = [
-            discard_link(event.stream, event.position, event.version, event.type),
-            NewEvent.json(REPLAY_ASKED, {"stream": event.stream}),
+            discard._replace(id=self._event_id(f"{REPLAYED} {which}")),
+            NewEvent.json(REPLAY_ASKED, {"stream": event.stream}, id=self._event_id(which)),
         ]
         while True:
             mark = await self._store.read_mark(event.partition, parking_mark(self.name))
@@ -497,8 +503,9 @@ class GroupControl:
         """Replay the parked events of one stream or of all, and return their number. Events that fail again
         stay parked. A partition without a member is replayed by its next member."""
         wanted = [event for event in await self.parked() if stream in ("", event.stream)]
-        request = new_event_id().hex()  # an ordered member serves the links of all partitions at once
+        request = self._event_id("replay").hex()  # an ordered member serves all partitions' links at once
         for partition in sorted({event.partition for event in wanted}):
-            asked = NewEvent.json(REPLAY_ASKED, {"stream": stream, "request": request})
+            event_id = self._event_id(f"{REPLAY_ASKED} {partition} {stream}")
+            asked = NewEvent.json(REPLAY_ASKED, {"stream": stream, "request": request}, id=event_id)
             await self._retry(lambda: self._store.append(self._links(partition), asked))  # noqa: B023
         return len(wanted)

@@ -1501,6 +1501,8 @@ export interface operations {
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string | unknown | unknown;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -1579,6 +1581,8 @@ export interface operations {
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string | unknown | unknown;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path?: never;
             cookie?: never;
@@ -1682,6 +1686,8 @@ export interface operations {
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string | unknown | unknown;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -1739,6 +1745,8 @@ export interface operations {
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string | unknown | unknown;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -1847,6 +1855,8 @@ export interface operations {
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string | unknown | unknown;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -1893,6 +1903,8 @@ export interface operations {
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string | unknown | unknown;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path?: never;
             cookie?: never;
@@ -2289,6 +2301,8 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -2339,6 +2353,8 @@ export interface operations {
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string | unknown | unknown;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -2380,6 +2396,8 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -2428,6 +2446,8 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -2476,6 +2496,8 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -2524,6 +2546,8 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**
@@ -2572,6 +2596,8 @@ export interface operations {
             header?: {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /**

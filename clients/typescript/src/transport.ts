@@ -5,8 +5,9 @@ import { Clock, isTooFarAhead } from "./clock.js";
 import { type CallOptions, invalid, OutcomeUnknownError, RejectedError, UnavailableError } from "./errors.js";
 import { rejectUnknown } from "./events.js";
 import { type Failure, failureOfNetwork, failureOfResponse, settlesAppend } from "./failures.js";
+import { newEventId } from "./ids.js";
 import { parseJson, stringifyJson } from "./json.js";
-import { type AnyParams, type Params, type Result, type Route, targetOf } from "./routes.js";
+import { type AnyParams, type Params, type QueryOf, type Result, type Route, targetOf } from "./routes.js";
 import { backoffMs, Semaphore, within } from "./waiting.js";
 
 /** The part of `fetch` that the client uses. */
@@ -63,6 +64,8 @@ interface Request {
   method: string;
   target: string;
   body: string | null;
+  /** The `Idempotency-Key` of all attempts. */
+  key?: string | undefined;
   write?: Write;
   /** Whether an attempt got no definite answer. */
   mayHaveArrived: boolean;
@@ -86,9 +89,12 @@ const NODE_TIMEOUT_MAX_MS = 60_000;
 /** The node gets this share of an attempt's time, so that its reason arrives before the client gives up. */
 const NODE_SHARE = 0.8;
 /** Concurrent calls have no order, so their appends to one stream can share a commit. */
-const BATCH = prepare("POST /v1/append/batch", {
-  query: { ordered: false },
-} satisfies Params<"POST /v1/append/batch">);
+const BATCH = {
+  method: "POST",
+  target: targetOf("/v1/append/batch", {
+    query: { ordered: false } satisfies QueryOf<"POST /v1/append/batch">,
+  }),
+};
 
 export class Transport {
   readonly clock = new Clock();
@@ -150,6 +156,7 @@ export class Transport {
     convert: (result: Result<R>, isDuplicate: boolean) => T,
   ): Promise<T> {
     const request = { ...prepare(route, params), write };
+    if (write.hasEvents) request.key = undefined; // their ids identify it
     const send = async (options: CallOptions): Promise<T> => {
       try {
         const { value, status } = await this.#send(request, options, readJson<Result<R>>);
@@ -264,6 +271,7 @@ export class Transport {
     const { authorization, after, limitMs, end, signal } = terms;
     const { method, target, body } = request;
     const headers = this.#headers(body, authorization, after);
+    if (request.key) headers["idempotency-key"] = request.key;
     const controller = new AbortController();
     const exchange = async (): Promise<Success<T> | Failure> => {
       const init = { method, headers, body, signal: controller.signal, redirect: "error" } as const;
@@ -352,7 +360,8 @@ function prepare(route: Route, typed: unknown): Request {
   const [method, template] = route.split(" ") as [string, string];
   const params = typed as AnyParams;
   const body = params.body === undefined ? null : stringifyJson(params.body);
-  return { method, target: targetOf(template, params), body, mayHaveArrived: false };
+  const key = method === "GET" ? undefined : newEventId();
+  return { method, target: targetOf(template, params), body, key, mayHaveArrived: false };
 }
 
 function baseUrl(text: string): string {

@@ -189,7 +189,7 @@ function writeOf(parts: readonly ReturnType<typeof encodePart>[]): Write {
   return { eventIds: events.map((event) => event.id), hasEvents, isRepeatable: true };
 }
 
-/** A removal has no id. If it has no upper bound either, a second attempt could remove newer events. */
+/** A node of 0.4 ignores the key. There, a second attempt without an upper bound could remove newer events. */
 function removal(isBounded: boolean): Write {
   return { eventIds: [], hasEvents: false, isRepeatable: isBounded };
 }

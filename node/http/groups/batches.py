@@ -28,6 +28,8 @@ Outcome: TypeAlias = Literal["ack", "retry", "park"]
 
 JOINED_BYTES_MAX = 1 << 20
 """A batch of this size takes no further call."""
+SETTLED_MAX = 64
+"""For how many batches a repeated settlement succeeds again."""
 
 
 class _WorkersLastAttempt(ReportedError, LastAttempt):
@@ -95,7 +97,7 @@ class Batches:
         self._reports: dict[int, _Reports] = {}
         self._current: Batch | None = None
         self._count = 0
-        self._settled: tuple[int, Outcome] | None = None
+        self._settled: deque[tuple[int, Outcome]] = deque(maxlen=SETTLED_MAX)
 
     @property
     def is_out(self) -> bool:
@@ -177,7 +179,7 @@ class Batches:
     def settle(self, number: int, outcome: Outcome, index: int | None = None, reason: str = "") -> None:
         """End the calls of a batch. With `index`, only that event has failed, and the events before it are
         handled. Raises `BatchLost` and `InvalidRequest`, and then changes nothing."""
-        if self._settled == (number, outcome):
+        if (number, outcome) in self._settled:
             return
         calls = self.current(number).calls
         events = [(call, event) for call in calls for event in call.events]
@@ -201,7 +203,7 @@ class Batches:
         if not handled and not failed:
             self._fail_whole(calls, reason)
         self.take_back()
-        self._settled = number, outcome
+        self._settled.append((number, outcome))
 
     def _count_failure(self, call: _Call, event: Event, reason: str, *, parks: bool) -> ReportedError:
         reports = call.reports[event.partition]

@@ -55,17 +55,24 @@ class _Warnings(logging.Handler):
         self._arrived = arrived
         self._texts: deque[str] = deque(maxlen=WARNINGS_MAX)
         self.count = 0
+        self._taken: tuple[str, list[str]] = "", []
 
     def emit(self, record: logging.LogRecord) -> None:
         self._texts.append(record.getMessage())
         self.count += 1
         self._arrived()
 
-    def take(self) -> list[str]:
+    def take(self, key: str = "") -> list[str]:
+        """The new warnings. A fetch with the `key` of the previous one gets those of that one too."""
         texts, dropped = list(self._texts), self.count - len(self._texts)
         self._texts.clear()
         self.count = 0
-        return [f"{dropped} earlier warnings were dropped", *texts] if dropped else texts
+        if dropped:
+            texts.insert(0, f"{dropped} earlier warnings were dropped")
+        if key and key == self._taken[0]:
+            texts[:0] = self._taken[1]
+        self._taken = key, texts[-WARNINGS_MAX - 1 :]
+        return texts
 
 
 class HostedMember:

@@ -7,9 +7,10 @@ that this user could send itself: a listing for each granted prefix, and a read 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -27,7 +28,9 @@ from allsource.node.http.bodies import read_bytes, read_object
 from allsource.node.http.callers import caller_of
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.groups import shapes
+from allsource.node.http.groups.control import KeyedControl
 from allsource.node.http.groups.store import ServiceStore
+from allsource.node.http.idempotency import identity_of
 from allsource.node.http.operations import APPENDS, NEEDS_LEADER, WITH_BODY, Operation, Parameter, Returns
 from allsource.node.http.queries import (
     CONSISTENCY,
@@ -44,6 +47,7 @@ from allsource.node.http.queries import (
 from allsource.node.http.reads import STREAMS_MAX
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes
+from allsource.node.requests.internal import within
 from allsource.storage.model.answers import parse_token
 from allsource.storage.model.errors import (
     HistoryChanged,
@@ -220,6 +224,7 @@ class GroupRoutes(ServiceRoutes):
         ),
         body=shapes.AwaitedAppend,
         example={"partition": 8, "first_position": 1, "last_position": 2, "token": "8:4"},
+        is_remembered=False,
         note=_TO_READ,
     )
     async def wait(self, request: web.Request) -> web.Response:
@@ -296,8 +301,9 @@ class GroupRoutes(ServiceRoutes):
         stream = (await read_object(request, shapes.Replay, BODY_BYTES_MAX)).stream
         if stream is not UNSET:
             check_stream_id(stream)
+        wanted = "" if stream is UNSET else stream
         async with self._changing(request, self._store(request), name) as group:
-            count = await group.replay("" if stream is UNSET else stream)
+            count = await _once(group, partial(group.replay, wanted), wanted)
         return respond(request, shapes.ReplayRequested(group=name, events=count))
 
     @Operation(
@@ -372,9 +378,14 @@ class GroupRoutes(ServiceRoutes):
         body = await read_object(request, shapes.Skip, BODY_BYTES_MAX)
         partition, position, store = body.partition, body.position, self._store(request)
         self._check_partition(partition)
-        async with self._changing(request, store, name) as group:
-            skipped = max(0, position - (await store.read_mark(partition, mark_of_group(name))).position)
+
+        async def skip(group: GroupControl) -> int:
+            before = await store.read_mark(partition, mark_of_group(name))
             await group.skip(partition, position)
+            return max(0, position - before.position)
+
+        async with self._changing(request, store, name) as group:
+            skipped = await _once(group, partial(skip, group), f"{partition}:{position}")
         return respond(
             request, shapes.Skipped(group=name, partition=partition, position=position, skipped=skipped)
         )
@@ -405,7 +416,11 @@ class GroupRoutes(ServiceRoutes):
         write = AppendRequest((AppendPart(stream_of_group(name), ANY, ()),))
         self.admission.check(caller_of(request).user, write)
         try:
-            yield await _existing(store, name)
+            group = await _existing(store, name)
+            if (identity := identity_of(request)) is not None:
+                submit = within(self.service.submit, Query(request).timeout_ms(self.limits))
+                group = KeyedControl(name, store, identity, submit)
+            yield group
         except Rejected as error:
             if not store.has_written or isinstance(error, NotFound):  # a discard that a replay overtook
                 raise
@@ -413,6 +428,10 @@ class GroupRoutes(ServiceRoutes):
                 f"the change of group {name!r} was applied in part; repeat the request. The rest failed "
                 f"with {error.code}"
             ) from error
+
+
+async def _once(group: GroupControl, change: Callable[[], Awaitable[int]], what: str) -> int:
+    return await (group.once(change, what) if isinstance(group, KeyedControl) else change())
 
 
 def _control(store: ServiceStore, name: str, index: ParkedIndex | None = None) -> GroupControl:

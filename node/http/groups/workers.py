@@ -44,6 +44,7 @@ from allsource.node.http.groups.member import POLL_S, STOPPING_S, HostedMember
 from allsource.node.http.groups.memory import MemberFeed, MemberMemory
 from allsource.node.http.groups.routes import GROUP_NAME, check_empty
 from allsource.node.http.groups.store import MemberAdmission, MemberStore, ServiceStore
+from allsource.node.http.idempotency import KEY_HEADER
 from allsource.node.http.negotiation import preferred_type
 from allsource.node.http.operations import NEEDS_LEADER, WITH_BODY, Errors, Operation, Parameter, Returns
 from allsource.node.http.queries import TIMEOUTS, Query, group_in, milliseconds
@@ -76,7 +77,7 @@ REPLACED_HEADER = "X-Allsource-Replaced"
 """Marks a node's request to end a member whose worker has joined again."""
 
 _MEMBER = re.compile(schemas.MEMBER["pattern"])
-_PASSED_ON = ("Content-Type", "Accept", CLOCK_HEADER)
+_PASSED_ON = ("Content-Type", "Accept", CLOCK_HEADER, KEY_HEADER)
 _PASSED_BACK = ("Retry-After", CLOCK_HEADER)
 _PARAMETERS = (
     *GROUP_NAME,
@@ -106,6 +107,7 @@ def _about_batch(action: str, name: str, about: str, body: type) -> Operation:
         parameters=_PARAMETERS,
         body=body,
         example={"batch": 1},
+        is_remembered=False,
         note=_NOTE,
     )
 
@@ -177,6 +179,7 @@ class WorkerRoutes:
             ),
         ),
         delivers_events=True,
+        is_remembered=False,
         note=_NOTE,
     )
     async def fetch(self, request: web.Request) -> web.Response:
@@ -418,7 +421,7 @@ async def _fetch(request: web.Request, wait_s: float, seen_us: int, member: Host
         "batch": batch.number if batch else None,
         "attempt": batch.attempt if batch else 0,
         "claims": [{"partition": number, "generation": each} for number, each in generations.items()],
-        "warnings": member.warnings.take(),
+        "warnings": member.warnings.take(request.headers.get(KEY_HEADER, "")),
     }
     advance_clock(request, max([seen_us, *(event.timestamp_us for event in events)]))
     member.observe(max([0, *(event.timestamp_us for event in events)]))

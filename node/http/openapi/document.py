@@ -30,6 +30,7 @@ from allsource.node.http.cloudevents.attributes import SCHEMA as CLOUD_EVENT
 from allsource.node.http.errors import status_of_kind
 from allsource.node.http.groups.shapes import Skip
 from allsource.node.http.guards import CrossSite, HostRefused, NotSigned, WrongCluster
+from allsource.node.http.idempotency import KEY_HEADER
 from allsource.node.http.negotiation import NotAcceptable
 from allsource.node.http.operations import WITH_BODY, Errors, Operation, Parameter, Returns
 from allsource.node.http.schemas import COUNT, EXPECTED, OWN_NAME, Schema, does_something, either, in_base64
@@ -48,6 +49,12 @@ _CLOCK = Parameter(
     "The highest value of this header in the responses so far, or the `timestamp` of an event. An append"
     " gets a later timestamp.",
     {"type": "string", "anyOf": [{"pattern": "^[0-9]{1,18}$"}, {"format": "date-time"}]},
+)
+_KEY = Parameter(
+    KEY_HEADER,
+    "header",
+    "A unique value, such as a UUID. It makes a second copy of this request harmless.",
+    {"type": "string"},
 )
 _CLOCK_RETURNED = {
     CLOCK_HEADER: {
@@ -241,7 +248,11 @@ def _operation(operation: Operation, schemas: _Schemas, partitions: int) -> dict
     entry: dict[str, Any] = {"operationId": operation.name, "summary": operation.summary}
     if operation.description:
         entry["description"] = operation.description
-    if parameters := (*operation.parameters, *[_CLOCK] * operation.has_clock):
+    if parameters := (
+        *operation.parameters,
+        *[_CLOCK] * operation.has_clock,
+        *[_KEY] * operation.takes_key,
+    ):
         entry["parameters"] = [_parameter(declared, partitions) for declared in parameters]
     if operation.body is not None:
         content = _content(schemas.of(operation.body), operation.example)

@@ -1,0 +1,81 @@
+"""A node's memory of its newest responses to requests with an `Idempotency-Key` (see `idempotency`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from hashlib import blake2b
+from typing import NamedTuple
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from allsource.node.http.bodies import read_ahead
+from allsource.node.http.callers import caller_of
+from allsource.node.http.clock import add_clock_header
+from allsource.node.http.errors import PreconditionFailed, error_response
+from allsource.node.http.idempotency import KEY_HEADER, identity_of
+from allsource.node.http.responses import Answer
+from allsource.storage.model.errors import NotFound, WrongExpectedVersion
+
+REMEMBERED_BYTES_MAX = 8 << 20
+BODY_BYTES_MAX = 128 << 10
+"""No route that is remembered takes more."""
+_OVERHEAD_BYTES = 1 << 10
+_FINAL = (NotFound, WrongExpectedVersion, PreconditionFailed)
+"""The rejections whose late copy could succeed. After any other error, a copy is a new attempt."""
+
+
+class _Response(NamedTuple):
+    status: int
+    headers: dict[str, str]
+    body: bytes
+
+
+class Repeats:
+    """Runs a handler once for all copies of a request."""
+
+    def __init__(self) -> None:
+        self._responses: OrderedDict[bytes, _Response] = OrderedDict()
+        self._bytes = 0
+        self._running: dict[bytes, asyncio.Event] = {}
+
+    async def respond(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Like `once`, for a request whose body is unread."""
+        if KEY_HEADER not in request.headers or (request.content_length or 0) > BODY_BYTES_MAX:
+            return await handler(request)
+        return await self.once(request, handler, await read_ahead(request, BODY_BYTES_MAX))
+
+    async def once(self, request: web.Request, handler: Handler, content: bytes) -> web.StreamResponse:
+        """The response to an earlier copy with this content, which may still be in progress, or else the
+        handler's."""
+        if (identity := identity_of(request)) is None:
+            return await handler(request)
+        headers = ascii([request.headers.getall(name, ()) for name in ("Accept", "If-Match")]).encode()
+        key = blake2b(headers + content, key=identity.digest).digest()
+        while (running := self._running.get(key)) is not None:
+            await running.wait()
+        if (earlier := self._responses.get(key)) is not None:
+            caller_of(request).check_again()
+            return Answer(body=earlier.body, status=earlier.status, headers=earlier.headers)
+        self._running[key] = asyncio.Event()
+        try:
+            try:
+                response = await handler(request)
+            except _FINAL as error:
+                response = error_response(request, error)
+            add_clock_header(request, response)
+            self._remember(key, response)
+            return response
+        finally:
+            self._running.pop(key).set()
+
+    def _remember(self, key: bytes, response: web.StreamResponse) -> None:
+        assert isinstance(response, web.Response)
+        assert isinstance(response.body, bytes)
+        if response.status >= 500:  # from the node to which the request was forwarded
+            return
+        self._responses[key] = _Response(response.status, dict(response.headers), response.body)
+        self._bytes += _OVERHEAD_BYTES + len(response.body)
+        while self._bytes > REMEMBERED_BYTES_MAX:
+            self._bytes -= _OVERHEAD_BYTES + len(self._responses.popitem(last=False)[1].body)

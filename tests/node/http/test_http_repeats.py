@@ -1,0 +1,362 @@
+"""Every writing route behind a proxy that delivers each request twice."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from itertools import count
+from uuid import uuid4
+
+import aiohttp
+import pytest
+from aiohttp.test_utils import TestServer
+
+from allsource.client import NewEvent
+from allsource.config.admin_key import signed_headers
+from allsource.node.consumer_groups import coordinator
+from allsource.node.http import repeats
+from allsource.node.http.guards import preflight_response
+from allsource.storage.model import groups
+from allsource.storage.model.partition import partition_of
+from allsource.testing.node import MemoryNode
+from tests.support import cluster_routes, http_app
+from tests.support.doubling_proxy import doubling_proxy
+
+PARTITIONS = 2
+EVENT = {"type": "T", "data": 1}
+TIMER = {"name": "t", "delay_ms": 10**9, "event": EVENT}
+_names = count()
+
+
+class Scene:
+    """A stream and a group of one test, with requests to the node and through the proxy."""
+
+    def __init__(self, node, client, http, proxy):
+        self.node, self.client, self.http, self.proxy = node, client, http, proxy
+        self.name = f"s{next(_names)}-"
+        self.stream, self.group = f"/v1/streams/{self.name}", f"/v1/groups/{self.name}"
+        self.partition = partition_of(self.name, PARTITIONS)
+
+    async def ask(self, method, path, body=None):
+        async with self.http.request(method, self.node.http + path, json=body) as response:
+            assert response.ok, await response.text()
+            return await response.json()
+
+    async def twice(self, method, path, body=None):
+        """Both copies succeed with one response, which this returns."""
+        headers = {"Idempotency-Key": str(uuid4())}
+        async with self.http.request(method, self.proxy.url + path, json=body, headers=headers):
+            pass
+        first, second = (_said(*response) for response in self.proxy.responses)
+        assert first == second
+        self.first = first
+        return first
+
+    async def late(self):
+        """A third copy of the last request gets the same response, and writes nothing."""
+        before = await self.ends()
+        assert _said(*await self.proxy.deliver(self.proxy.requests[-1], self.node.http)) == self.first
+        assert await self.ends() == before
+
+    async def ends(self):
+        return [
+            (await self.client.read_partition(each, limit=1)).last_position for each in range(PARTITIONS)
+        ]
+
+    async def append(self, events=1, **more):
+        await self.ask("POST", f"{self.stream}/events", {"events": [EVENT] * events, **more})
+
+    async def data(self):
+        return [event["data"] for event in (await self.ask("GET", f"{self.stream}/events"))["events"]]
+
+    async def timers(self):
+        return (await self.ask("GET", f"{self.stream}/timers"))["timers"]
+
+    async def park(self, *positions):
+        """Create the group, with these events parked."""
+        await self.client.append(groups.stream_of_group(self.name), NewEvent.json(groups.CREATED))
+        for position in positions:
+            link = {"position": position, "version": position, "stream": self.name, "type": "T"}
+            await self.client.append(
+                groups.parked_stream(self.name, self.partition, PARTITIONS),
+                NewEvent.json(groups.PARKED, {**link, "attempts": 1, "error": "no"}),
+            )
+
+
+def _said(status, body):
+    """A successful response, without the statuses that tell a stored append from its copy."""
+    assert status < 300, body
+    return json.loads(body.replace(b'"status":201', b'"status":200'))
+
+
+Check = Callable[[Scene], Awaitable[None]]
+ON_ANY_NODE: dict[Check, tuple[str, ...]] = {}
+"""The checks that hold without a node's memory, with their operations."""
+ON_ONE_NODE: dict[Check, tuple[str, ...]] = {}
+
+
+def covers(table, *operations):
+    def register(check):
+        table[check] = (*table.get(check, ()), *operations)
+        return check
+
+    return register
+
+
+@covers(ON_ANY_NODE, "appendToStream", "append", "appendBatch")
+async def appends_without_ids(scene):
+    part = {"events": [EVENT, EVENT]}
+    await scene.twice("POST", f"{scene.stream}/events", {**part, "expected_version": "no_stream"})
+    await scene.twice("POST", "/v1/append", {"streams": [{"stream": scene.name, **part}] * 2})
+    await scene.twice("POST", "/v1/append/batch", {"appends": [{"stream": scene.name, "append": part}] * 2})
+    await scene.append()
+    await scene.late()
+    assert len(await scene.data()) == 11
+
+
+@covers(ON_ANY_NODE, "appendToStream")
+async def timers_without_events(scene):
+    await scene.twice("POST", f"{scene.stream}/events", {"timers": [TIMER]})
+    await scene.ask("POST", f"{scene.stream}/events", {"cancel_timers": ["t"]})
+    assert (await scene.proxy.deliver(scene.proxy.requests[-1], scene.node.http))[0] == 200
+    assert not await scene.timers()
+    await scene.twice("POST", f"{scene.stream}/events", {"cancel_timers": ["t"]})
+    await scene.append(timers=[TIMER])
+    assert (await scene.proxy.deliver(scene.proxy.requests[-1], scene.node.http))[0] == 200
+    assert len(await scene.timers()) == 1
+
+
+@covers(ON_ANY_NODE, "deleteStream", "truncateStream", "eraseEvents")
+async def removals(scene):
+    for method, path, body in [
+        ("DELETE", "?expected_version=exists", None),
+        ("POST", "/erase", {}),
+        ("POST", "/truncate", {"before": 5, "expected_version": 5}),
+    ]:
+        await scene.append()
+        await scene.twice(method, scene.stream + path, body)
+        await scene.append()
+        await scene.late()
+        assert (await scene.data())[-1] == 1
+
+
+@covers(ON_ANY_NODE, "pauseGroup", "resumeGroup")
+async def pauses(scene):
+    await scene.park()
+    for action, opposite in (("pause", "resume"), ("resume", "pause")):
+        await scene.twice("POST", f"{scene.group}/{action}")
+        await scene.ask("POST", f"{scene.group}/{opposite}")
+        await scene.late()
+
+
+@covers(ON_ANY_NODE, "skipEvents")
+async def skips(scene):
+    await scene.append(2)
+    await scene.park()
+    body = {"partition": scene.partition, "position": 2}
+    skipped = (await scene.twice("POST", f"{scene.group}/skip", body))["skipped"]
+    assert skipped == 2 or scene.proxy.at_once  # the copy that finds nothing left may finish first
+    await scene.client.group(scene.name).reset()
+    await scene.late()
+    assert (await scene.ask("GET", scene.group))["partitions"][scene.partition]["position"] == 0
+
+
+@covers(ON_ANY_NODE, "replayParkedEvents", "discardParkedEvent")
+async def dead_letters(scene):
+    await scene.park(1, 2, 3)
+    await scene.twice("POST", f"{scene.group}/discard", {"stream": scene.name, "version": 1})
+    await scene.park(1)
+    await scene.late()
+    assert (await scene.twice("POST", f"{scene.group}/replay", {}))["events"] == 3
+    await scene.park(4)
+    await scene.late()
+
+
+@covers(ON_ANY_NODE, "setRetention", "resumeRetention")
+async def retention(scene):
+    policies = {"policies": [{"prefix": "unused-", "max_count": 1}]}
+    for request in [("PUT", "/v1/retention", policies), ("POST", "/v1/retention/resume")]:
+        await scene.twice(*request)
+        await scene.ask("PUT", "/v1/retention", {"policies": []})
+        await scene.late()
+    await scene.twice("PUT", "/v1/retention", {"policies": []})  # it changes nothing
+    await scene.ask("PUT", "/v1/retention", policies)
+    await scene.late()
+
+
+@covers(ON_ONE_NODE, "eraseByLabel")
+async def erasure_by_label(scene):
+    await scene.append(2, labels=[scene.name])
+    assert (await scene.twice("POST", "/v1/erasures", {"labels": [scene.name]}))["events"] == 2
+    await scene.late()
+
+
+@covers(ON_ONE_NODE, "append")
+async def marks_alone(scene):
+    def at(position):
+        return {"partition": 0, "marks": [{"name": scene.name, "position": position}]}
+
+    await scene.twice("POST", "/v1/append", at(1))
+    await scene.ask("POST", "/v1/append", at(2))
+    await scene.late()
+
+
+@covers(ON_ONE_NODE, "joinGroup", "fetchBatch", "renewLease", "leaveGroup", "waitForGroup")
+@covers(ON_ONE_NODE, "acknowledgeBatch", "retryBatch", "parkBatch")
+async def workers(scene):
+    await scene.append(3)
+    options = {"prefixes": [scene.name], "batch": 1, "backoff_ms": 1, "poison": "park"}
+    joined = await scene.twice("POST", f"{scene.group}/members", options)
+    member = f"{scene.group}/members/{joined['member']}"
+    settled = []
+    for action, version in (("retry", 1), ("ack", 1), ("park", 2)):
+        while (fetched := await scene.ask("POST", f"{member}/fetch"))["batch"] is None:
+            pass
+        again = await scene.ask("POST", f"{member}/fetch")
+        assert (again["batch"], again["events"][0]["version"]) == (fetched["batch"], version)
+        await scene.twice("POST", f"{member}/heartbeat", {"batch": fetched["batch"]})
+        await scene.twice("POST", f"{member}/{action}", {"batch": fetched["batch"]})
+        settled.append(scene.proxy.requests[-1])
+    for request in settled:
+        assert (await scene.proxy.deliver(request, scene.node.http))[0] == 200
+    await scene.twice("DELETE", member)
+    first = {"first_position": 0, "last_position": 0, "partition": 0, "token": "0:1"}
+    await scene.twice("POST", f"{scene.group}/wait", first)
+
+
+ADMINISTRATION = {
+    "readCommitIndexes": ("POST", "/v1/cut", {"hold": True}),
+    "makeCheckpoint": ("POST", "/v1/checkpoints", {"name": "a"}),
+    "removeCheckpoint": ("DELETE", "/v1/checkpoints/a", {}),
+    "startScavenge": ("POST", "/v1/scavenge", {}),
+    "readBackupCut": ("POST", "/v1/backup/cut", {"hold": True}),
+    "reportBackup": ("POST", "/v1/backup/done", {"age_s": 1}),
+}
+_N4 = {"id": "n4", "host": "10.0.0.1", "port": 7004, "http_port": 8004}
+MEMBERSHIP = {
+    "join": ("join", {**_N4, "replica_id": "disk", "partitions": 32, "replication_factor": 3}),
+    "applyMembers": ("apply", {"map_version": 0, "members": [_N4], "replication_factor": 1}),
+    "removeMember": ("remove", {"map_version": 0, "node": "n3"}),
+    "replaceMember": ("replace", {"map_version": 0, "node": "n3"}),
+    "foundCluster": ("found", {"without": ["n3"]}),
+}
+
+
+def test_every_writing_route_has_a_check():
+    operations = [route.handler.operation for route in http_app.http_app().router.routes()]
+    checked = {name for names in (ON_ANY_NODE | ON_ONE_NODE).values() for name in names}
+    assert {each.name for each in operations if each.takes_key} == {*checked, *ADMINISTRATION, *MEMBERSHIP}
+
+
+@pytest.fixture(scope="module")
+def node():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(coordinator, "SETTLING_US", 100_000)
+        with MemoryNode(partitions=PARTITIONS) as node:
+            yield node
+
+
+@pytest.fixture
+async def scene(node):
+    async with (
+        node.client(timeout_s=60) as client,
+        aiohttp.ClientSession(headers={"X-Request-Timeout": "60s"}) as http,
+        doubling_proxy(node.http, node.http) as proxy,
+    ):
+        yield Scene(node, client, http, proxy)
+
+
+@pytest.fixture
+def without_memory(monkeypatch):
+    """Each copy is treated as at another node."""
+    monkeypatch.setattr(repeats.Repeats, "once", lambda self, request, handler, content: handler(request))
+
+
+@pytest.mark.parametrize("at_once", [False, True])
+@pytest.mark.parametrize("check", ON_ANY_NODE)
+async def test_the_store_recognizes_a_copy(scene, without_memory, check, at_once):
+    scene.proxy.at_once = at_once
+    await check(scene)
+
+
+@pytest.mark.parametrize("at_once", [False, True])
+@pytest.mark.parametrize("check", ON_ONE_NODE)
+async def test_a_node_recognizes_a_copy(scene, check, at_once):
+    scene.proxy.at_once = at_once
+    await check(scene)
+
+
+async def test_a_late_erasure_by_label_spares_newer_events_at_any_node(scene, without_memory):
+    await scene.append(labels=[scene.name])
+    url, headers = f"{scene.node.http}/v1/erasures", {"Idempotency-Key": "k"}
+    for erased in (1, 0):
+        async with scene.http.post(url, json={"labels": [scene.name]}, headers=headers) as response:
+            assert (await response.json())["events"] == erased
+        await scene.append(labels=[scene.name])
+    assert await scene.data() == [None, 1, 1]
+
+
+async def test_a_rejected_deletion_stays_rejected(scene):
+    async with scene.http.delete(scene.proxy.url + scene.stream, headers={"Idempotency-Key": "k"}):
+        await scene.append()
+    assert (await scene.proxy.deliver(scene.proxy.requests[-1], scene.node.http))[0] == 404
+    assert await scene.data() == [1]
+
+
+async def test_a_key_with_other_events_is_a_conflict(scene):
+    url, headers = f"{scene.node.http}{scene.stream}/events", {"Idempotency-Key": "k"}
+    for data, timeout, status in ((1, "50s", 201), (1, "60s", 200), (2, "60s", 409)):
+        body = {"events": [{"type": "T", "data": data}]}
+        async with scene.http.post(
+            url, json=body, headers=headers, params={"timeout": timeout}
+        ) as response:
+            assert response.status == status
+
+
+async def test_without_a_key_each_copy_is_a_request(scene):
+    async with scene.http.post(f"{scene.proxy.url}{scene.stream}/events", json={"events": [EVENT]}):
+        assert await scene.data() == [1, 1]
+
+
+async def _signed_twice(app, secret, method, path, body):
+    """The statuses of two concurrent copies."""
+    data = json.dumps(body).encode()
+    headers = {**signed_headers(secret, method, path, data), "Idempotency-Key": "k"}
+    async with (
+        TestServer(app) as server,
+        aiohttp.ClientSession() as http,
+        doubling_proxy(*[f"http://127.0.0.1:{server.port}"] * 2) as proxy,
+    ):
+        proxy.at_once = True
+        async with http.request(method, proxy.url + path, data=data, headers=headers):
+            first, second = proxy.responses
+    assert first == second
+    return first[0]
+
+
+@pytest.mark.parametrize("operation", ADMINISTRATION)
+async def test_a_node_administers_itself_once(operation, monkeypatch):
+    calls = []
+
+    async def act(*arguments, **options):
+        calls.append(arguments)
+        return {}
+
+    for name in ("commit_indexes", "make", "remove"):
+        monkeypatch.setattr(http_app.StubCheckpoints, name, act)
+    monkeypatch.setattr(http_app.StubBackups, "completed", act)
+    monkeypatch.setattr(http_app.StubScavenging, "start", act)
+    assert await _signed_twice(http_app.http_app(), "the nodes' key", *ADMINISTRATION[operation]) < 300
+    assert len(calls) == 1
+
+
+@pytest.mark.parametrize("operation", MEMBERSHIP)
+async def test_the_membership_changes_once(operation):
+    controller, (action, body) = cluster_routes.ToyController(), MEMBERSHIP[operation]
+    app = cluster_routes.http_app(lambda: controller)
+    status = await _signed_twice(app, cluster_routes.SECRET, "POST", f"/v1/cluster/{action}", body)
+    assert controller.map.version == (status == 200)
+
+
+def test_a_browser_may_send_the_key():
+    assert "idempotency-key" in preflight_response().headers["Access-Control-Allow-Headers"]
