@@ -34,6 +34,7 @@ from allsource.cli.options import (
 )
 from allsource.cli.output import echo, echo_json, note, say
 from allsource.cli.records import Record, Splitter, text_bytes_max
+from allsource.cli.schema_versions import VERSION_MAX, given_version, with_version
 from allsource.cli.show import event_json, event_line, partition_line, stream_line, tag_line
 from allsource.cli.targets import Target, target_options
 from allsource.client import Client
@@ -78,6 +79,12 @@ _USE_IMPORT = "use `allsource import` for many events"
 @click.argument("data", required=False)
 @click.option("--type", "type_", default=_TYPE, show_default=True, help="The event's type.")
 @click.option("--metadata", help="The event's metadata, as JSON.")
+@click.option(
+    "--schema-version",
+    type=click.IntRange(1, VERSION_MAX),
+    metavar="N",
+    help="The version of the data's schema, which is stored in the metadata.",
+)
 @click.option("--id", "id_", type=click.UUID, help="The event's id. Makes the append idempotent.")
 @click.option(
     "--expected-version",
@@ -90,7 +97,7 @@ _USE_IMPORT = "use `allsource import` for many events"
 @click.option(
     "--lines",
     is_flag=True,
-    help='Append one event per line: {"type": ..., "data": ..., "metadata"?, "id"?}.',
+    help='Append one event per line: {"type": ..., "data": ..., "metadata"?, "id"?, "schema_version"?}.',
 )
 @click.option("--label", "labels", multiple=True, help="Give the events this label; repeatable.")
 @click.option(
@@ -165,6 +172,7 @@ class _EventOptions(NamedTuple):
     data: str | None
     type_: str
     metadata: str | None
+    schema_version: int | None
     id_: UUID | None
     binary: bool
     lines: bool
@@ -173,7 +181,8 @@ class _EventOptions(NamedTuple):
 
     def check(self, *, changes_timers: bool) -> None:
         describes_one = self.binary or self.type_ != _TYPE or (self.metadata, self.id_) != (None, None)
-        if self.no_event and (describes_one or self.lines or self.labels or self.data is not None):
+        describes_any = describes_one or self.lines or self.labels or self.schema_version
+        if self.no_event and (describes_any or self.data is not None):
             raise click.UsageError(
                 "--no-event cannot be combined with DATA or with the options of an event"
             )
@@ -188,16 +197,17 @@ class _EventOptions(NamedTuple):
         if self.no_event:
             return []
         if self.lines:
-            return events_of_lines(given_data(data, target))
+            return events_of_lines(given_data(data, target), self.schema_version)
         if data is None and self.type_ != _TYPE and not self.binary and nothing_is_piped_in():
             deprecated("append_without_data")
             data = "null"
         raw = given_data(data, target)
         metadata = metadata_of(self.metadata)
         event_id = new_event_id() if self.id_ is None else self.id_.bytes
-        if self.binary:
-            return [NewEvent(self.type_, raw, metadata, BINARY, event_id)]
-        return [NewEvent(self.type_, data_of(raw), metadata, JSON, event_id)]
+        stored, encoding = (raw, BINARY) if self.binary else (data_of(raw), JSON)
+        return [
+            with_version(NewEvent(self.type_, stored, metadata, encoding, event_id), self.schema_version)
+        ]
 
 
 def _either_flag(expected_version: str, expected: str | None) -> str:
@@ -478,8 +488,9 @@ def metadata_of(option: str | None) -> bytes:
     return b"" if value == b"null" else value
 
 
-def events_of_lines(raw: bytes) -> list[NewEvent]:
-    """Parse one event per JSON object. Raises `InvalidRequest` with the line number."""
+def events_of_lines(raw: bytes, schema_version: int | None = None) -> list[NewEvent]:
+    """Parse one event per JSON object. `schema_version` is that of the events that have none. Raises
+    `InvalidRequest` with the line number."""
     text = in_utf8(raw)
     records = list(islice(Splitter(len(text)).feed(text, last=True), EVENTS_MAX + 1))
     if len(records) > EVENTS_MAX:
@@ -490,18 +501,20 @@ def events_of_lines(raw: bytes) -> list[NewEvent]:
     lines: dict[bytes, Record] = {}
     events = []
     for record in records:
-        events.append(event := _event(record))
+        events.append(event := _event(record, schema_version))
         if (first := lines.setdefault(event.id, record)) is not record:
             raise InvalidRequest(f"{record.place}: {first.place} has the same id; give each event its own")
     return events
 
 
-def _event(record: Record) -> NewEvent:
+def _event(record: Record, schema_version: int | None) -> NewEvent:
     fields = fields_of(record)
     try:
-        check_keys(fields, ("type", "data"), EVENT_KEYS, labels="pass --label, or use `allsource import`")
+        keys = (*EVENT_KEYS, "schema_version")
+        check_keys(fields, ("type", "data"), keys, labels="pass --label, or use `allsource import`")
         if string_in(fields, "encoding", "json") == "json+base64":  # it would skip the validation
             raise InvalidRequest("encoding must be json or base64; json+base64 is only for `import`")
-        return event_of(fields, id_in(fields) or new_event_id())
+        event = event_of(fields, id_in(fields) or new_event_id())
+        return with_version(event, given_version(fields), schema_version)
     except InvalidRequest as error:
         raise InvalidRequest(f"{record.place}: {error.message}") from None

@@ -18,9 +18,9 @@ from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.printable import printable
 
-_GAP = re.compile(rb"(?:[ \t\r\n]++|\xef\xbb\xbf)*+")
+GAP = re.compile(rb"(?:[ \t\r\n]++|\xef\xbb\xbf)*+")
 """White space, and the byte order marks that remain when files are concatenated."""
-_UNTIL_BRACKET = re.compile(rb'(?:[^"\[\]{}]++|"(?:[^"\\\n]++|\\.)*+")*+')
+UNTIL_BRACKET = re.compile(rb'(?:[^"\[\]{}]++|"(?:[^"\\\n]++|\\.)*+")*+')
 _BLANKS = re.compile(rb"[ \t]*+")
 _AFTER_OBJECT = b"\r\n{[\xef"
 _DEPTH_MAX = 100_000
@@ -58,6 +58,13 @@ class Record(NamedTuple):
     place: Place
 
 
+class RecordTooLarge(TooLarge):
+    """An object exceeds the size limit."""
+
+    beginning = b""
+    """What was read of it, if it is the first of the input."""
+
+
 class _After(Enum):
     """What was read last in an array."""
 
@@ -76,6 +83,7 @@ class Splitter:
         self._bytes_max = bytes_max
         self._array: _After | None = None
         self._item = 0
+        self._has_record = False
         self._gap = 0
         """The size of the white space since the last record."""
         self._empty_arrays = 0
@@ -96,7 +104,7 @@ class Splitter:
             place = Place(self.line, self._item + 1 if self._array else 0)
             end = self._end_of_record(text, at, place, last=last)
             if (end or len(text)) - at > self._bytes_max:
-                self._check_large(text.startswith(_DELETION, at), (end or len(text)) - at, place)
+                self._check_large(text, at, end or len(text), place)
             if not end and last:
                 raise InvalidRequest(f"{place}: the input is cut off, or this object lacks its end")
             if not end:
@@ -104,7 +112,7 @@ class Splitter:
             yield Record(text[at:end], place)
             self.line += text.count(b"\n", at, end)
             self._scanned = self._depth = self._gap = self._empty_arrays = 0
-            self._item = place.item
+            self._item, self._has_record = place.item, True
             self._array = self._array and _After.ITEM
             at = end
         self._rest = text[at:]
@@ -120,7 +128,7 @@ class Splitter:
         self.line, self._gap, self._empty_arrays = self.line + count, 0, 0
 
     def _skip_gap(self, text: bytes, at: int) -> int:
-        end = _end_of(_GAP, text, at)
+        end = end_of(GAP, text, at)
         self.line += text.count(b"\n", at, end)
         self._gap += end - at
         if self._gap > self._bytes_max:
@@ -166,7 +174,7 @@ class Splitter:
     def _scan(self, text: bytes, start: int, *, last: bool) -> int:
         """Like `_end_of_record`, by counting the brackets outside strings."""
         at, depth = start + max(self._scanned, 1), max(self._depth, 1)
-        while (stop := _end_of(_UNTIL_BRACKET, text, at)) < len(text):
+        while (stop := end_of(UNTIL_BRACKET, text, at)) < len(text):
             if text[stop] in b"[{":
                 before = text[at - 1 : stop].rstrip()
                 if before[-1] not in b"[,:" or depth > _DEPTH_MAX:
@@ -181,7 +189,7 @@ class Splitter:
                 depth -= 1
             elif self._array:
                 return stop + 1
-            elif (following := _end_of(_BLANKS, text, stop + 1)) < len(text):
+            elif (following := end_of(_BLANKS, text, stop + 1)) < len(text):
                 return stop + 1 if text[following] in _AFTER_OBJECT else _end_of_line(text, stop)
             elif last:
                 return stop + 1
@@ -191,23 +199,25 @@ class Splitter:
         self._scanned, self._depth = at - start, depth
         return 0
 
-    def _check_large(self, is_deletion: bool, size: int, place: Place) -> None:
+    def _check_large(self, text: bytes, start: int, end: int, place: Place) -> None:
         """Raise `TooLarge` for a record above `bytes_max`, unless it is a deletion within its own limit."""
-        if not is_deletion:
-            raise self._too_large(f"{place} is too large: it has")
-        if size > DELETION_BYTES_MAX:
+        if not text.startswith(_DELETION, start):
+            error = self._too_large(f"{place} is too large: it has")
+            error.beginning = b"" if self._has_record else text[start:end]
+            raise error
+        if end - start > DELETION_BYTES_MAX:
             message = f"{place} is too large: a deletion can have at most {DELETION_BYTES_MAX:,} bytes"
             raise TooLarge(message, limit=DELETION_BYTES_MAX)
 
-    def _too_large(self, what: str) -> TooLarge:
-        return TooLarge(
+    def _too_large(self, what: str) -> RecordTooLarge:
+        return RecordTooLarge(
             f"{what} more than {self._bytes_max:,} bytes, which no append can hold"
             " (limits.append_bytes_max)",
             limit=self._bytes_max,
         )
 
 
-def _end_of(pattern: re.Pattern[bytes], text: bytes, at: int) -> int:
+def end_of(pattern: re.Pattern[bytes], text: bytes, at: int) -> int:
     match = pattern.match(text, at)
     assert match is not None
     return match.end()

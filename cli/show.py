@@ -1,4 +1,4 @@
-"""Formats an event as a line of text, or as the JSON object of the HTTP API.
+"""Formats an event as a line of text, or as the JSON object of the HTTP API with its schema version.
 
 Both formats keep JSON data as written, digit for digit, because parsing could change it. The text format
 escapes unprintable characters, and has a last column for the labels of an event that has any. The JSON
@@ -12,6 +12,7 @@ import json
 from collections.abc import Mapping
 from uuid import UUID
 
+from allsource.cli.schema_versions import version_in
 from allsource.storage.model.events import BINARY, Event, NewEvent
 from allsource.storage.model.json_text import in_ascii, is_json, one_line
 from allsource.storage.model.partition import tag_of
@@ -69,6 +70,7 @@ def event_json(event: Event) -> str:
         "type": event.type,
         "timestamp": rfc3339(event.timestamp_us),
         **({"labels": event.labels} if event.labels else {}),
+        **({"schema_version": version} if (version := version_in(event.metadata)) else {}),
         **({"erased": True} if event.erased else {}),
     }
     return _json_object(fields, event)

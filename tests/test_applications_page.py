@@ -43,6 +43,10 @@ def test_the_shop_prints_the_documented_output(project: Path) -> None:
     assert run(project, "shop.py", "memory://") == shown
 
 
+def test_the_strict_registry_is_valid(project: Path) -> None:
+    run(project, "strict.py")
+
+
 def test_the_tests_of_the_page_pass(project: Path) -> None:
     assert "3 passed" in run(project, "-m", "pytest", "-q", "-p", "pytest_asyncio.plugin")
 

@@ -6,12 +6,14 @@
 - `sections` reads and writes export files, plain or zstd.
 - `parquet` writes an export as Parquet files.
 - `source` reads a file or a pipe as text, with bounded read-ahead. `csv_rows` converts CSV to JSON (pure).
+- `reading` combines them as the options say.
 - `sorting` orders the input by time, and `checking` checks it before the first write.
 - `repeats` recognizes the rows that an earlier import has stored under other ids (pure).
 - `reused_ids` finds the ids that an export has twice.
 - `causes` stores an export in the order of causes and effects.
 - `events` turns imported objects into events with ids, and `completeness` detects missing lines (pure).
-- `foreign` finds the stream, type and time in other programs' objects (pure).
+- `foreign` finds the stream, type and time in other programs' objects, and `suggestions` the options for
+  them (pure). `wrapped` finds an array of events under a key (pure).
 - `storing` appends imported events in order, once, at their original versions.
 - `deletions` applies the input's deletions, and `deleted` finds the events that the cluster has deleted.
 - `timers` carries pending timers through an export and an import.

@@ -6,6 +6,9 @@ columns of an event have their usual types (`_event_value`).
 
 The header is the first row that has the wanted columns, which also determines the delimiter. Spreadsheets
 put titles above it, and write empty rows and columns.
+
+pandas and R write a table's index as first columns without a name. Row numbers are left out, because they
+change when the table is filtered, and the derived ids would change with them. Any other index is data.
 """
 
 from __future__ import annotations
@@ -15,7 +18,8 @@ import csv
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
-from itertools import chain
+from itertools import chain, takewhile
+from operator import not_
 from typing import NamedTuple
 
 import msgspec
@@ -30,6 +34,9 @@ _LINE_BREAK = re.compile(rb"[\r\n]")
 _BLANK = re.compile(rb"(?:\s|\xef\xbb\xbf)*+")
 _JSON_START = re.compile(rb'(?:\s|\xef\xbb\xbf)*+(?:\{|\[\s*+(?:[\[\]{"]|$))')
 _JSON_CELL = re.compile(r'\s*(?:\{\s*["}]|\[)')
+_ROW_NUMBER = re.compile(r"0|[1-9][0-9]*")
+_FIRST_NUMBER_DIGITS = 7
+"""Fewer than a date or a Unix time has."""
 _OPTIONAL = frozenset(("id", "metadata", "encoding", "metadata_encoding", "version"))
 
 _encode = msgspec.json.Encoder().encode
@@ -41,6 +48,44 @@ class _Header(NamedTuple):
     names: list[str]
     is_padded: bool
     """Whether a space follows each delimiter."""
+
+    @property
+    def index_names(self) -> list[str]:
+        """The names that pandas gives the first columns if they have none."""
+        return [f"Unnamed: {number}" for number, _ in enumerate(takewhile(not_, self.names))]
+
+
+class _Index:
+    """Reads the first columns without a name. A column's first value decides whether it has row numbers."""
+
+    def __init__(self, header: _Header, wanted: Collection[str], warn: Callable[[str], object]) -> None:
+        self.names = header.index_names
+        self._other_names, self._warn = header.names, warn
+        self._has_numbers = dict.fromkeys(wanted, False)
+
+    def values(self, cells: list[str]) -> dict[str, object]:
+        """What a row stores of these columns."""
+        pairs = zip(self.names, cells, strict=False)
+        return {name: cell for name, cell in pairs if cell and not self._is_number(name, cell)}
+
+    def _is_number(self, name: str, cell: str) -> bool:
+        is_number, column = bool(_ROW_NUMBER.fullmatch(cell)), self.names.index(name) + 1
+        if name not in self._has_numbers:
+            self._has_numbers[name] = is_number and len(cell) <= _FIRST_NUMBER_DIGITS
+            if self._has_numbers[name]:
+                self._warn(f"column {column} has no name and holds row numbers, which are not imported")
+        if not self._has_numbers[name] and name not in self._other_names:
+            return False
+        if not (is_number and self._has_numbers[name]):
+            raise _nameless(column, cell)
+        return True
+
+
+def _nameless(column: int, cell: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"column {column} has the value {cell[:40]!r}, but no name in the header. Name it, or quote the"
+        " cell that contains the delimiter"
+    )
 
 
 def as_json(
@@ -59,7 +104,9 @@ def as_json(
     above = start.splitlines()[: header.line - 1]
     if any(re.search(rb"\w", line) and not re.match(rb"\W*sep=", line) for line in above):
         warn(f"the header is line {header.line}; the text above it is not imported")
-    yield from _objects(_Lines(chain([start], blocks), bytes_max), header, wanted)
+    yield from _objects(
+        _Lines(chain([start], blocks), bytes_max), header, wanted, _Index(header, wanted, warn)
+    )
 
 
 def _past_blanks(blocks: Iterator[bytes]) -> bytearray:
@@ -102,7 +149,9 @@ def _headers(lines: Iterable[bytes]) -> Iterator[_Header]:
 
 
 def _header_with(wanted: Collection[str], lines: Iterable[bytes]) -> _Header | None:
-    return next((header for header in _headers(lines) if {*wanted} <= {*header.names}), None)
+    return next(
+        (header for header in _headers(lines) if {*wanted} <= {*header.names, *header.index_names}), None
+    )
 
 
 def _likely_header(start: bytes) -> _Header | None:
@@ -164,7 +213,7 @@ class _Lines:
             )
 
 
-def _objects(lines: _Lines, header: _Header, wanted: Collection[str]) -> Iterator[bytes]:
+def _objects(lines: _Lines, header: _Header, wanted: Collection[str], index: _Index) -> Iterator[bytes]:
     source = iter(lines)
     for _ in range(header.line):
         next(source)
@@ -177,7 +226,7 @@ def _objects(lines: _Lines, header: _Header, wanted: Collection[str]) -> Iterato
     text, written = bytearray(b"\n"), header.line
     try:
         for cells in rows:
-            text += _object_of(cells, header.names, wanted) + b"\n" * (lines.number - written)
+            text += _object_of(cells, header.names, wanted, index) + b"\n" * (lines.number - written)
             written, lines.row_bytes = lines.number, 0
             if lines.would_wait or len(text) >= _HEADER_BYTES_MAX:
                 yield bytes(text)
@@ -191,20 +240,19 @@ def _objects(lines: _Lines, header: _Header, wanted: Collection[str]) -> Iterato
     yield bytes(text)
 
 
-def _object_of(cells: list[str], names: list[str], wanted: Collection[str]) -> bytes:
+def _object_of(cells: list[str], names: list[str], wanted: Collection[str], index: _Index) -> bytes:
     """The row as a JSON object; nothing for an empty row, or the header of a concatenated file."""
     stripped = [cell.strip() for cell in cells]
     if not any(stripped) or stripped == names:
         return b""
-    row: dict[str, object] = {}
-    for index, cell in enumerate(cells):
-        if index < len(names) and (name := names[index]):
-            row[name] = stripped[index] if name in wanted else cell
-        elif stripped[index]:
-            raise InvalidRequest(
-                f"column {index + 1} has the value {cell[:40]!r}, but no name in the header. Name it, or"
-                " quote the cell that contains the delimiter"
-            )
+    row = index.values(stripped)
+    if not row and not any(stripped[len(index.names) :]):
+        return b""
+    for at, cell in enumerate(cells[len(index.names) :], len(index.names)):
+        if at < len(names) and (name := names[at]):
+            row[name] = stripped[at] if name in wanted else cell
+        elif stripped[at]:
+            raise _nameless(at + 1, cell)
     if missing := [name for name in names[len(cells) :] if name]:
         raise InvalidRequest(f"the row ends before the column {missing[0]!r}; the input may be cut off")
     if "data" in row:

@@ -20,7 +20,6 @@ from typing import NamedTuple
 import msgspec
 
 from allsource.cli.event_fields import (
-    EVENT_KEYS,
     Fields,
     check_keys,
     event_of,
@@ -29,9 +28,11 @@ from allsource.cli.event_fields import (
     string_in,
 )
 from allsource.cli.records import Place, Record
+from allsource.cli.schema_versions import given_version, with_version
 from allsource.cli.transfer.deletions import Removal
-from allsource.cli.transfer.foreign import FieldNames, suggest_options, time_in
+from allsource.cli.transfer.foreign import KEYS, FieldMissing, FieldNames, time_in
 from allsource.cli.transfer.lines import Stored, deletion_in_line, event_lines_in
+from allsource.cli.transfer.suggestions import suggest_options
 from allsource.node.http.cloudevents.incoming import Mode, cloud_events
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import NewEvent
@@ -45,8 +46,6 @@ NO_ID = bytes(16)
 """What precedes the first derived id of a stream."""
 
 _REQUIRED = ("stream", "type", "data")
-_ORIGIN = ("version", "partition", "position", "tag", "tag_number", "timestamp")
-_KEYS = dict.fromkeys(("stream", *EVENT_KEYS, "labels", *_ORIGIN, "erased"))
 _NOT_STORED = {
     "timestamp": "events get the time of the import without --keep-times",
     "partition": "the stream's name determines the partition",
@@ -57,6 +56,10 @@ _NOT_STORED = {
 _LABELS_AS_DATA = (
     "the whole object is stored as the event's data, so 'labels' gives it no labels. To label it, name its"
     " fields stream, type and timestamp, and pass --keep-times in place of --stream, --type and --time"
+)
+_VERSION_AS_DATA = (
+    "the field 'schema_version' is stored as data, so the event has no schema version. To give new events"
+    " that version, pass --schema-version schema_version"
 )
 _NOT_AGAIN = (
     "Do that only for other events or another cluster: this one could store the edited events twice"
@@ -101,7 +104,8 @@ def derived_id(previous: bytes, text: bytes) -> bytes:
 class EventReader:
     """Reads the events of one input, in order. `repeated` counts the events that it listed again.
     `warn` is called once for each way in which the input may not mean what is stored. With
-    `dates_exports`, an export's events have their original times, if readable, without `keep_times`."""
+    `dates_exports`, an export's events have their original times, if readable, without `keep_times`.
+    `under` is the key of the input's array, and `schema_version` that of the events that have none."""
 
     def __init__(
         self,
@@ -111,16 +115,21 @@ class EventReader:
         keep_times: bool = False,
         new_times: bool = False,
         dates_exports: bool = False,
+        under: str | None = None,
+        schema_version: int | None = None,
     ) -> None:
         self.repeated = 0
         self.derivation: Derivation | None = None
         """That of the event that was read last; None if it has its own id."""
         self._warn = warn
         self._names = names
+        self._under = under
+        self._schema_version = schema_version
         self._keep_times = keep_times
         self._dates_exports = dates_exports
         self._has_reported_labels = False
-        self._has_read = False
+        self._may_lack_version = schema_version is None
+        self._has_read = self._has_dated = False
         self._unreported = dict(_NOT_STORED)
         if keep_times or new_times:
             del self._unreported["timestamp"]
@@ -134,25 +143,28 @@ class EventReader:
         """The event; None if it repeats an earlier one with its id. Raises `InvalidRequest`."""
         self.derivation = None
         if self._names is not None and not in_export:
-            given, fields = fields, self._names.renamed(record, fields)
+            given, fields = fields, self._renamed(self._names, record, fields)
             is_unlabelled = "labels" in given and "data" in given and "labels" not in fields
             if is_unlabelled and not self._has_reported_labels:
                 self._has_reported_labels = True
                 self._warn(f"{record.place}: {_LABELS_AS_DATA}. {_NOT_AGAIN}")
+            self._check_version_as_data(given, fields, record.place)
         elif "specversion" in fields:
             parsed = _cloud_event(record)._replace(timestamp_us=self._time_in(fields, "time"))
+            parsed = parsed._replace(event=with_version(parsed.event, None, self._schema_version))
             # A redelivery may have other attributes, such as `traceparent`.
             return self._once(
                 parsed, hash((parsed.event.type, parsed.event.data, frozenset(parsed.labels)))
             )
         try:
-            check_keys(fields, _REQUIRED, _KEYS)
+            check_keys(fields, _REQUIRED, KEYS)
         except InvalidRequest as error:
             if in_export or self._names is not None or self._has_read:  # options apply to all objects
                 raise
             # Without a stream or a type, the other keys are not the problem.
             missing = [f"{key!r} is missing" for key in ("stream", "type") if key not in fields]
-            raise InvalidRequest(f"{[*missing, error.message][0]}. {suggest_options(fields, {})}") from None
+            options = suggest_options(fields, {}, record.text, self._under)
+            raise InvalidRequest(f"{[*missing, error.message][0]}. {options}") from None
         self._has_read = True
         stream = string_in(fields, "stream")
         check_stream_id(stream)
@@ -160,6 +172,9 @@ class EventReader:
         event = event_of(
             _with_erasure(fields), id_ or self._derived_id(stream, fields), was_stored=in_export
         )
+        # The schema version is no part of a derived id, so a repeat that adds it stores nothing twice.
+        if fields.get("erased") != b"true":
+            event = with_version(event, given_version(fields), self._schema_version)
         parsed = Stored(stream, _version(fields), event, record.place, self._time_in(fields, "timestamp"))
         if in_export and self._dates_exports:
             with suppress(InvalidRequest):
@@ -180,8 +195,21 @@ class EventReader:
     def time_of(self, record: Record, fields: Fields, *, in_export: bool) -> int:
         """The time that `read` will find. Raises `InvalidRequest`."""
         if self._names is not None and not in_export:
-            return time_in(self._names.renamed(record, fields), "timestamp")
+            return time_in(self._renamed(self._names, record, fields), "timestamp")
+        if not (in_export or self._has_dated or {"specversion", "timestamp", "stream"} & fields.keys()):
+            options = suggest_options(fields, {}, record.text, self._under)
+            raise InvalidRequest(f"'stream' is missing. {options}")
+        self._has_dated = True
         return time_in(fields, "time" if "specversion" in fields else "timestamp")
+
+    def _renamed(self, names: FieldNames, record: Record, fields: Fields) -> Fields:
+        try:
+            return names.renamed(record, fields)
+        except FieldMissing as error:
+            is_document = not error.present.keys() & {"type", "timestamp"}
+            given = names.given if is_document else error.present
+            options = suggest_options(fields, given, record.text if is_document else b"", self._under)
+            raise InvalidRequest(f"{error.message}. {options}") from None
 
     def read_exported(self, text: bytes, first_line: int) -> list[Stored] | None:
         """What `read` returns for each of these lines of an export, parsed and validated by columns. None
@@ -230,6 +258,11 @@ class EventReader:
 
     def _time_in(self, fields: Fields, key: str) -> int:
         return time_in(fields, key) if self._keep_times else 0
+
+    def _check_version_as_data(self, given: Fields, named: Fields, place: Place) -> None:
+        if self._may_lack_version and "schema_version" in given and "schema_version" not in named:
+            self._may_lack_version = False
+            self._warn(f"{place}: {_VERSION_AS_DATA}")
 
     def _check_dropped_keys(self, fields: Fields, place: Place) -> None:
         for key in [key for key in self._unreported if key in fields]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -15,8 +14,11 @@ from allsource.cli.event_fields import EVENT_KEYS, Fields, id_in, shown_json, st
 from allsource.cli.records import Record
 from allsource.node.http import rawjson
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.printable import printable
 from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time
+
+_ORIGIN = ("version", "partition", "position", "tag", "tag_number", "timestamp")
+KEYS = dict.fromkeys(("stream", *EVENT_KEYS, "labels", "schema_version", *_ORIGIN, "erased"))
+"""The keys that `import` knows."""
 
 _UNITS = ((10**8, 10**6), (10**11, 10**3), (10**14, 1), (10**17, Decimal("0.001")))
 """For seconds, milliseconds, microseconds and nanoseconds: the lowest number that is taken as a Unix time
@@ -31,28 +33,40 @@ _DIGIT_FORMATS = {
 """By their length, the dates without separators that resemble a Unix time."""
 _ZONE_NAME = re.compile(r"\b(?:[A-Z]{2,4}T|MSK|MES?Z)\b")
 _USE_OFFSET = "replace the name with the offset, such as +0200, and read that with %z in --time-format"
-_USUAL_NAMES = {
-    "stream": ("stream(id|name)?", "(aggregate|entity|originator)id", "subject|key", "(?!event).+id"),
-    "type": ("(event)?type", "event(name)?", "kind|action|topic|name|status", ".+type"),
-    "timestamp": ("timestamp|time|ts|at", "(created|occurred|recorded)(at|on)?", ".*(date|time|timestamp)"),
-}
-"""Patterns for the fields that may have each value, the likeliest first. They are only suggested."""
+CLOCK = re.compile(r"\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?(?:[AP]M|Z|UTC|[-+][\d:]+))?", re.IGNORECASE)
+"""A time of day."""
+
+
+class FieldMissing(InvalidRequest):
+    """The first object lacks a field that the options name. `present` are the paths that it has."""
+
+    def __init__(self, path: str, present: Mapping[str, str]) -> None:
+        super().__init__(f"the field {path!r} is missing")
+        self.present = present
 
 
 class FieldNames:
-    """Maps objects to the keys that `import` knows. `paths` holds, for some of the keys `stream`, `type`
-    and `timestamp`, the field that has the value; dots lead into nested objects. `time_format` is the
-    `strptime` format of the time.
+    """Maps objects to the keys that `import` knows. `paths` holds, for some of the keys `stream`, `type`,
+    `timestamp`, `date` and `schema_version`, the field that has the value; dots lead into nested objects.
+    `time_format` is the `strptime` format of the time, and `stream` is the stream of all events.
 
     The first object decides for all. If its other keys are those of an event, they keep their meaning.
     Otherwise the whole object is the event's data, so nothing is dropped.
     """
 
-    def __init__(self, paths: Mapping[str, str], time_format: str | None = None) -> None:
-        self.paths = {"stream": "stream", "type": "type", **paths}
+    def __init__(
+        self, paths: Mapping[str, str], time_format: str | None = None, stream: str | None = None
+    ) -> None:
+        self.paths = {**({} if stream else {"stream": "stream"}), "type": "type", **paths}
+        self._constants = {"stream": json.dumps(stream, ensure_ascii=False).encode()} if stream else {}
         self._given = paths
         self._time_format = time_format
         self._wraps: bool | None = None
+
+    @property
+    def given(self) -> dict[str, str]:
+        """The paths that the user has named; empty for a key whose value is given."""
+        return {**self._given, **dict.fromkeys(self._constants, "")}
 
     @property
     def wraps(self) -> bool:
@@ -61,16 +75,14 @@ class FieldNames:
 
     def renamed(self, record: Record, fields: Fields) -> Fields:
         """The object's fields under the usual keys. Raises `InvalidRequest`."""
-        named = {key: _value_at(fields, path) for key, path in self.paths.items()}
+        named = {key: value_at(fields, path) for key, path in self.paths.items()} | self._constants
         if missing := [self.paths[key] for key, value in named.items() if not value]:
             if self._wraps is not None:  # other options would change the ids of the earlier objects
                 raise InvalidRequest(f"the field {missing[0]!r} is missing: add it, or remove this event")
-            present_paths = {key: path for key, path in self._given.items() if named[key]}
-            raise InvalidRequest(
-                f"the field {missing[0]!r} is missing. {suggest_options(fields, present_paths)}"
-            )
-        if self._time_format is not None:
-            named["timestamp"] = _in_iso_format(named, self._time_format)
+            raise FieldMissing(missing[0], {key: path for key, path in self.given.items() if named[key]})
+        if "timestamp" in named:
+            named["timestamp"] = time_at(named, self._time_format)
+            named.pop("date", None)
         if named["stream"].isdigit():  # a numeric id
             named["stream"] = json.dumps(named["stream"].decode()).encode()
         others = {key: value for key, value in fields.items() if key not in self.paths.values()}
@@ -79,19 +91,39 @@ class FieldNames:
         return {"data": record.text, **named} if self._wraps else {**others, **named}
 
 
-def _value_at(fields: Fields, path: str) -> bytes:
+def value_at(fields: Fields, path: str) -> bytes:
     """The value of a field; empty if it is missing."""
     key, _, rest = path.partition(".")
     if path in fields:
         return fields[path]
     if rest and fields.get(key, b"")[:1] == b"{":
-        return _value_at(rawjson.members(fields[key]), rest)
+        return value_at(rawjson.members(fields[key]), rest)
     return b""
 
 
-def _in_iso_format(fields: Fields, time_format: str) -> bytes:
-    raw = fields["timestamp"]
-    text = string_in(fields, "timestamp") if raw[:1] == b'"' else raw.decode()
+def text_of_value(raw: bytes) -> str:
+    """A JSON string without its quotes, or another value as written."""
+    return string_in({"": raw}, "") if raw[:1] == b'"' else raw.decode()
+
+
+def joined_time(date: bytes, clock: bytes) -> bytes:
+    """A date and a time of day as one JSON string."""
+    return json.dumps(f"{text_of_value(date).strip()} {text_of_value(clock).strip()}").encode()
+
+
+def time_at(named: Fields, time_format: str | None) -> bytes:
+    """The value of `timestamp`, after that of `date` if there is one, as `time_in` reads it."""
+    raw = named["timestamp"]
+    if "date" in named:
+        for key, option in (("date", "--date"), ("timestamp", "--time")):
+            if named[key] == b"null" or not text_of_value(named[key]).strip():
+                raise InvalidRequest(f"the field of {option} is empty: fill it in, or remove this event")
+        raw = joined_time(named["date"], raw)
+    return raw if time_format is None else _in_iso_format(raw, time_format)
+
+
+def _in_iso_format(raw: bytes, time_format: str) -> bytes:
+    text = text_of_value(raw)
     try:
         moment = datetime.strptime(text, time_format)
     except (ValueError, re.error) as error:
@@ -122,38 +154,18 @@ def _date_format_of(text: str) -> str | None:
     return None
 
 
-def suggest_options(fields: Fields, given: Mapping[str, str]) -> str:
-    """Say which options would read this object. `given` are the paths that are known to be right."""
-    paths = list(_scalar_paths(fields, depth=3))
-    chosen = dict(given)
-    for key, patterns in _USUAL_NAMES.items():
-        matches = (
-            path
-            for pattern in patterns
-            for path in paths
-            if path not in chosen.values() and re.fullmatch(pattern, re.sub("[^a-z]", "", path.lower()))
-        )
-        chosen.setdefault(key, next(matches, ""))
-    stream, type_, when = (shlex.quote(chosen[key] or "FIELD") for key in _USUAL_NAMES)
-    keeps_times = f" (and --time {when} to keep the times)" if chosen["timestamp"] else ""
-    return printable(
-        f"To read another program's data, pass --stream {stream} --type {type_}{keeps_times}. The fields"
-        f" are {', '.join(path[:40] for path in paths[:20]) or 'missing'}"
-    )
-
-
 def scalar_values(fields: Fields) -> list[bytes]:
     """The strings and numbers that an option can name."""
-    return [_value_at(fields, path) for path in _scalar_paths(fields, depth=3)]
+    return [value_at(fields, path) for path in scalar_paths(fields)]
 
 
-def _scalar_paths(fields: Fields, depth: int) -> Iterator[str]:
+def scalar_paths(fields: Fields, depth: int = 3) -> Iterator[str]:
     """The paths of the strings and numbers, the outer ones first."""
     yield from (key for key, raw in fields.items() if raw[:1] == b'"' or raw[:1].isdigit())
     for key, raw in fields.items():
         if raw[:1] == b"{" and depth > 1:
             with suppress(InvalidRequest):  # such as a duplicate key, which is valid in an event's data
-                yield from (f"{key}.{path}" for path in _scalar_paths(rawjson.members(raw), depth - 1))
+                yield from (f"{key}.{path}" for path in scalar_paths(rawjson.members(raw), depth - 1))
 
 
 def _is_event(fields: Fields) -> bool:
@@ -171,7 +183,9 @@ def time_in(fields: Fields, key: str) -> int:
             f"{key!r} is missing, so the event has no time to keep; --time names its field"
         )
     raw = fields[key]
-    text = string_in(fields, key) if raw[:1] == b'"' else raw.decode()
+    text = text_of_value(raw)
+    if CLOCK.fullmatch(text.strip()):
+        raise InvalidRequest(f"the time {shown_json(raw)} has no date: --date names the field that has it")
     if time_format := _date_format_of(text.strip()):
         raise InvalidRequest(
             f"the time {shown_json(raw)} can be a date or a Unix time. For a date, pass --time with a"

@@ -40,7 +40,7 @@ import click
 from allsource.cli.event_fields import Fields, fields_of
 from allsource.cli.loop import run_loop
 from allsource.cli.output import note, say
-from allsource.cli.records import Record, Splitter, text_bytes_max
+from allsource.cli.records import Record, RecordTooLarge, Splitter, text_bytes_max
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.causes import CausalOrder
 from allsource.cli.transfer.checking import (
@@ -52,11 +52,8 @@ from allsource.cli.transfer.checking import (
     newest_times,
 )
 from allsource.cli.transfer.completeness import Completeness, LinesMissing
-from allsource.cli.transfer.csv_rows import as_json
 from allsource.cli.transfer.deletions import InputStreams, Removal
 from allsource.cli.transfer.destination import Destination
-from allsource.cli.transfer.events import EventReader
-from allsource.cli.transfer.foreign import FieldNames
 from allsource.cli.transfer.lines import (
     EVENT_LINES,
     Header,
@@ -69,8 +66,9 @@ from allsource.cli.transfer.lines import (
 )
 from allsource.cli.transfer.piped import HeldPipe
 from allsource.cli.transfer.progress import ProgressLine
+from allsource.cli.transfer.reading import FieldOptions, Reading
 from allsource.cli.transfer.sorting import SortedInput
-from allsource.cli.transfer.source import ReadAhead, text_of
+from allsource.cli.transfer.source import ReadAhead
 from allsource.cli.transfer.storing import Index, Storing
 from allsource.cli.transfer.timers import InputTimers
 from allsource.client import Client, InvalidRequest, Mark, MarkRefused
@@ -118,12 +116,20 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
 )
 @click.option("--skip-timers", is_flag=True, help="Do not set the file's pending timers.")
 @click.option("--keep-times", is_flag=True, help="Keep the events' original times. Needs the role admin.")
+@click.option("--events", "under", metavar="KEY", help="The key that has the array of events.")
 @click.option("--stream", metavar="FIELD", help="The field or column that names the stream.")
+@click.option("--stream-name", metavar="NAME", help="The stream of all events, if no field names it.")
 @click.option("--type", "type_", metavar="FIELD", help="The field or column that has the event type.")
 @click.option(
     "--time", metavar="FIELD", help="The field or column that has the time. Implies --keep-times."
 )
+@click.option("--date", metavar="FIELD", help="The field or column that has the date, if --time lacks it.")
 @click.option("--time-format", metavar="FORMAT", help="How --time is written, such as '%d.%m.%Y %H:%M'.")
+@click.option(
+    "--schema-version",
+    metavar="N|FIELD",
+    help="The schema version of the events that have none, or the field or column that has it.",
+)
 @click.option("--sort", is_flag=True, help="Sort the whole input by time first. Implies --keep-times.")
 @click.option(
     "--new-times", is_flag=True, help="Store with new times, but keep the ids of --time and --sort."
@@ -142,10 +148,6 @@ def load(
     *,
     skip_deleted: bool,
     keep_times: bool,
-    stream: str | None,
-    type_: str | None,
-    time: str | None,
-    time_format: str | None,
     sort: bool,
     new_times: bool,
     **options: Any,
@@ -154,9 +156,10 @@ def load(
 
     FILE holds JSON objects, one after the other or in an array, and may be compressed with gzip or zstd.
     `-` is standard input. An object is a CloudEvent whose subject names its stream, or has the keys
-    "stream", "type" and "data", and optionally "metadata", "id" and "labels". Unknown keys are an error.
-    For the objects of other programs, name their fields with --stream, --type and --time. A row of a CSV
-    file is read like an object whose keys are the names in the header.
+    "stream", "type" and "data", and optionally "metadata", "id", "labels" and "schema_version". Unknown
+    keys are an error. For the objects of other programs, name their fields with --stream, --type and
+    --time, and the key of their array with --events. A row of a CSV file is read like an object whose keys
+    are the names in the header.
 
     Events keep their ids, types, data, metadata, labels and order, and by default get new timestamps.
     Exported events keep their versions if their stream was empty. The export's deletions are applied, which
@@ -175,20 +178,17 @@ def load(
     that has other events than the export, unless you pass --behind. Other input, and an export that was
     filtered by type or time, is always appended after the existing events.
     """
-    given = {"stream": stream, "type": type_, "timestamp": time}
-    paths = {key: path for key, path in given.items() if path is not None}
-    if time_format is not None and time is None:
-        raise click.UsageError("--time-format needs --time, which names the field")
-    keep_times = keep_times or sort or time is not None
-    if paths and keep_times:
-        paths.setdefault("timestamp", "timestamp")
-    keep_times = keep_times and not new_times
+    given = FieldOptions(*map(options.pop, FieldOptions._fields))
+    given.check()
+    keep_times = keep_times or sort or given.time is not None
     command = Import(
         skip_deleted=skip_deleted,
-        keep_times=keep_times,
+        keep_times=keep_times and not new_times,
         new_times=new_times,
         sort=sort,
-        names=FieldNames(paths, time_format) if paths else None,
+        reading=Reading(
+            options.pop("encoding"), options.pop("under"), given.names(keep_times), given.version
+        ),
         **options,
     )
     try:
@@ -240,8 +240,7 @@ class Import:
         new_times: bool = False,
         unordered: bool = False,
         sort: bool = False,
-        encoding: str | None = None,
-        names: FieldNames | None = None,
+        reading: Reading | None = None,
         **storing: Unpack[_StoringOptions],
     ) -> None:
         self.progress = ProgressLine("imported")
@@ -256,13 +255,11 @@ class Import:
         self._skipped_timers = 0
         self._is_own = False
         """Whether the current export comes from this cluster, whose timers are newer than its lines."""
-        self._encoding = encoding
-        self._columns = tuple(names.paths.values()) if names else ("stream", "type")
+        self._reading = reading or Reading()
         self._orders = not (keep_times or unordered)
-        self._reader = EventReader(
-            _warn, names=names, keep_times=keep_times, new_times=new_times, dates_exports=self._orders
+        self._reader = self._reading.reader(
+            _warn, keep_times=keep_times, new_times=new_times, dates_exports=self._orders
         )
-        self._names = names
         self._keep_times = keep_times
         self._check: InputCheck | None = None
         self._sorted = SortedInput(self._reader, partial=partial) if sort else None
@@ -347,6 +344,8 @@ class Import:
         async with target.connect() as client:
             try:
                 await self._import(client, file)
+            except RecordTooLarge as error:
+                raise self._reading.explained(error) from None
             except InvalidRequest as error:
                 if error.details.get("reason") != OUT_OF_ORDER:
                     raise
@@ -363,7 +362,7 @@ class Import:
         destination = await _destination(client)
         is_sorted = self._sorted is not None
         self._check = InputCheck(
-            lambda: EventReader(names=self._names, keep_times=self._keep_times or is_sorted),
+            lambda: self._reading.reader(keep_times=self._keep_times or is_sorted),
             await newest_times(destination) if self._keep_times else [],
             (await limits_of(client)).event_bytes_max,
             is_unused=await is_unused(destination),
@@ -384,7 +383,7 @@ class Import:
     def _batches(self, file: BufferedReader, start: int, bytes_max: int) -> Iterator[Iterable[Record]]:
         file.seek(start)
         splitter = Splitter(bytes_max)
-        texts = as_json(text_of(file, self._encoding), self._columns, bytes_max, lambda _: None)
+        texts = self._reading.texts(file, bytes_max, lambda _: None)
         try:
             yield from map(splitter.feed, filter(None, texts))
         except InvalidRequest as error:
@@ -406,7 +405,7 @@ class Import:
             await self._check_first(client, lambda: self._batches(file, start, bytes_max))
             file.seek(start)
         splitter = Splitter(bytes_max)
-        source = ReadAhead(as_json(text_of(file, self._encoding), self._columns, bytes_max, _warn), notify)
+        source = ReadAhead(self._reading.texts(file, bytes_max, _warn), notify)
         if self._sorted is None and not stat.S_ISREG(status.st_mode):
             await self._begin_pipe(client, HeldPipe(source, readable, bytes_max), splitter)
         while (text := _taken(source, splitter)) is not None:
@@ -447,7 +446,7 @@ class Import:
         if await is_unused(destination):
             return
         check = InputCheck(
-            lambda: EventReader(names=self._names),
+            self._reading.reader,
             [],
             (await limits_of(client)).event_bytes_max,
             is_unused=False,
@@ -549,6 +548,8 @@ class Import:
     async def _begin(self, client: Client, record: Record) -> _Part:
         try:
             header = header_in(record.text)
+            if header is not None and self._reading.has_version:
+                raise InvalidRequest("an export's events keep their metadata: drop --schema-version")
             if header is not None and not self._partial:
                 self._completeness.header()
         except InvalidRequest as error:

@@ -22,6 +22,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
 from operator import attrgetter
 from pathlib import Path
 from typing import BinaryIO
@@ -30,6 +31,7 @@ import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from allsource.cli.schema_versions import version_in
 from allsource.cli.transfer.lines import Header, uuid_texts
 from allsource.client import Event, InvalidRequest, StoredBatch
 from allsource.storage.files.durable import fsync, fsync_directory
@@ -68,6 +70,7 @@ SCHEMA = pa.schema(
         ("tag", pa.string()),
         ("tag_number", pa.int64()),
         ("labels", pa.list_(pa.string())),
+        ("schema_version", pa.int64()),
     ]
 )
 
@@ -125,10 +128,13 @@ class Dataset:
         self._lacks_labels = False
         """Whether an earlier release wrote the first files. Polars rejects files with different columns,
         so a new file then gets the column `labels` only if it needs it."""
+        self._lacks_schema_version = False
+        """Likewise, but no new file gets that column, because `metadata` has its values."""
         if sections:
             self._resume(sections)
             with _opened(sections[min(sections)][0]) as oldest:
                 self._lacks_labels = "labels" not in oldest.schema_arrow.names
+                self._lacks_schema_version = "schema_version" not in oldest.schema_arrow.names
 
     def _resume(self, sections: Mapping[int, list[Path]]) -> None:
         paths = sections[self._number]
@@ -195,6 +201,8 @@ class Dataset:
             table = table_of(StoredBatch.of_events(events)) if events else SCHEMA.empty_table()
             if self._lacks_labels and not any(event.labels for event in events):
                 table = table.drop_columns("labels")
+            if self._lacks_schema_version:
+                table = table.drop_columns("schema_version")
             self._write(table, section, folder / f"part-{section.number:06d}.parquet")
         count = len(self._events)
         self.cursor, self._number, self._last_run = cursor, section.number, ""
@@ -325,6 +333,7 @@ def table_of(batch: StoredBatch) -> pa.Table:
         "tag": [tags[stream] for stream in batch.streams],
         "tag_number": [number or None for number in batch.tag_numbers],
         "labels": batch.labels,
+        "schema_version": list(map(cache(version_in), batch.metadata)),
     }
     return pa.Table.from_pydict(columns, schema=SCHEMA)
 

@@ -15,12 +15,13 @@ from typing import NamedTuple, TypeVar
 
 from allsource.cli.event_fields import EVENT_KEYS, Fields, id_in
 from allsource.cli.records import Record
+from allsource.cli.schema_versions import before_version, version_in
 from allsource.cli.transfer.deletions import COPY_KEY_BYTES, copy_key
 from allsource.cli.transfer.events import NO_ID, Derivation, derived_id, text_for_id
-from allsource.cli.transfer.foreign import scalar_values, time_in
+from allsource.cli.transfer.foreign import CLOCK, joined_time, scalar_values, text_of_value, time_in
 from allsource.cli.transfer.lines import Stored
 from allsource.client import Event, InvalidRequest, NewEvent
-from allsource.storage.model.times import as_datetime
+from allsource.storage.model.times import as_datetime, read_time
 
 _TRIED = 4
 """Of many rows and events with equal content, this many at each end are compared with all of the others."""
@@ -177,10 +178,14 @@ def _runs(contents: Sequence[int], size: int) -> Iterator[tuple[int, ...]]:
 def _follows(event: Event, previous: bytes) -> bool:
     """Whether the event's id was derived from this id, and from a row without a time."""
     fields = {"stream": json.dumps(event.stream).encode(), "type": json.dumps(event.type).encode()}
-    fields |= {"data": event.data, "metadata": event.metadata or b"null"}
-    fields |= {"labels": json.dumps(list(event.labels)).encode()}
+    fields |= {"data": event.data, "labels": json.dumps(list(event.labels)).encode()}
     with suppress(ValueError):  # binary data
-        texts = [text_for_id({**fields, "version": each}) for each in (b"null", b"%d" % event.version)]
+        texts = [
+            text_for_id({**fields, "version": version, "metadata": metadata})
+            for version, metadata in product(
+                (b"null", b"%d" % event.version), before_version(event.metadata)
+            )
+        ]
         return any(derived_id(previous, text) == event.id for text in texts)
     return False
 
@@ -233,13 +238,22 @@ class OtherReading:
             return False
         named = {key: given[key] for key in ("data", "metadata", "version") if key in given}
         named |= {"stream": json.dumps(event.stream).encode(), "type": json.dumps(event.type).encode()}
-        texts = {text_for_id({**named, "timestamp": time}) for time in self._times(values)} - {self._text}
+        # The field of --schema-version is named too.
+        has_version = str(version_in(event.metadata)) in map(text_of_value, values)
+        times = self._times(values, named_fields=2 + has_version)
+        texts = {text_for_id({**named, "timestamp": time}) for time in times} - {self._text}
         return event.id in starmap(derived_id, product({NO_ID, bytes(self._ids[-16:])}, texts))
 
-    def _times(self, values: list[bytes]) -> Iterator[bytes]:
+    def _times(self, values: list[bytes], named_fields: int) -> Iterator[bytes]:
         """What other options can have taken for the row's time."""
         yield from values
-        if len(self._given.keys() - _NOT_NAMED) <= 2:
+        if len(self._given.keys() - _NOT_NAMED) <= named_fields:
             yield b"null"  # a field besides the stream and the type would have made the whole row the data
+        clocks = [value for value in values if CLOCK.fullmatch(text_of_value(value).strip())][:_TRIED]
+        yield from starmap(joined_time, product(values, clocks))
         if self.item.timestamp_us:
-            yield json.dumps(as_datetime(self.item.timestamp_us).isoformat()).encode()
+            moment = as_datetime(self.item.timestamp_us)
+            yield json.dumps(moment.isoformat()).encode()
+            for clock in map(text_of_value, clocks):  # with --date and --time-format
+                with suppress(ValueError):
+                    yield json.dumps(read_time(f"{moment:%Y-%m-%d} {clock}").isoformat()).encode()

@@ -2,7 +2,8 @@
 
 The schema version is stored in the metadata as `"schema_version"`, and omitted for version 1. It is not
 part of the type's name, so a filter by type finds old events too, and events from other programs count as
-version 1.
+version 1. A registry that treats events without a version differently (`require_version`, `unversioned`)
+stores version 1 too.
 
 Upcasting converts the data of old events to the current schema. A step leads from one version of an event
 type to the next, or to a version of another type. Before the first read, `plan` checks that every chain of
@@ -29,6 +30,13 @@ from allsource.typed.codecs import Codec, codec_for, encoded, fault
 
 SCHEMA_VERSION = "schema_version"
 """The key in an event's metadata."""
+
+_NO_VERSION = (
+    "it has no schema version, and this registry requires one. Let its writer set one: schemaVersion in"
+    f" TypeScript, --schema-version on the command line, or {SCHEMA_VERSION!r} in the metadata. For events"
+    " that are stored already, such as those of version 1 from a registry without require_version, return"
+    " their version from a function with @types.unversioned"
+)
 
 Upcaster = Callable[[Any], Any]
 """Converts an event's JSON data to that of the next version."""
@@ -149,7 +157,7 @@ class _Registered(NamedTuple):
 class _Versioned(msgspec.Struct):
     """The metadata field that is needed to decode an event."""
 
-    schema_version: Annotated[int, msgspec.Meta(ge=1)] = 1
+    schema_version: Annotated[int, msgspec.Meta(ge=1)] | msgspec.UnsetType = msgspec.UNSET
 
 
 _version_in = msgspec.json.Decoder(_Versioned).decode
@@ -174,7 +182,11 @@ class EventTypes(Generic[V]):
     `InvalidRequest`, at the start of the program and not at the first old event.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, require_version: bool = False) -> None:
+        """With `require_version`, an event without a schema version raises `UnreadableEvent` instead of
+        counting as version 1, and new events of version 1 store theirs. `unversioned` admits old events."""
+        self._require_version = require_version
+        self._unversioned: Callable[[Event], int | None] | None = None
         self._registered: dict[str, _Registered] = {}
         self._types: dict[type[Any], str] = {}
         self._steps: dict[Schema, UpcastStep] = {}
@@ -244,6 +256,18 @@ class EventTypes(Generic[V]):
         self._erased = replace
         return replace
 
+    def unversioned(self, version_of: Callable[[Event], int | None]) -> Callable[[Event], int | None]:
+        """A decorator that registers the function that gives the schema version of a stored event without
+        one. If it returns None, the event counts as version 1, or is unreadable with `require_version`.
+
+        With such a function, new events of version 1 store their version, so that it is not asked for them.
+        """
+        self._check_open()
+        if self._unversioned is not None:
+            raise InvalidRequest("a function for events without a schema version is registered already")
+        self._unversioned = version_of
+        return version_of
+
     def close(self) -> None:
         """Check that the registrations are consistent, and accept no more. Raises `InvalidRequest`."""
         if self._closed:
@@ -304,7 +328,7 @@ class EventTypes(Generic[V]):
             if self._erased is None:
                 raise ErasedEvent(event)
             return self._erased(event)
-        schema = Schema(event.type, schema_version(event))
+        schema = Schema(event.type, _stored_version(event) or self._missing_version(event))
         known = self._registered.get(event.type)
         if known is not None and known.schema == schema:
             data = event.data
@@ -360,6 +384,26 @@ class EventTypes(Generic[V]):
 
         return recorded_blocking
 
+    def _missing_version(self, event: Event | NewEvent) -> int:
+        """The schema version of an event that has none."""
+        if not self._stores_first_version or not (
+            event.type in self._registered or Schema(event.type, 1) in self._steps
+        ):  # a notice or an unknown type is not the fault of its version
+            return 1
+        if self._unversioned is not None and isinstance(event, Event):
+            try:
+                if (version := self._unversioned(event)) is not None:
+                    return whole_number("the version", version)
+            except Exception as error:  # the user's function may raise anything
+                raise UnreadableEvent(event, f"@types.unversioned failed with {error!r}") from error
+        if self._require_version:
+            raise UnreadableEvent(event, _NO_VERSION)
+        return 1
+
+    @property
+    def _stores_first_version(self) -> bool:
+        return self._require_version or self._unversioned is not None
+
     def _upcast(self, event: Event | NewEvent, schema: Schema) -> tuple[Schema, bytes]:
         """Upcast an old event's data. Returns the data and its current schema."""
         way = self._upcast_chains.get(schema)
@@ -397,15 +441,14 @@ class EventTypes(Generic[V]):
             )
         return type_
 
-    @staticmethod
-    def _metadata(version: int, metadata: Mapping[str, Any] | None) -> bytes:
+    def _metadata(self, version: int, metadata: Mapping[str, Any] | None) -> bytes:
         if metadata is not None and not isinstance(metadata, Mapping):
             raise InvalidRequest(f"metadata must be a dict, not {describe_value(metadata)}")
         if metadata and SCHEMA_VERSION in metadata:
             raise InvalidRequest(
                 f"metadata must not hold {SCHEMA_VERSION!r}: it is set by the event's class"
             )
-        noted = {} if version == 1 else {SCHEMA_VERSION: version}
+        noted = {} if version == 1 and not self._stores_first_version else {SCHEMA_VERSION: version}
         return json_of({**noted, **(metadata or {})}, "metadata") if noted or metadata else b""
 
 
@@ -425,11 +468,16 @@ def _check_is_in_use(cls: type[Any]) -> None:
 
 def schema_version(event: Event | NewEvent) -> int:
     """The schema version in an event's metadata; 1 if there is none."""
+    return _stored_version(event) or 1
+
+
+def _stored_version(event: Event | NewEvent) -> int | None:
     if SCHEMA_VERSION.encode() not in event.metadata:  # most often
-        return 1
+        return None
     try:
-        return _version_in(event.metadata).schema_version
+        version = _version_in(event.metadata).schema_version
+        return None if version is msgspec.UNSET else version
     except ValueError as error:
         if event.metadata.lstrip().startswith(b"{") and isinstance(error, msgspec.ValidationError):
             raise UnreadableEvent(event, f"its {SCHEMA_VERSION} is invalid: {error}") from error
-        return 1  # metadata may be any bytes
+        return None  # metadata may be any bytes

@@ -18,7 +18,7 @@ from allsource.cli.transfer.selection import EndPositions
 from allsource.client import BINARY, AccessDenied, NewEvent
 from allsource.testing.node import MemoryNode
 from tests.examples import commands, fenced, page
-from tests.releases.builds import FORMAT_3, build_of
+from tests.releases.builds import FORMAT_3, FORMAT_4, build_of
 from tests.support.imports import Commands, cli
 
 pytestmark = pytest.mark.long
@@ -120,6 +120,21 @@ def test_labels_are_a_column_of_lists(cli, client):
     exported(cli)
     assert rows("labels") == [([],), (["a", "größe"],)]
     assert numbers() == [0, 1]
+
+
+def append_both_versions(client):
+    client.append("a", NewEvent.json("OrderPlaced", {"cents": 1050}))
+    client.append("b", NewEvent.json("OrderPlaced", {"total": 7}, {"schema_version": 2}))
+
+
+def test_the_schema_version_is_a_column(cli, client):
+    append_both_versions(client)
+    client.append(
+        "c", [NewEvent("T", b"0", raw) for raw in (b'{"schema_version":"2"}', b"schema_version\xff")]
+    )
+    exported(cli)
+    assert rows("schema_version") == [(None,), (2,), (None,), (None,)]
+    assert query(fenced(GUIDE, "sql")[2]) == [("a", 10.5), ("b", 7)]
 
 
 def test_no_text_breaks_a_query_or_is_lost(cli, client):
@@ -334,6 +349,27 @@ def test_the_exports_of_release_0_3_are_continued(cli, client):
     source = "read_parquet('events/*/*.parquet', union_by_name = true)"
     assert query(f"SELECT data FROM {source} WHERE list_contains(labels, 'a')") == [("5",)]
     assert pl.scan_parquet("events", extra_columns="ignore").collect().height == 7
+
+
+@pytest.mark.tooling
+def test_an_export_of_release_0_4_keeps_its_columns(cli, client):
+    def released(directory):
+        target = ["--node", cli.node.address, "--secret-file", "key", "--timeout", "60"]
+        build_of(FORMAT_4).run("-m", "allsource", "export", "--format", "parquet", directory, *target)
+
+    client.append("s", NewEvent.json("T", {"customer": "c-42"}))
+    assert cli("export", "--format", "parquet", "newer")[0] == 0
+    released("events")
+    append_both_versions(client)
+    exported(cli)
+    assert found_by_the_guide() == [("s", 1)]
+    assert pl.scan_parquet("events").collect().height == len(pq.read_table("events")) == 3
+    in_its_place = "(metadata ->> '$.schema_version')::BIGINT"
+    assert in_its_place in GUIDE
+    assert query(fenced(GUIDE, "sql")[2].replace("schema_version", in_its_place)) == [("a", 10.5), ("b", 7)]
+    released("newer")
+    assert pl.scan_parquet("newer", missing_columns="insert").collect().height == 3
+    assert len(query("SELECT schema_version FROM read_parquet('newer/*/*', union_by_name = true)")) == 3
 
 
 @pytest.mark.parametrize("arguments", [["lines"], ["--format", "parquet", "events"]])

@@ -22,9 +22,9 @@ class OrderPaid:
 OrderEvent = OrderPlaced | OrderPaid
 
 
-def order_types() -> EventTypes[OrderEvent]:
+def order_types(*, require_version: bool = False) -> EventTypes[OrderEvent]:
     """Version 2 of an order has a currency. The earlier version also had a different name."""
-    types: EventTypes[OrderEvent] = EventTypes()
+    types: EventTypes[OrderEvent] = EventTypes(require_version=require_version)
     types.register("OrderPlaced", version=2)(OrderPlaced)
     types.register("OrderPaid")(OrderPaid)
 

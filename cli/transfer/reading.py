@@ -1,0 +1,92 @@
+"""The options of `import` that say how its input is read."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from io import BufferedReader
+from typing import NamedTuple
+
+import click
+
+from allsource.cli.records import RecordTooLarge
+from allsource.cli.schema_versions import given_version
+from allsource.cli.transfer.csv_rows import as_json
+from allsource.cli.transfer.events import EventReader
+from allsource.cli.transfer.foreign import FieldNames
+from allsource.cli.transfer.source import text_of
+from allsource.cli.transfer.suggestions import suggest_array
+from allsource.cli.transfer.wrapped import arrays_under
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.partition import check_stream_id
+
+
+class FieldOptions(NamedTuple):
+    """The options of `import` that name fields, or give their values."""
+
+    stream: str | None
+    stream_name: str | None
+    type_: str | None
+    time: str | None
+    date: str | None
+    time_format: str | None
+    schema_version: str | None
+
+    def check(self) -> None:
+        if self.time_format is not None and self.time is None:
+            raise click.UsageError("--time-format needs --time, which names the field")
+        if self.date is not None and self.time in (None, self.date):
+            raise click.UsageError("--date needs another field as --time. For a date alone, use --time")
+        if self.stream_name is not None:
+            if self.stream is not None:
+                raise click.UsageError("give --stream or --stream-name, not both")
+            check_stream_id(self.stream_name)
+
+    @property
+    def version(self) -> int | None:
+        """The value of `--schema-version`, if that is a number."""
+        if not re.fullmatch(r"[-+]?[0-9.]+", text := self.schema_version or ""):
+            return None
+        return given_version({"schema_version": text.encode()})
+
+    def names(self, has_times: bool) -> FieldNames | None:
+        given = {"stream": self.stream, "type": self.type_, "date": self.date, "timestamp": self.time}
+        given["schema_version"] = None if self.version else self.schema_version
+        paths = {key: path for key, path in given.items() if path is not None}
+        if not paths and self.stream_name is None:
+            return None
+        if has_times:
+            paths.setdefault("timestamp", "timestamp")
+        return FieldNames(paths, self.time_format, self.stream_name)
+
+
+class Reading(NamedTuple):
+    """How the input's text becomes events."""
+
+    encoding: str | None = None
+    under: str | None = None
+    names: FieldNames | None = None
+    schema_version: int | None = None
+
+    @property
+    def has_version(self) -> bool:
+        return bool(self.schema_version or (self.names and "schema_version" in self.names.paths))
+
+    def texts(self, file: BufferedReader, bytes_max: int, warn: Callable[[str], object]) -> Iterator[bytes]:
+        """The input as JSON objects, or arrays of them."""
+        blocks = text_of(file, self.encoding)
+        if self.under is not None:
+            return arrays_under(self.under, blocks, warn)
+        return as_json(
+            blocks, self.names.paths.values() if self.names else ("stream", "type"), bytes_max, warn
+        )
+
+    def reader(self, warn: Callable[[str], object] = lambda _: None, **times: bool) -> EventReader:
+        return EventReader(
+            warn, names=self.names, under=self.under, schema_version=self.schema_version, **times
+        )
+
+    def explained(self, error: RecordTooLarge) -> InvalidRequest:
+        """The error, with the options that read an array in the object."""
+        options = suggest_array(error.beginning, self.names.given if self.names else {}, self.under)
+        return InvalidRequest(f"{error.message}. {options}") if options else error

@@ -1,0 +1,220 @@
+"""Finds the events in JSON that has them under a key, such as `{"events": [...]}`. Pure.
+
+The text is filtered while it arrives, so a document can exceed the memory. The arrays pass unchanged. Of
+the text around them only the line breaks remain, so errors name the right line.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import islice
+
+from allsource.cli.event_fields import Fields
+from allsource.cli.records import GAP, UNTIL_BRACKET, end_of
+from allsource.node.http import rawjson
+from allsource.storage.model.errors import InvalidRequest
+
+_IN_STRING = re.compile(rb'(?:[^"\\\n]++|\\.)*+')
+_WORD = re.compile(rb'[^\s,:"\[\]{}]*+')
+_TOKEN = re.compile(rb'("(?:[^"\\\n]++|\\.)*+")(\s*+:)?|[\[\]{}]')
+_KEY_BYTES_MAX = 1 << 16
+_ARRAYS_MAX = 20
+"""How many arrays may enclose the events, and how deep they are searched."""
+_SEARCHED_TOKENS = 500_000
+_CUT_OFF = "the input is cut off"
+
+
+class _Text:
+    """A position in a text that arrives in blocks."""
+
+    def __init__(self, blocks: Iterator[bytes]) -> None:
+        self._blocks = filter(None, blocks)
+        self._text, self._at = b"", 0
+
+    def peek(self) -> bytes:
+        """The next byte; empty at the end."""
+        if self._at == len(self._text):
+            self._read_block()
+        return self._text[self._at : self._at + 1]
+
+    def take(self, byte: bytes) -> bool:
+        """Pass the next byte, if it is this one."""
+        found = self.peek() == byte
+        self._at += found
+        return found
+
+    def gap(self) -> Iterator[bytes]:
+        """Pass white space, and yield its line breaks."""
+        while True:
+            yield _line_breaks(self._pass(end_of(GAP, self._text, self._at)))
+            if self._text[self._at : self._at + 3] not in (b"", b"\xef", b"\xef\xbb"):
+                return
+            if not self._read_block():
+                return
+
+    def value(self) -> Iterator[bytes]:
+        """Pass a value, and yield its text. Only its strings and the number of its brackets are checked."""
+        if self.peek() in (b'"', b"[", b"{"):
+            yield from self._enclosed()
+            return
+        if end_of(_WORD, self._text, self._at) == self._at:
+            raise self.expected("a value")
+        while self.peek() and (word := self._pass(end_of(_WORD, self._text, self._at))):
+            yield word
+
+    def expected(self, what: str) -> InvalidRequest:
+        return InvalidRequest(f"the JSON is not valid: expected {what}" if self.peek() else _CUT_OFF)
+
+    def _enclosed(self) -> Iterator[bytes]:
+        in_string = self.peek() == b'"'
+        at, depth = self._at + 1, int(not in_string)
+        while depth or in_string:
+            at = end_of(_IN_STRING if in_string else UNTIL_BRACKET, self._text, at)
+            byte = self._text[at : at + 1]
+            if not byte or (byte == b"\\" and at + 1 == len(self._text)):
+                yield self._pass(at)
+                if not self._read_block():
+                    raise InvalidRequest(_CUT_OFF)
+                at = 0
+                continue
+            if byte == b'"':
+                in_string = not in_string
+            elif in_string:
+                yield self._pass(at)
+                raise InvalidRequest("the JSON is not valid: a string lacks its closing quotation mark")
+            else:
+                depth += 1 if byte in b"[{" else -1
+            at += 1
+        yield self._pass(at)
+
+    def _pass(self, end: int) -> bytes:
+        passed, self._at = self._text[self._at : end], end
+        return passed
+
+    def _read_block(self) -> bool:
+        block = next(self._blocks, b"")
+        self._text, self._at = self._text[self._at :] + block, 0
+        return bool(block)
+
+
+def _line_breaks(text: bytes) -> bytes:
+    return b"\n" * text.count(b"\n")
+
+
+def arrays_under(path: str, blocks: Iterator[bytes], warn: Callable[[str], object]) -> Iterator[bytes]:
+    """Yield the array at `path` of each document. Dots lead into nested objects, and through each item of
+    an array. Raises `InvalidRequest` after the text before the fault."""
+    return filter(None, _Documents(_Text(blocks), path, warn).arrays())
+
+
+class _Documents:
+    def __init__(self, text: _Text, path: str, warn: Callable[[str], object]) -> None:
+        self._text, self._path, self._warn = text, path, warn
+        self._has_warned = False
+
+    def arrays(self) -> Iterator[bytes]:
+        yield from self._text.gap()
+        while self._text.peek():
+            yield from self._search(self._path, 0)
+            yield from self._text.gap()
+
+    def _search(self, path: str, arrays: int) -> Iterator[bytes]:
+        """Pass an object that has the rest of the path, or an array of such objects."""
+        if self._text.take(b"{"):
+            yield from self._members(path, arrays)
+        elif arrays < _ARRAYS_MAX and self._text.take(b"["):
+            yield from self._text.gap()
+            if self._text.take(b"]"):
+                yield b"[]"
+                return
+            while True:
+                yield from self._search(path, arrays + 1)
+                yield from self._text.gap()
+                if self._ends_with(b"]"):
+                    return
+                yield from self._text.gap()
+        elif self._text.peek():
+            raise InvalidRequest(f"--events needs a JSON object with the key {path!r} here")
+        else:
+            raise InvalidRequest(_CUT_OFF)
+
+    def _members(self, path: str, arrays: int) -> Iterator[bytes]:
+        text, others, is_found = self._text, list[str](), False
+        yield from text.gap()
+        has_ended = text.take(b"}")
+        while not has_ended:
+            yield from text.gap()
+            key = self._key()
+            yield from text.gap()
+            if not text.take(b":"):
+                raise text.expected("a colon")
+            yield from text.gap()
+            if key == path or path.startswith(f"{key}."):
+                is_found = True
+                yield from self._events() if key == path else self._search(path[len(key) + 1 :], arrays)
+            else:
+                others = [*others, repr(key[:40])][:20]
+                yield from map(_line_breaks, text.value())
+            yield from text.gap()
+            has_ended = self._ends_with(b"}")
+        if not is_found:
+            raise InvalidRequest(
+                f"the object that ends here lacks the key {path!r} of --events. Its keys are"
+                f" {', '.join(others) or 'missing'}"
+            )
+        if others and not self._has_warned:
+            self._has_warned = True
+            self._warn(f"only {self._path!r} is imported, and no other key, such as {', '.join(others)}")
+
+    def _events(self) -> Iterator[bytes]:
+        if self._text.peek() == b"[":
+            yield from self._text.value()
+        elif self._text.peek() == b"n" and b"".join(islice(self._text.value(), 5)) == b"null":
+            yield b"[]"  # as Go writes an empty list
+        else:
+            raise InvalidRequest(f"--events needs an array, but {self._path!r} is none")
+
+    def _key(self) -> str:
+        if self._text.peek() != b'"':
+            raise self._text.expected("a key")
+        raw = b""
+        for piece in self._text.value():
+            if len(raw := raw + piece) > _KEY_BYTES_MAX:
+                raise InvalidRequest(f"a key has more than {_KEY_BYTES_MAX:,} bytes")
+        try:
+            return str(json.loads(raw.decode()))
+        except ValueError as error:
+            raise InvalidRequest(f"a key is not valid JSON in UTF-8: {error}") from None
+
+    def _ends_with(self, bracket: bytes) -> bool:
+        """Pass the closing bracket or a comma."""
+        if self._text.take(bracket):
+            return True
+        if not self._text.take(b","):
+            raise self._text.expected(f"a comma or {bracket.decode()}")
+        return False
+
+
+def first_items(text: bytes) -> dict[str, Fields]:
+    """By path, the first object of each array in an object's text, which may be cut off."""
+    found: dict[str, Fields] = {}
+    opened: list[tuple[bytes, int, tuple[bytes, ...]]] = []
+    """For each open bracket: the bracket, its offset, and the keys that lead to it."""
+    seen: set[tuple[bytes, ...]] = set()
+    key = b'""'
+    for token in islice(_TOKEN.finditer(text), _SEARCHED_TOKENS):
+        if token[1]:
+            key = token[1] if token[2] else key
+        elif token[0] in b"[{":
+            outer, _, keys = opened[-1] if opened else (b"", 0, ())
+            opened.append((token[0], token.start(), (*keys, key)[:_ARRAYS_MAX] if outer == b"{" else keys))
+        elif len(opened) > 1:
+            bracket, start, keys = opened.pop()
+            if (opened[-1][0], bracket) == (b"[", b"{") and keys not in seen and len(keys) < _ARRAYS_MAX:
+                seen.add(keys)
+                with suppress(InvalidRequest, ValueError):
+                    found[".".join(map(json.loads, keys))] = rawjson.members(text[start : token.end()])
+    return found

@@ -1,0 +1,168 @@
+"""`allsource import` of arrays under a key, indexed tables and split times, and its suggestions."""
+
+import gzip
+import itertools
+import json
+import re
+import shlex
+
+import pytest
+
+from allsource.cli.transfer import load
+from allsource.cli.transfer.wrapped import arrays_under
+from allsource.client import InvalidRequest
+from tests.support.imports import cli, event, lines
+
+__all__ = ["cli"]
+
+ITEMS = [event({"text": ']}"\\', "events": [1]}), event([[], {}])]
+OTHERS = {"before": {"events": [0], "x": '\\"[{'}, "n": -1.5e3, "none": None}
+DOCUMENTS = {
+    "events": json.dumps({**OTHERS, "events": ITEMS, "after": [{}]}, indent=2),
+    "a.b": "\ufeff" + json.dumps({"a": {"b": ITEMS}}),
+    "dotted.key": json.dumps({"dotted.key": ITEMS}),
+    "größe": json.dumps({"größe": ITEMS}),
+    "pages": lines({"pages": ITEMS[:1]}, {"pages": None}, {"pages": []}, {"pages": ITEMS[1:]}).decode(),
+    "runs.history": json.dumps([{"runs": [{"history": [item]} for item in ITEMS]}, {"runs": []}], indent=1),
+}
+
+
+def suggested(printed):
+    """The options of a message that leaves no choice."""
+    match = re.search(
+        r", pass (--.*?)(?: \(and (.*) to keep the times\))?(?:\. The fields|$)", printed, re.M
+    )
+    return shlex.split(f"{match[1]} {match[2] or ''}")
+
+
+@pytest.mark.parametrize("size", [1, 2, 7, 1000])
+@pytest.mark.parametrize("path", DOCUMENTS)
+def test_only_the_arrays_and_the_line_breaks_remain(path, size):
+    text = DOCUMENTS[path].encode()
+    blocks = (text[at : at + size] for at in range(0, len(text), size))
+    rest, items = b"".join(arrays_under(path, blocks, lambda _: None)).decode(), []
+    assert rest.count("\n") == text.count(b"\n")
+    while rest := rest.lstrip():
+        array, end = json.JSONDecoder().raw_decode(rest)
+        items, rest = items + array, rest[end:]
+    assert items == ITEMS
+
+
+def test_every_cut_of_a_document_is_rejected():
+    text = DOCUMENTS["events"].encode()
+    for end in range(1, len(text)):
+        with pytest.raises(InvalidRequest):
+            list(arrays_under("events", iter([text[:end]]), lambda _: None))
+
+
+def test_items_are_passed_on_before_the_document_ends():
+    blocks = itertools.chain([b'{"events": ['], itertools.repeat(b"{},"))
+    assert list(itertools.islice(arrays_under("events", blocks, print), 3)) == [b"[", b"{},", b"{},"]
+
+
+def test_a_repeated_grown_or_piped_document_stores_each_event_once(cli):
+    def document(count):
+        return json.dumps(
+            {"next": count, "events": [event(n) for n in range(count)]}, indent=count
+        ).encode()
+
+    status, printed = cli.load(document(2), "--events", "events")
+    assert (status, "'next'" in printed) == (0, True)
+    assert cli.pipe(gzip.compress(document(3)), "--events", "events")[0] == 0
+    assert cli.load(lines(*map(event, range(4))))[0] == 0
+    assert cli.data() == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    "fault",
+    ['{"other": []}', '{"events": {}}', '{"events": [1]}', '{"events": [] "a": 1}', '{"a": "b', "7"],
+)
+def test_a_faulty_document_names_its_line_and_stores_nothing(cli, fault):
+    status, printed = cli.load(lines({"events": [event(0)]}) + fault.encode(), "--events", "events")
+    assert (status, "line 2" in printed, cli.events()) == (1, True, [])
+
+
+def test_an_object_with_an_array_stays_one_event_without_the_option(cli):
+    row = {"order": "s", "kind": "T", "events": [event(0)]}
+    assert cli.load(lines(row), "--stream", "order", "--type", "kind")[0] == 0
+    assert cli.data() == [row]
+
+
+@pytest.mark.parametrize("options", [(), ("--sort",)])
+@pytest.mark.parametrize("limit", [200, 10_000])
+def test_the_error_suggests_the_key_also_for_a_large_document(cli, monkeypatch, limit, options):
+    monkeypatch.setattr(load, "text_bytes_max", lambda _: limit)
+    items = [{"orderId": "s", "eventType": "T", "n": n, "at": "2021-03-04"} for n in range(9)]
+    text = lines({"links": [{"href": "x"}], "the result": {"events": items}})
+    for run in (cli.pipe, cli.load):
+        status, printed = run(text, *options)
+        assert (status, suggested(printed)[:2]) == (1, ["--events", "the result.events"])
+    assert cli.load(text, *suggested(printed))[0] == 0
+    assert cli.data() == items
+
+
+def test_events_without_a_stream_go_into_the_named_one(cli):
+    text = lines({"events": [{"eventType": "T"}]})
+    assert "--stream-name" in cli.load(text)[1]
+    options = suggested(cli.load(text, "--stream-name", "s")[1])
+    assert cli.load(text, "--stream-name", "s", *options)[0] == 0
+    assert cli.data() == [{"eventType": "T"}]
+    assert cli.load(text, "--stream-name", "s", "--stream", "x")[0] == 2
+
+
+@pytest.mark.parametrize("index", [("", "0", "1"), ('""', '"1"', '"2"'), (",", "0,5", "1,5")])
+def test_row_numbers_are_no_part_of_an_event(cli, index):
+    status, printed = cli.load("{},stream,type,data\n{},s,T,a\n{},s,T,b\n".format(*index).encode())
+    assert (status, "row numbers" in printed) == (0, True)
+    assert cli.load(b"stream,type,data\ns,T,a\ns,T,b\ns,T,c\n")[0] == 0
+    assert cli.data() == ["a", "b", "c"]
+
+
+def test_another_index_is_data(cli):
+    text = b",Case ID,Activity\n2021-03-04,s,T\n"
+    assert cli.load(text, "--stream", "Case ID", "--type", "Activity", "--time", "Unnamed: 0")[0] == 0
+    assert cli.data() == [{"Unnamed: 0": "2021-03-04", "Case ID": "s", "Activity": "T"}]
+    assert cli.load(b",type\n7,T\n", "--stream", "Unnamed: 0")[0] == 0
+    assert len(cli.events("7")) == 1
+
+
+def test_text_among_row_numbers_is_not_dropped(cli):
+    status, printed = cli.load(b",stream,type,data\n0,s,T,a\nnote,s,T,b\n")
+    assert (status, "line 3" in printed, cli.events()) == (1, True, [])
+
+
+@pytest.mark.parametrize("more", ["data", "note"])
+@pytest.mark.parametrize(("day", "date_format"), [("2021-03-04", None), ("04.03.2021", "%d.%m.%Y")])
+def test_a_date_and_a_time_in_two_columns(cli, more, day, date_format):
+    text = f"stream,type,{more},Day,Clock\ns,T,b,{day},14:30\ns,T,a,{day},9:05\n".encode()
+    both, date = ["--date", "Day", "--time", "Clock", "--sort"], ["--time", "Day", "--sort"]
+    if date_format:
+        both += ["--time-format", f"{date_format} %H:%M"]
+        date += ["--time-format", date_format]
+    assert "--date" in cli.load(text, "--time", "Clock")[1]
+    assert cli.load(text + f"s,T,c,{day},\n".encode(), *both)[0] == 1
+    assert [cli.load(text, *both)[0] for _ in range(2)] == [0, 0]
+    assert cli.load(text, *date, "--new-times")[0] == 1
+    assert [f"{one.timestamp:%F %R}" for one in cli.events()] == ["2021-03-04 09:05", "2021-03-04 14:30"]
+
+
+@pytest.mark.parametrize(
+    ("header", "row", "time"),
+    [
+        ("Case ID,Service Type,Activity,Start Date", "s,Repair,T,2021-03-04", "2021-03-04 00:00"),
+        ("case:concept:name,concept:name,time:timestamp", "s,T,2021-03-04 10:00+00:00", "2021-03-04 10:00"),
+        (",Buyer's ID,Name,Action,Date,Time", "0,s,Ada,T,24/03/2021,2:30 PM", "2021-03-24 14:30"),
+        ("order_id,type,event,Run Time,Date", "s,,T,5,04.03.2021", "2021-03-04 00:00"),
+    ],
+)
+def test_the_suggested_options_work_when_pasted(cli, header, row, time):
+    text = f"{header}\n{row}\n".encode()
+    assert cli.load(text, *suggested(cli.load(text)[1]))[0] == 0
+    assert [(one.type, f"{one.timestamp:%F %R}") for one in cli.events()] == [("T", time)]
+
+
+def test_a_choice_is_left_to_the_user(cli):
+    printed = cli.load(b"Order ID,User ID,Status,Service Type,Date\n1,2,Paid,Repair,01/02/2021\n")[1]
+    assert "--stream 'Order ID' or --stream 'User ID'" in printed
+    assert "--type Status or --type 'Service Type'" in printed
+    assert ("%d/%m/%Y" in printed, "%m/%d/%Y" in printed, "pass --" in printed) == (True, True, False)
