@@ -367,7 +367,7 @@ class Command(NamedTuple):
     who: frozenset[str]
     before: str = ""
     """A command that an administrator runs before each attempt."""
-    error: str = "checkpoints_unsupported"
+    error: str = "not_supported"
     """The code with which it may fail for a user who is allowed to run it."""
 
 
