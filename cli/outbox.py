@@ -91,16 +91,13 @@ def retry(url: str, row: int | None, every: bool, force: bool) -> None:
     if every == (row is not None):
         raise click.UsageError("give either ROW or --all")
     held = HeldRows(url)
-
-    async def retry_rows() -> None:
-        numbers = [each.id for each in await held.list()] if row is None else [row]
-        for number in numbers:
-            retried = await held.retry(number, force=force)
-            say(f"the relay will send row {number} of stream {retried.stream} again")
-        if not numbers:
-            note("no held rows")
-
-    run_loop(retry_rows())
+    rows = (
+        run_loop(held.retry_all(force=force)) if row is None else [run_loop(held.retry(row, force=force))]
+    )
+    for each in rows:
+        say(f"the relay will send row {each.id} of stream {each.stream} again")
+    if not rows:
+        note("no held rows")
 
 
 @outbox.command()

@@ -63,17 +63,35 @@ def node_log(settings: LogSettings, node_id: str) -> Iterator[FilteringBoundLogg
 
 
 @contextmanager
-def worker_log(settings: LogSettings, name: str) -> Iterator[FilteringBoundLogger]:
+def worker_log(
+    settings: LogSettings, name: str
+) -> Iterator[tuple[FilteringBoundLogger, Callable[[], None]]]:
     """As `node_log`, for `allsource worker`. Consumers and handlers use `logging`, so the level applies to
-    it too."""
+    it too. Also yields a function to call after an application may have configured `logging`."""
     root, level = logging.getLogger(), _LEVELS[settings.level]
-    before = root.level
-    root.setLevel(level)
+    before, stderr = root.level, sys.stderr
+    replaced: list[logging.Handler] = []
+
+    def reclaim() -> None:
+        for handler in list(root.handlers):
+            if type(handler) is logging.StreamHandler and handler.stream in (stderr, sys.stderr):
+                root.removeHandler(handler)  # it would repeat each line in another format
+                replaced.append(handler)
+        root.addHandler(bridge)
+        root.setLevel(level)
+        for logger in list(root.manager.loggerDict.values()):
+            if isinstance(logger, logging.Logger) and logger.name.partition(".")[0] == "allsource":
+                logger.disabled = False
+
     try:
         with _process_log(settings, {"worker": name}, level) as log:
-            yield log
+            bridge = root.handlers[-1]
+            reclaim()
+            yield log, reclaim
     finally:
         root.setLevel(before)
+        for handler in replaced:
+            root.addHandler(handler)
 
 
 @contextmanager

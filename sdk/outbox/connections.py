@@ -47,6 +47,8 @@ async def execute_async(connection: Any, statements: Statements, values: Sequenc
     elif "psycopg.AsyncConnection" in kinds:
         for statement in statements("postgresql"):
             await connection.execute(statement.replace("?", "%s"), values)
+    elif "sqlalchemy.async_scoped_session" in kinds:
+        await execute_async(connection(), statements, values)
     elif kinds & {"sqlalchemy.AsyncConnection", "sqlalchemy.AsyncSession"}:
         await connection.run_sync(execute, statements, values)
     else:

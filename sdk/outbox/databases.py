@@ -24,6 +24,11 @@ Statement = tuple[str, Sequence[str]]
 _URL = re.compile(r"(postgres|postgresql|sqlite)(?:\+\w+)?://(.*)", re.DOTALL)
 _STATEMENT_S = 60.0
 _NO_TABLES = "has no outbox; call `Outbox().create(connection)` and commit, or run Django's `migrate`"
+_BEGIN = (
+    "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT set_config('synchronous_commit', 'local', true)"
+    " WHERE current_setting('synchronous_commit') = 'off'"
+)
+"""A row's receipt is reused after its deletion, so a crash must not bring the row back (`term`)."""
 _SQLITE_TRANSIENT = ("BUSY", "LOCKED", "FULL", "IOERR", "NOMEM", "PROTOCOL")
 
 
@@ -87,9 +92,7 @@ class _Postgres:
         texts = [self._inlined(*statement) for statement in statements]
         query = texts.pop() if texts[-1].startswith("SELECT") else None
         if texts:  # in one message, so that a relay that is paused or cut off never keeps a lock
-            await self._connection.execute(
-                f"BEGIN ISOLATION LEVEL READ COMMITTED; {'; '.join(texts)}; COMMIT"
-            )
+            await self._connection.execute(f"{_BEGIN}; {'; '.join(texts)}; COMMIT")
         return [] if query is None else list(await self._connection.fetch(query))
 
     def _inlined(self, text: str, values: Sequence[str]) -> str:
@@ -125,6 +128,7 @@ class _Sqlite:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._connection: sqlite3.Connection | None = None
+        self._inode: int | None = None
         self._thread: ThreadPoolExecutor | None = None
 
     async def run(self, *statements: Statement) -> list[Any]:
@@ -134,8 +138,13 @@ class _Sqlite:
     def _run(self, statements: Sequence[Statement]) -> list[Any]:
         try:
             connection = self._connection or self._connect()
+            if _inode_of(self._path) != self._inode:
+                self._disconnect()
+                raise Unavailable(f"{self._path} was replaced or removed")
             connection.execute("BEGIN" if statements[0][0].startswith("SELECT") else "BEGIN IMMEDIATE")
             found = [connection.execute(text, values).fetchall() for text, values in statements]
+            if any(text.startswith("DELETE") for text, _ in statements):
+                _clear_if_empty(connection)
             connection.execute("COMMIT")
         except sqlite3.Error as error:
             self._disconnect()  # which also rolls back
@@ -148,6 +157,8 @@ class _Sqlite:
     def _connect(self) -> sqlite3.Connection:
         self._connection = sqlite3.connect(f"{self._path.as_uri()}?mode=rw", isolation_level=None, uri=True)
         self._connection.execute("PRAGMA secure_delete = ON")  # an erasure cannot reach the free pages
+        self._connection.execute("PRAGMA synchronous = FULL")
+        self._inode = _inode_of(self._path)
         return self._connection
 
     def _disconnect(self) -> None:
@@ -161,3 +172,16 @@ class _Sqlite:
             closed = thread.submit(self._disconnect)
             thread.shutdown(wait=False)
             await asyncio.shield(asyncio.wrap_future(closed))
+
+
+def _inode_of(path: Path) -> int | None:
+    try:
+        return path.stat().st_ino
+    except OSError:
+        return None
+
+
+def _clear_if_empty(connection: sqlite3.Connection) -> None:
+    """Overwrite the first page of an empty table. A writer that has split it leaves copies of rows."""
+    if not connection.execute("SELECT 1 FROM allsource_outbox LIMIT 1").fetchall():
+        connection.execute("DELETE FROM allsource_outbox")

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
 from allsource.outbox.databases import Statement, database_of
 from allsource.outbox.schema import HELD, READY
-from allsource.outbox.table import LOCK, RELEASE
+from allsource.outbox.table import LOCK, RELEASE, listed
 from allsource.storage.model.arguments import flag, whole_number
 from allsource.storage.model.errors import NotFound
 from allsource.storage.model.times import as_datetime
@@ -47,12 +48,22 @@ class HeldRows:
         ignores the row's expected version, and its cancellations of timers that have fired. Raises
         `NotFound` if the row is not held."""
         held = await self._find(row)
+        await self._retry([held], force)
+        return held
+
+    async def retry_all(self, *, force: bool = False) -> Sequence[HeldRow]:
+        """`retry` for every held row, in one transaction. Returns those rows."""
+        held = await self.list()
+        await self._retry(held, force)
+        return held
+
+    async def _retry(self, rows: Sequence[HeldRow], force: bool) -> None:
         retry = (
             f"UPDATE allsource_outbox SET state = {READY}, forced = {flag('force', force):d},"
-            f" error_code = NULL, error = NULL WHERE id = {row:d} AND state = {HELD}"
+            " error_code = NULL, error = NULL"
+            f" WHERE id IN ({listed(row.id for row in rows)}) AND state = {HELD}"
         )
         await self._run(LOCK, (retry, ()), RELEASE)
-        return held
 
     async def discard(self, row: int, *, waiting: bool = False) -> HeldRow:
         """Delete a held row, so that its events are never stored and its stream continues. `waiting` also

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from allsource.outbox.databases import Database, Statement
 from allsource.outbox.rows import Row, Transaction
 from allsource.outbox.schema import HELD, READY, WAITING
-from allsource.storage.model.errors import AllsourceError
+from allsource.storage.model.errors import AllsourceError, StorageFault
 
 PAGE_ROWS = 256
 PAGE_BYTES = 16 << 20
@@ -82,7 +82,11 @@ class OutboxTable:
         hold = (
             f"UPDATE allsource_outbox SET state = {HELD}, error_code = ?, error = ? WHERE {_among([row])}"
         )
-        await self._database.run(LOCK, (hold, [error.code, error.message]))
+        try:
+            await self._database.run(LOCK, (hold, [error.code, error.message]))
+        except StorageFault:  # the database's encoding may lack a character
+            escaped = error.message.encode("ascii", "backslashreplace").decode()
+            await self._database.run(LOCK, (hold, [error.code, escaped]))
 
     async def set_waiting(self, streams: Iterable[str]) -> None:
         """Take the rows of these streams out of the pages, if a row of the stream is still held."""

@@ -63,8 +63,8 @@ def run_worker(
     seconds("stop_timeout_s", stop_timeout_s, 86_400)
     address = None if health is None else health_address(health)
     name = f"{socket.gethostname()}-{os.getpid()}"
-    with worker_log(LogSettings(log_format, log_level), name) as log:
-        worker = _Worker(log, address, stop_timeout_s, relay)
+    with worker_log(LogSettings(log_format, log_level), name) as (log, reclaim_log):
+        worker = _Worker(log, reclaim_log, address, stop_timeout_s, relay)
         try:
             worker.run(targets)
         except InvalidRequest:
@@ -79,12 +79,13 @@ class _Worker:
     def __init__(
         self,
         log: FilteringBoundLogger,
+        reclaim_log: Callable[[], None],
         address: tuple[str, int] | None,
         timeout_s: float,
         relay: str | None,
     ) -> None:
         self.status = 0
-        self._relay = relay
+        self._relay, self._reclaim_log = relay, reclaim_log
         self._log, self._address, self._timeout_s = log, address, timeout_s
         self._jobs: list[Job] = []
         self._loop = new_event_loop()
@@ -137,6 +138,7 @@ class _Worker:
                         self._jobs.append(relay_beside(self._jobs, self._relay))
                 finally:
                     interrupting.cancel()
+                    self._reclaim_log()
         except TimeoutError:
             if not limit.expired():
                 raise

@@ -239,6 +239,23 @@ def test_the_example_of_the_manual_finishes_its_event_after_sigterm(node, port, 
 
 
 @pytest.mark.process
+def test_the_log_outlasts_an_application_that_configures_logging(tmp_path):
+    source = """
+        import logging.config
+        log = logging.getLogger("allsource.relay")
+        handlers = {"console": {"class": "logging.StreamHandler"}}
+        logging.config.dictConfig({"version": 1, "handlers": handlers, "root": {"handlers": ["console"]}})
+        class Job:
+            async def run(self): log.error("a row is held")
+            def stop(self): pass
+        job = Job()
+    """
+    with started(tmp_path, dedent(source), "shop:job", "--log-format", "json") as process:
+        log = process.communicate(timeout=DEADLINE_S)[1]
+    assert [line["event"] for line in lines_of(log)].count("a row is held") == 1
+
+
+@pytest.mark.process
 def test_a_blocked_event_loop_does_not_keep_the_process(tmp_path):
     source = """
         import time

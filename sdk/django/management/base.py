@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from allsource.client import Client, InvalidRequest
@@ -46,5 +47,7 @@ class ProcessCommand(BaseCommand):
             status = run_worker(targets, **{name: options[name] for name in _PROCESS_OPTIONS})
         except InvalidRequest as error:
             raise CommandError(error.message, returncode=2) from None
+        except ImproperlyConfigured as error:
+            raise CommandError(str(error), returncode=2) from None
         if status:
             raise CommandError("the process has failed; its log has the error", returncode=status)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from allsource.cli.app import run
@@ -33,5 +34,9 @@ class Command(BaseCommand):
     def handle(self, *_: Any, **options: Any) -> None:
         row = [] if options["row"] is None else [str(options["row"])]
         flags = [f"--{name}" for name in _FLAGS if options[name]]
-        if status := run(["outbox", options["action"], database_url(options["database"]), *row, *flags]):
+        try:
+            url = database_url(options["database"])
+        except ImproperlyConfigured as error:
+            raise CommandError(str(error), returncode=2) from None
+        if status := run(["outbox", options["action"], url, *row, *flags]):
             raise CommandError(f"{options['action']} has failed", returncode=status)
