@@ -44,6 +44,7 @@ nav:
       - Threads, forks and gevent: guides/threads-and-processes.md
       - Typed events: guides/typed-events.md
       - The outbox: guides/outbox.md
+      - Django: guides/django.md
       - Test your application: guides/testing.md
       - Tracing: guides/tracing.md
       - The eventsourcing library: guides/eventsourcing-library.md

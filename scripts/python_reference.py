@@ -89,7 +89,7 @@ PAGES = {
     "outbox": Page(
         "outbox",
         "Import these names from `allsource.outbox`. [The outbox](../../guides/outbox.md) is the guide.",
-        "Outbox Relay HeldRows HeldRow",
+        "Outbox OutboxAppend Relay HeldRows HeldRow",
     ),
     "django": Page(
         "Django",
@@ -102,7 +102,7 @@ PAGES = {
         "`allsource_worker`, `allsource_relay` and `allsource_outbox` work like these "
         "[commands](../cli.md), but take the cluster and the database (`--database ALIAS`) from the "
         "settings.",
-        "append get_client new_client database_url DjangoTable",
+        "append get_client new_client database_url DjangoTable working",
     ),
     "testing": Page(
         "testing",

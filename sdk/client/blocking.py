@@ -146,6 +146,12 @@ class BlockingConsumer(Generic[_H]):
         self.handler = handler
         self._client, self._thread, self._threads = client, client._thread, threads
         self._consumer = consumer
+        self._declared: tuple[tuple[Any, ...], dict[str, Any]] = (), {}
+
+    def _copy_on(self, client: BlockingClient) -> BlockingConsumer[_H]:
+        """The same handler with the same options, as a consumer of another client."""
+        arguments, options = self._declared
+        return client.consumer(*arguments, **options)(self.handler)
 
     def __call__(self, *arguments: Any) -> Any:
         return self.handler(*arguments)
@@ -361,6 +367,10 @@ class BlockingClient(Blocking):
         `DjangoTable`, or an object with plain methods."""
         threads = TableThreads(options.get("table"))
         make = self._target.consumer(*arguments, **{**options, "table": threads.table})
-        return lambda handler: BlockingConsumer(
-            self, make(_in_a_thread(handler, threads)), handler, threads
-        )
+
+        def declare(handler: _H) -> BlockingConsumer[_H]:
+            consumer = BlockingConsumer(self, make(_in_a_thread(handler, threads)), handler, threads)
+            consumer._declared = arguments, options
+            return consumer
+
+        return declare

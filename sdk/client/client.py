@@ -946,7 +946,10 @@ class Client:
 
     @property
     def _access(self) -> Access:
-        return Access(self, self._feed, self._beat, self._count_lag)
+        return Access(self, self._feed, self._beat, self._count_lag, find_id=self._find_id)
+
+    async def _find_id(self, partition: int, event_id: bytes) -> list[Event]:
+        return (await self._fetch(FindEventId(partition, event_id), PartitionPage)).events()
 
     async def _read_page(self, read: ReadPartition) -> PartitionEvents:
         call = await self._start(read, self._timeout_s)

@@ -60,6 +60,7 @@ class EventNotHandled(Rejected):
 
 
 class WaitTimeout(Unavailable):
-    """The group has not handled the append in time, and may still do so. The append itself is stored."""
+    """The group has not handled the append in time, and may still do so. The append itself is stored,
+    unless `details["reason"]` is `"not_relayed"`: it is then one of an outbox, and was not found."""
 
     code = "wait_timeout"

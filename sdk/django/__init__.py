@@ -11,8 +11,9 @@ if TYPE_CHECKING:
     from allsource.django.clients import get_client, new_client
     from allsource.django.conf import database_url
     from allsource.django.tables import DjangoTable
+    from allsource.django.testing import working
 
-__all__ = ["DjangoTable", "append", "database_url", "get_client", "new_client"]
+__all__ = ["DjangoTable", "append", "database_url", "get_client", "new_client", "working"]
 
 _MODULES = {
     "DjangoTable": "tables",
@@ -20,6 +21,7 @@ _MODULES = {
     "database_url": "conf",
     "get_client": "clients",
     "new_client": "clients",
+    "working": "testing",
 }
 
 

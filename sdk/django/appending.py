@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from django.db import connections
 
 from allsource.django.conf import outbox_options
-from allsource.outbox import Outbox
+from allsource.outbox import Outbox, OutboxAppend
 from allsource.storage.model.events import Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.timers import Timer
@@ -22,10 +22,10 @@ def append(
     timers: Iterable[Timer] = (),
     cancel_timers: Iterable[str] = (),
     using: str = "default",
-) -> None:
+) -> OutboxAppend:
     """`Outbox.append` on the database with the alias `using`. The append commits or rolls back with the
     enclosing `transaction.atomic()`, also a nested one. Outside of one, it commits at once."""
-    Outbox(**outbox_options()).append(
+    return Outbox(**outbox_options()).append(
         connections[using],
         stream,
         events,

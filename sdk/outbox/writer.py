@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterable
 from typing import Any
 
+from allsource.client.consuming.outbox_wait import OutboxAppend
 from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.outbox import rows, schema
 from allsource.outbox.connections import execute, execute_async
@@ -60,9 +61,9 @@ class Outbox:
         labels: Iterable[str] = (),
         timers: Iterable[Timer] = (),
         cancel_timers: Iterable[str] = (),
-    ) -> None:
+    ) -> OutboxAppend:
         """Write an append in the connection's transaction, without a call to the cluster. The caller
-        commits, unless the connection is in autocommit mode.
+        commits, unless the connection is in autocommit mode. Pass the result to a group's `wait_for`.
 
         `connection` is from psycopg or sqlite3, or is a `Connection` or `Session` of SQLAlchemy. The other
         arguments are those of `Client.append`. An invalid append raises `InvalidRequest` or `TooLarge`, and
@@ -71,7 +72,9 @@ class Outbox:
         append = StreamAppend(
             stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers
         )
-        execute(connection, _insert, self._values(append))
+        values, written = self._row(append)
+        execute(connection, _insert, values)
+        return written
 
     async def create_async(self, connection: Any) -> None:
         """`create` for the connections of `append_async`."""
@@ -87,22 +90,26 @@ class Outbox:
         labels: Iterable[str] = (),
         timers: Iterable[Timer] = (),
         cancel_timers: Iterable[str] = (),
-    ) -> None:
+    ) -> OutboxAppend:
         """`append` for a connection of asyncpg, an `AsyncConnection` of psycopg, or an `AsyncConnection` or
         `AsyncSession` of SQLAlchemy."""
         append = StreamAppend(
             stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers
         )
-        await execute_async(connection, _insert, self._values(append))
+        values, written = self._row(append)
+        await execute_async(connection, _insert, values)
+        return written
 
-    def _values(self, append: StreamAppend) -> tuple[object, ...]:
+    def _row(self, append: StreamAppend) -> tuple[tuple[object, ...], OutboxAppend]:
         request = append_request("events", [append], compress=True)
         partition_of_append(request, 1)
-        check_append(request, self._limits)
+        checked = check_append(request, self._limits)
         if request.timers:
             _check_timers_fit(request, append.stream)
         receipt = 1 + secrets.randbits(62)  # a mark that was never set has position 0
-        return append.stream, rows.FORMAT, rows.encoded(request), receipt, time.time_ns() // 1000
+        values = append.stream, rows.FORMAT, rows.encoded(request), receipt, time.time_ns() // 1000
+        first_id, events = (checked[0].first_id, checked[0].count) if checked else (b"", 0)
+        return values, OutboxAppend(append.stream, first_id, events)
 
 
 def _check_timers_fit(request: AppendRequest, stream: str) -> None:

@@ -173,3 +173,41 @@ def test_a_worker_keeps_a_read_model_of_the_outbox(shop: Shop, node: MemoryNode,
     )
     assert shop.sql("SELECT * FROM seen") == [("Placed",)]
     assert shop.rows() == 0
+
+
+def test_working_needs_a_test_database_and_reports_a_failed_consumer(
+    sqlite: Shop, node: MemoryNode, tmp_path: Path
+) -> None:
+    sqlite.append("order-1", "Stale")
+    Project(tmp_path, node, default=sqlite).run(
+        f"""
+        import threading, types
+        import pytest
+        from django.core.exceptions import ImproperlyConfigured
+        from allsource import Backoff, HandlerFailed, InvalidRequest
+        from allsource.django import new_client, working
+
+        node = types.SimpleNamespace(address={node.address!r}, secret={node.secret!r})
+        call_command("migrate")
+        with pytest.raises(ImproperlyConfigured), working(node):
+            pass
+        assert connection.cursor().execute("SELECT count(*) FROM allsource_outbox").fetchone() == (1,)
+        connection.settings_dict["TEST"]["NAME"] = connection.settings_dict["NAME"]
+        with pytest.raises(ImproperlyConfigured), transaction.atomic(), working(node):
+            pass
+        with pytest.raises(InvalidRequest), working(node, print):
+            pass
+
+        @new_client().consumer("broken", retry=Backoff(attempts=1))
+        def broken(event, context):
+            raise KeyError
+
+        with working(node, broken):  # it may be stopped before it has started
+            pass
+        with pytest.raises(HandlerFailed), working(node, broken):
+            append("order-1", NewEvent.json("Placed"))
+            while not get_client().group("broken").state().failures:
+                threading.Event().wait(0.02)
+        """
+    )
+    assert stored(node) == ["Placed"]

@@ -7,7 +7,9 @@ delete the group.
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
+from allsource.client.consuming.outbox_wait import OutboxAppend, OutboxWait
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.waiting import Appended, Wait
@@ -42,20 +44,26 @@ class ConsumerGroup(GroupControl):
         super().__init__(name, access.store, access.feed, access.beat, access.count_lag, persist)
         self._access = access
 
-    async def wait_for(self, append: AppendResult, *, timeout_s: float = 5.0) -> None:
+    async def wait_for(self, append: AppendResult | OutboxAppend, *, timeout_s: float = 5.0) -> None:
         """Return when the group has handled the events of an append, or its filter passes over them. With a
-        table, their effects are committed by then.
+        table, their effects are committed by then. For the append of an outbox, it first waits for the
+        relay, and needs the role `read` on the stream.
 
         Raises `EventNotHandled` if one of them is parked, discarded or skipped, `WaitTimeout` after
         `timeout_s`, and `HistoryChanged` if a restore has lost the append.
         """
-        if not isinstance(append, AppendResult):
+        if not isinstance(append, AppendResult | OutboxAppend):
             raise InvalidRequest(f"wait_for takes the result of an append, not {describe_value(append)}")
         seconds("timeout_s", timeout_s, 86_400)
+        store, find_id = self._access.store, self._access.find_id
+        wait_of = partial(Wait, store, self._count_lag, self.name, len(self._partitions))
+        if isinstance(append, OutboxAppend):
+            assert find_id is not None  # only a node's own members have none, and they do not wait
+            await OutboxWait(store, find_id, append, wait_of).run(timeout_s)
+            return
         partition = self._checked(append.partition)
         events = Appended(partition, append.first_position, append.last_position, append.token)
-        wait = Wait(self._access.store, self._count_lag, self.name, len(self._partitions), events)
-        await wait.run(timeout_s, persist)
+        await wait_of(events).run(timeout_s, persist)
 
     async def reset(self, start: Start = "beginning", partition: int | None = None) -> None:
         """Move the group to `start`, in one partition or in all, to repeat or skip events. Parked and

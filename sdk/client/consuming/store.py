@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple, Protocol
 
 from allsource.client.consuming.isolation import PROCESS, Isolation
 from allsource.client.unpacking import PartitionEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, MemberShare
-from allsource.storage.model.events import Events
+from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.pages import ReadPartition
 from allsource.storage.subscriptions.group_control import CountLag
@@ -63,6 +63,10 @@ class SendHeartbeat(Protocol):
     ) -> MemberShare: ...
 
 
+FindId = Callable[[int, bytes], Awaitable[list[Event]]]
+"""Returns a partition's events with an id, if they are recent or the first of their appends."""
+
+
 class Access(NamedTuple):
     """A consumer's access to its cluster, and to the lock that it shares with the other consumers."""
 
@@ -71,3 +75,4 @@ class Access(NamedTuple):
     beat: SendHeartbeat
     count_lag: CountLag
     isolation: Isolation = PROCESS
+    find_id: FindId | None = None

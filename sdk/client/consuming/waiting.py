@@ -66,18 +66,24 @@ class Wait:
             return
         try:
             async with asyncio.timeout(timeout_s):
-                await retry(self._poll)
+                await retry(self.poll)
         except TimeoutError:
-            at = "could not be read" if self._position is None else f"is {self._position}"
-            raise WaitTimeout(
-                f"group {self._group!r} has not handled position {append.last_position} of partition"
-                f" {append.partition} within {timeout_s:g} s; its position there {at}. The append is"
-                f" stored. See `allsource groups show {self._group}`",
-                partition=append.partition,
-                position=append.last_position,
-            ) from None
+            raise self.timed_out(timeout_s) from None
 
-    async def _poll(self) -> None:
+    def timed_out(self, timeout_s: float) -> WaitTimeout:
+        """The error that says how far the group has got."""
+        append = self._append
+        at = "could not be read" if self._position is None else f"is {self._position}"
+        return WaitTimeout(
+            f"group {self._group!r} has not handled position {append.last_position} of partition"
+            f" {append.partition} within {timeout_s:g} s; its position there {at}. The append is"
+            f" stored. See `allsource groups show {self._group}`",
+            partition=append.partition,
+            position=append.last_position,
+        )
+
+    async def poll(self) -> None:
+        """The wait without a time limit, and without retries."""
         append, polls = self._append, 0
         while True:
             mark = await self._read_position()

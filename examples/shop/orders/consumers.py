@@ -1,0 +1,45 @@
+"""What the shop does with its events: `manage.py allsource_worker orders.consumers:ALL`."""
+
+from django.db import transaction
+from django.db.models import F
+
+from allsource.django import DjangoTable, get_client, new_client
+from orders import services
+from orders.models import Order, Revenue
+
+client = new_client()
+table = DjangoTable()
+
+
+@client.consumer(
+    "revenue", types=["OrderPlaced", "OrderPaid"], table=table, poison="park", total_concurrency=4
+)
+@transaction.atomic
+def revenue(event, context):
+    order = event.json()
+    Revenue.objects.get_or_create(country=order["country"])
+    row = Revenue.objects.filter(country=order["country"])
+    if event.type == "OrderPlaced":
+        row.update(orders=F("orders") + 1, ordered_cents=F("ordered_cents") + order["cents"])
+    else:
+        row.update(paid_cents=F("paid_cents") + order["cents"])
+    table.advance(context)
+
+
+@client.consumer("timeouts", types=["PaymentDue"], table=table, poison="park", total_concurrency=4)
+@transaction.atomic
+def timeouts(event, context):
+    services.close(event.stream.removeprefix("order-"), Order.Status.EXPIRED)
+    table.advance(context)
+
+
+@client.consumer("erasures", types=["CustomerForgotten"], poison="park")
+def erasures(event, context):
+    get_client().erase(event.stream)
+
+
+def clear_revenue(connection):
+    Revenue.objects.all().delete()
+
+
+ALL = [revenue, timeouts, erasures]
