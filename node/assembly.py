@@ -402,6 +402,7 @@ class Parts:
                 readiness=participation.waits_for,
                 partial_readiness=participation.waits_for_in_part,
                 stop_readiness=participation.view.stop_waits_for,
+                is_cut_off=participation.view.is_cut_off,
                 answered=self._instruments.http_answered,
                 batched=self._instruments.http_batched,
                 activity=lambda: member.activity if (member := self._member()) else None,

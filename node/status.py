@@ -316,6 +316,10 @@ class NodeStatus:
             faults += behind
         return faults
 
+    def is_cut_off(self) -> bool:
+        """Whether this node knows no live leader of any partition."""
+        return len(self._unavailable(self._member())) == self._settings.partitions
+
     def stop_waits_for(self) -> list[str]:
         """The reasons to keep this node running for now, one sentence for each peer that must return or
         catch up first.

@@ -104,6 +104,8 @@ class Health(NamedTuple):
     """Returns the recent history of the cluster, or None until the node has joined."""
     batched: Callable[[int], None] = lambda status: None
     """Is called with the status of each append of a batch."""
+    is_cut_off: Callable[[], bool] = bool
+    """Returns whether the node knows no live leader of any partition."""
 
 
 @dataclass(frozen=True)
@@ -179,7 +181,7 @@ def make_app(
     counting = [] if access.insecure is None else [_counting(access.insecure, access)]
     app = web.Application(middlewares=[*counting, every_answer], client_max_size=0)
     app.on_response_prepare.append(_add_headers)
-    subscriptions = Subscriptions(service, partitions, callers, admission)
+    subscriptions = Subscriptions(service, partitions, callers, admission, health.is_cut_off)
     app.on_shutdown.append(subscriptions.close)
     shared = service, limits, partitions, admission
     workers = WorkerRoutes(*shared, node_id, peers)

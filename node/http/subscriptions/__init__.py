@@ -2,6 +2,7 @@
 
 * `subscribe`: parses the request and runs the send loop.
 * `transports`: Server-Sent Events and WebSocket.
+* `heartbeat`: keeps it from being silent.
 * `feed`: the reads that supply the events.
 
 `storage.subscriptions` implements the subscription itself. A slow client causes backpressure: more events

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -19,6 +19,7 @@ from allsource.node.http.errors import error_body
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
 from allsource.node.http.queries import NOT_TYPES, PARTITION, PREFIXES, TYPES, Query
 from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
+from allsource.node.http.subscriptions.heartbeat import Heartbeat
 from allsource.node.http.subscriptions.transports import (
     EVENT_STREAM,
     GRANT_MAX,
@@ -39,8 +40,6 @@ PAGE_EVENTS_MAX = 1000
 chunks."""
 RENDER_EVENTS = 256
 """The most events that are rendered at a time."""
-HEARTBEAT_S = 15.0
-"""How often an idle subscription sends its cursor, because proxies close silent connections."""
 UNWANTED_S = 2.0
 """How long events stay buffered for a client without credit. Afterwards they are read again on demand."""
 
@@ -98,7 +97,9 @@ class Subscriptions:
         partitions: int,
         callers: Callers | None,
         admission: Admission,
+        is_cut_off: Callable[[], bool],
     ) -> None:
+        self._is_cut_off = is_cut_off
         self._admission = admission
         self._service = service
         self._partitions = partitions
@@ -151,7 +152,8 @@ class Subscriptions:
         try:
             async with events:  # an invalid request gets a normal error response
                 caller.check_again()  # finding the start position took time
-                sending = asyncio.create_task(_send(request, transport, events, feed, context))
+                heartbeat = Heartbeat(transport, events, self._is_cut_off)
+                sending = asyncio.create_task(_send(request, transport, events, feed, heartbeat))
                 self._open[sending] = caller
                 sending.add_done_callback(self._open.pop)
                 if not context.follows(sending.cancel):
@@ -199,11 +201,15 @@ async def _send(
     transport: SubscriptionTransport,
     events: Subscription,
     feed: ServiceFeed,
-    context: ConnectionContext,
+    heartbeat: Heartbeat,
 ) -> None:
     """Write what the subscription brings, for as long as the client reads."""
     try:
-        await _send_all(transport, events, feed, context, request)
+        await transport.begin(request, events.cursor)
+        try:
+            await _send_all(transport, events, feed, connection_context_of(request), heartbeat)
+        except AllsourceError as error:
+            await transport.send("end", events.cursor, error_body(error))
     except ConnectionError:
         pass
     except TimeoutError:  # a graceful close would wait forever for the client to read
@@ -216,23 +222,19 @@ async def _send_all(
     events: Subscription,
     feed: ServiceFeed,
     context: ConnectionContext,
-    request: web.Request,
+    heartbeat: Heartbeat,
 ) -> None:
-    """Raises `ConnectionError` when the client has gone, and `TimeoutError` when it takes nothing."""
+    """Raises the error that ends the subscription, `ConnectionError` when the client has gone, and
+    `TimeoutError` when it takes nothing."""
     was_caught_up = False
     waiting: tuple[int, ...] = ()
-    await transport.begin(request, events.cursor)
     while True:
-        try:
-            delivery = await _next_delivery(events)
-        except AllsourceError as error:
-            await transport.send("end", events.cursor, error_body(error))
-            return
+        delivery = await _next_delivery(events, heartbeat.due)
         if events.waiting_for != waiting:
             waiting = events.waiting_for
             await transport.send("waiting", events.cursor, {"partitions": waiting})
         if delivery is None:
-            await transport.send("cursor", events.cursor)
+            await heartbeat.send()
             if feed.waits_for_memory:  # ordered subscriptions may each hold what the others wait for
                 await events.pause()
                 feed.forget()
@@ -242,7 +244,7 @@ async def _send_all(
             del delivery  # free the memory: the client may grant nothing for hours
             await events.pause()
             feed.forget()
-            await transport.granted()
+            await heartbeat.until_granted()
             events.resume()
             continue
         feed.sent(delivery.ends)
@@ -255,12 +257,16 @@ async def _send_all(
         if events.is_caught_up and not was_caught_up:
             await transport.send("caught-up", events.cursor)
         was_caught_up = events.is_caught_up
+        if delivery.events:
+            heartbeat.postpone()
+        elif heartbeat.is_due:  # deliveries that need no wait never time out
+            await heartbeat.send()
 
 
-async def _next_delivery(events: Subscription) -> Delivery | None:
-    """The next delivery; None when a heartbeat is due, or `waiting_for` has changed."""
+async def _next_delivery(events: Subscription, due: float) -> Delivery | None:
+    """The next delivery; None when the heartbeat is `due`, or `waiting_for` has changed."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(HEARTBEAT_S) as timeout:
+        async with asyncio.timeout_at(due) as timeout:
             events.on_waiting = lambda partitions: None if timeout.expired() else timeout.reschedule(0)
             try:
                 return await events.next_delivery()

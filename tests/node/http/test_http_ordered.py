@@ -16,7 +16,7 @@ from allsource.config.schema import Limits
 from allsource.node.bootstrap.member_formats import MemberFormats
 from allsource.node.http import log
 from allsource.node.http.connection import HttpConnection
-from allsource.node.http.subscriptions import subscribe
+from allsource.node.http.subscriptions import heartbeat, subscribe
 from allsource.storage.model.times import as_microseconds, read_time
 from allsource.testing.node import MemoryNode
 from tests.support.followers import Follower, messages
@@ -180,7 +180,7 @@ async def test_a_subscription_gives_up_its_pages_while_memory_is_short(http, cli
     def hold_ahead(connection: HttpConnection, more: int) -> None:
         held.append(held[-1] + more)
 
-    monkeypatch.setattr(subscribe, "HEARTBEAT_S", 0.05)
+    monkeypatch.setattr(heartbeat, "HEARTBEAT_S", 0.05)
     monkeypatch.setattr(HttpConnection, "hold_ahead", hold_ahead)
     monkeypatch.setattr(HttpConnection, "has_room_ahead", lambda _: not held[-1] or 0 in held[1:])
     async with http.get("/v1/subscribe", params={"prefix": prefix, "ordered": "true"}) as answer:

@@ -12,7 +12,7 @@ import aiohttp
 import pytest
 
 from allsource.node.http.connection import HttpConnection
-from allsource.node.http.subscriptions import feed, transports
+from allsource.node.http.subscriptions import feed, heartbeat, transports
 from allsource.node.http.subscriptions import subscribe as module
 from allsource.storage.model.partition import partition_of
 from allsource.testing.node import MemoryNode
@@ -139,7 +139,7 @@ async def test_the_head_method_is_not_allowed(http: aiohttp.ClientSession) -> No
 async def test_the_cursor_moves_without_events(
     http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "HEARTBEAT_S", 0.01)
+    monkeypatch.setattr(heartbeat, "HEARTBEAT_S", 0.01)
     async with http.get("/v1/subscribe", params={"stream": "s"}) as answer:
         follower = Follower(answer)
         said = [await follower.next() for _ in range(5)]
