@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from itertools import starmap
+from itertools import chain, starmap
 from typing import NamedTuple, Protocol
 
 from aiohttp import web
@@ -21,6 +21,7 @@ from allsource.node.checkpoints import Checkpoints, ScavengeControl
 from allsource.node.http.about import ApiRoutes, NodeRoutes
 from allsource.node.http.backups import BackupRoutes, BackupSource
 from allsource.node.http.batches import BatchRoutes
+from allsource.node.http.bodies import body_bytes_max
 from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import CheckpointRoutes
 from allsource.node.http.clock import add_clock_header
@@ -46,9 +47,9 @@ from allsource.node.http.log import LogRoutes
 from allsource.node.http.negotiation import check_acceptable
 from allsource.node.http.openapi.asyncapi import PATH as ASYNCAPI
 from allsource.node.http.openapi.document import PATH as OPENAPI
-from allsource.node.http.operations import handlers_of, operation_of, route_of
+from allsource.node.http.operations import QUERY_METHOD, handlers_of, operation_of, routes_of
 from allsource.node.http.proxies import Proxies
-from allsource.node.http.queries import check_query
+from allsource.node.http.queries import check_query, read_query_body
 from allsource.node.http.reads import ReadRoutes
 from allsource.node.http.repeats import Repeats
 from allsource.node.http.responses import JSON_TYPE, PAGE_TYPES, VALUE_TYPES
@@ -68,6 +69,7 @@ from allsource.node.retention.service import Retention
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import PARTITION_COUNT
 
+_BODY_BYTES_MAX = web.AppKey("body_bytes_max", int)
 _MEDIA_TYPES = {
     "/metrics": ("text/plain",),
     "/v1/log": PAGE_TYPES,
@@ -180,6 +182,7 @@ def make_app(
     every_answer = _every_answer(health.answered, default_error_log(), access)
     counting = [] if access.insecure is None else [_counting(access.insecure, access)]
     app = web.Application(middlewares=[*counting, every_answer], client_max_size=0)
+    app[_BODY_BYTES_MAX] = body_bytes_max(limits)
     app.on_response_prepare.append(_add_headers)
     subscriptions = Subscriptions(service, partitions, callers, admission, health.is_cut_off)
     app.on_shutdown.append(subscriptions.close)
@@ -215,7 +218,7 @@ def make_app(
     api = ApiRoutes(
         handlers.values(), limits, partitions, access.proxies, requires_auth=callers is not None
     )
-    app.add_routes(starmap(route_of, (handlers | handlers_of(api)).items()))
+    app.add_routes(chain.from_iterable(starmap(routes_of, (handlers | handlers_of(api)).items())))
     app.router.add_get("/v1/", api.index)
     return app
 
@@ -272,6 +275,8 @@ async def _guarded(
         check_founding(request.headers[FOUNDING_HEADER], access.founding_id())
     check_acceptable(request, _media_types(request))
     if (operation := operation_of(request)) is not None and operation.is_versioned:
+        if request.method == QUERY_METHOD:
+            await read_query_body(request, request.app[_BODY_BYTES_MAX])
         check_query(request, operation)
         if operation.takes_key and operation.is_remembered:
             return await repeats.respond(request, handler)

@@ -31,6 +31,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from math import inf
 from operator import add
 from typing import Annotated, Any, NamedTuple, TypeVar
 from uuid import UUID
@@ -368,12 +369,12 @@ def _due(draft: TimerDraft, where: str) -> datetime | timedelta:
     if (draft.due is msgspec.UNSET) == (draft.delay_ms is msgspec.UNSET):
         raise InvalidRequest(f"{where}due: a timer must have either 'due' or 'delay_ms'")
     if draft.due is msgspec.UNSET:
-        if type(draft.delay_ms) is not int or not 0 <= draft.delay_ms <= DELAY_MS_MAX:
+        if type(draft.delay_ms) not in (int, float) or not -inf < draft.delay_ms <= DELAY_MS_MAX:
             raise InvalidRequest(
-                f"{where}delay_ms: must be an integer from 0 to {DELAY_MS_MAX}, not"
+                f"{where}delay_ms: must be a number of at most {DELAY_MS_MAX}, not"
                 f" {describe_value(draft.delay_ms)}"
             )
-        return timedelta(milliseconds=draft.delay_ms)
+        return timedelta(milliseconds=max(0, draft.delay_ms))
     try:
         due: datetime = msgspec.convert(draft.due, _Moment)
     except (msgspec.ValidationError, UnicodeError):

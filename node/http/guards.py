@@ -44,7 +44,7 @@ PREFLIGHT_MAX_AGE_S = 600
 """How long a browser may reuse a preflight. The origin of each request is still checked."""
 
 _PREFLIGHT_HEADERS = {
-    "Access-Control-Allow-Methods": "GET, HEAD, POST, PUT, DELETE",
+    "Access-Control-Allow-Methods": "GET, HEAD, POST, PUT, DELETE, QUERY",
     "Access-Control-Allow-Headers": (
         "authorization, content-type, idempotency-key, if-match, last-event-id, x-request-timeout, "
         f"{CLOCK_HEADER.lower()}, {FOUNDING_HEADER.lower()}"

@@ -128,7 +128,8 @@ _Due = Annotated[Raw, _raw_value_schema("When the timer is due (RFC 3339).", sch
 _Delay = Annotated[
     Raw,
     _raw_value_schema(
-        "In place of `due`: milliseconds from this append.", {**schemas.COUNT, "maximum": DELAY_MS_MAX}
+        "In place of `due`: milliseconds from this append. With 0 or less, the timer is due at once.",
+        {"type": "number", "maximum": DELAY_MS_MAX, "x-go-type": "int64"},  # Go clients keep their type
     ),
 ]
 _AllLabels = Annotated[Raw, _raw_value_schema("An event must have all of these labels.", schemas.LABELS)]

@@ -38,6 +38,7 @@ from allsource.node.http.queries import (
     TIMES,
     TYPES,
     Query,
+    parameters_of,
 )
 from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
 from allsource.node.requests.internal import within
@@ -140,7 +141,7 @@ class LabelRoutes(ServiceRoutes):
         """
         query = Query(request)
         first = queries.find_read(
-            request.query.getall("label", ()),
+            parameters_of(request).getall("label", ()),
             query.limit(self.limits.read_events_max),
             tag=query.optional("tag"),
         )._replace(

@@ -38,6 +38,9 @@ from allsource.storage.model.errors import (
 Errors = tuple[type[AllsourceError], ...]
 _H = TypeVar("_H", bound=Callable[..., object])
 
+QUERY_METHOD = "QUERY"
+"""A `GET` whose body has further query parameters."""
+
 WITH_BODY: Errors = (TooLarge, UnsupportedBody)
 """The errors of a request that has a body."""
 NEEDS_LEADER: Errors = (Unavailable, NoOwner, NoMajority, ShuttingDown)
@@ -143,6 +146,11 @@ class Operation:
         return not self.route.startswith("GET ")
 
     @property
+    def takes_query_body(self) -> bool:
+        """Whether the route's filters can outgrow a URL, so that it also serves the method `QUERY`."""
+        return not self.takes_key and any(each.is_list for each in self.query_parameters.values())
+
+    @property
     def has_clock(self) -> bool:
         """Whether the route appends or reads events, and so takes and returns the caller's clock."""
         has_page = any(returns.is_page for returns in self.responses.values())
@@ -162,13 +170,14 @@ def handlers_of(routes: object) -> dict[Handler, Operation]:
     }
 
 
-def route_of(handler: Handler, operation: Operation) -> web.RouteDef:
-    """The route for aiohttp, whose default pattern for a path parameter would exclude a `{tag}`."""
+def routes_of(handler: Handler, operation: Operation) -> list[web.RouteDef]:
+    """The routes for aiohttp, whose default pattern for a path parameter would exclude a `{tag}`."""
     method, _, path = operation.route.partition(" ")
     pattern = re.sub(r"\{(\w+)\}", r"{\1:[^/]+}", path)
     if method == "GET":
-        return web.get(pattern, handler, allow_head=operation.allows_head)
-    return web.route(method, pattern, handler)
+        with_body = [web.route(QUERY_METHOD, pattern, handler)] * operation.takes_query_body
+        return [web.get(pattern, handler, allow_head=operation.allows_head), *with_body]
+    return [web.route(method, pattern, handler)]
 
 
 def operation_of(request: web.Request) -> Operation | None:

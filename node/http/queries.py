@@ -10,10 +10,13 @@ import re
 from urllib.parse import unquote_to_bytes
 
 from aiohttp import web
+from multidict import MultiDict, MultiMapping
 
 from allsource.cluster.protocol.requests import TYPES_MAX, parse_token
 from allsource.config.schema import Limits
 from allsource.node.http import schemas
+from allsource.node.http.bodies import UnsupportedBody, read_bytes
+from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.operations import Operation, Parameter
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import check_event_type
@@ -30,6 +33,12 @@ from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time
 
 TIMEOUT_MS_MAX = 60_000
 DEFAULT_LIMIT = 100
+FORM = "application/x-www-form-urlencoded"
+PARAMETERS_MAX = 2048
+"""The most parameters in a body, which is more than all filters of a route have."""
+
+_PIECE = re.compile(rb".{1,16384}[^%]*", re.DOTALL)
+_WITH_BODY: web.RequestKey[MultiMapping[str]] = web.RequestKey("parameters")
 
 STREAM = Parameter("stream", "path", "The stream's id, percent-encoded.", schemas.NAME, "order-1")
 PARTITION = Parameter("partition", "path", "The partition's number.", {"type": "integer", "minimum": 0}, 8)
@@ -136,10 +145,10 @@ def mark_in(request: web.Request) -> str:
 def _segment(request: web.Request, number: int, what: str) -> str:
     """The name in a segment of the path, or in the parameter `id` if that segment is `-`."""
     segment = request.rel_url.raw_parts[number]
-    if "id" in request.query:
+    if "id" in parameters_of(request):
         if segment != "-":
             raise InvalidRequest(f"query parameter 'id' needs - in the path, in place of the {what}")
-        return request.query["id"]
+        return parameters_of(request)["id"]
     try:
         return unquote_to_bytes(segment).decode()
     except UnicodeDecodeError as error:
@@ -154,6 +163,39 @@ def partition_in(request: web.Request, partitions: int) -> int:
     return int(text)
 
 
+async def read_query_body(request: web.Request, bytes_max: int) -> None:
+    """Add the parameters in the body of a `QUERY` request to those of its URL."""
+    if request.content_type != FORM:
+        raise UnsupportedBody(f"the body of a QUERY request must have the content type {FORM}")
+    body = await read_bytes(request, bytes_max)
+    parameters = MultiDict(request.query)
+    try:
+        parameters.extend(await connection_context_of(request).work(len(body), lambda: _form_in(body)))
+    except ValueError as error:
+        raise InvalidRequest(
+            f"the body must be a form of at most {PARAMETERS_MAX} parameters in UTF-8"
+        ) from error
+    request[_WITH_BODY] = parameters
+
+
+def _form_in(body: bytes) -> list[tuple[str, str]]:
+    """Raises `ValueError`. It decodes in pieces, because each escape takes some 60 bytes meanwhile."""
+
+    def decoded(text: bytes) -> str:
+        return b"".join(map(unquote_to_bytes, _PIECE.findall(text.replace(b"+", b" ")))).decode()
+
+    if body.count(b"&") >= PARAMETERS_MAX:
+        raise ValueError("too many parameters")
+    fields = [field.partition(b"=") for field in body.split(b"&") if field]
+    return [(decoded(name), decoded(value)) for name, _, value in fields]
+
+
+def parameters_of(request: web.Request) -> MultiMapping[str]:
+    """The query parameters, with those in the body."""
+    parameters: MultiMapping[str] = request.get(_WITH_BODY, request.query)
+    return parameters
+
+
 def check_query(request: web.Request, operation: Operation) -> None:
     """Raise `InvalidRequest` unless the operation has each query parameter, and only lists repeat."""
     try:
@@ -161,11 +203,11 @@ def check_query(request: web.Request, operation: Operation) -> None:
     except UnicodeDecodeError as error:  # aiohttp would keep such a value undecoded: `caf%E9`
         raise InvalidRequest("the query is not UTF-8 when it is decoded") from error
     known = operation.query_parameters
-    for name in request.query:
+    for name in dict.fromkeys(parameters_of(request)):
         if name not in known:
             names = ", ".join(sorted(known, key=lambda name: (name != "timeout", known[name].is_list)))
             raise InvalidRequest(f"unknown query parameter {name!r}; known here: {names}")
-        if not known[name].is_list and len(request.query.getall(name)) > 1:
+        if not known[name].is_list and len(parameters_of(request).getall(name)) > 1:
             raise InvalidRequest(f"query parameter {name!r} is given twice")
 
 
@@ -174,7 +216,7 @@ class Query:
     is read."""
 
     def __init__(self, request: web.Request) -> None:
-        self._values = request.query
+        self._values = parameters_of(request)
         self._headers = request.headers
 
     def number(self, name: str, default: int, highest: int = VERSION_MAX) -> int:

@@ -289,7 +289,8 @@ class ReadRoutes(ServiceRoutes):
             token=query.token(addressed_partition(read, self.partitions)),
         )
         if isinstance(read, ReadTag) and (text := query.optional("query")) is not None:
-            read = with_query(read, one_query(text.encode(), "query parameter 'query'"))
+            parse = partial(one_query, text.encode(), "query parameter 'query'")
+            read = with_query(read, await connection_context_of(request).work(len(text), parse))
         page = await self.call(request, read, kind)
         form = responses.form_of(request)
         render = partial(responses.page_body, form, page, read)

@@ -35,6 +35,7 @@ from allsource.node.retention.service import Effect, Retention
 from allsource.storage.model.append import AppendPart, AppendRequest
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import (
+    EventIdConflict,
     InvalidRequest,
     NoOwner,
     OutcomeUnknown,
@@ -150,7 +151,7 @@ class RetentionRoutes(ServiceRoutes):
         "PUT /v1/retention",
         "setRetention",
         {200: _CHANGED},
-        errors=(*APPENDS, PreconditionFailed, UpgradeRequired, OutcomeUnknown),
+        errors=(*APPENDS, PreconditionFailed, EventIdConflict, UpgradeRequired, OutcomeUnknown),
         parameters=_CHANGE_PARAMETERS,
         body=PolicyList,
         example=_POLICIES,
@@ -304,7 +305,7 @@ async def _policies_in(request: web.Request) -> Policies | None:
 def _repeated(request: web.Request, stored: StoredPolicies, given: Policies | None) -> web.Response:
     """The response to a request whose key has already stored policies."""
     if given is not None and encode_policies(given) != encode_policies(stored.policies):
-        raise InvalidRequest("this Idempotency-Key was used for other policies; nothing was changed")
+        raise EventIdConflict("this Idempotency-Key was used for other policies; nothing was changed")
     return _respond(request, stored)
 
 

@@ -1126,8 +1126,8 @@ export interface components {
              */
             due?: string;
             /**
-             * Format: int64
-             * @description In place of `due`: milliseconds from this append.
+             * Format: double
+             * @description In place of `due`: milliseconds from this append. With 0 or less, the timer is due at once.
              */
             delay_ms?: number;
             /** @description Indexed strings that the events get, each 1 to 128 bytes of UTF-8. */

@@ -85,6 +85,8 @@ interface Success<T> {
 const CLOCK_HEADER = "x-allsource-clock";
 /** After these requests a node stores a group's position, which must be dated after the output. */
 const SETTLES_BATCH = /\/members\/[^/]+\/(ack|retry|park)\?/;
+/** Nodes and proxies reject a request line of 8 KiB, so a longer query goes into the body. */
+const TARGET_MAX = 8000;
 const NODE_TIMEOUT_MAX_MS = 60_000;
 /** The node gets this share of an attempt's time, so that its reason arrives before the client gives up. */
 const NODE_SHARE = 0.8;
@@ -271,6 +273,7 @@ export class Transport {
     const { authorization, after, limitMs, end, signal } = terms;
     const { method, target, body } = request;
     const headers = this.#headers(body, authorization, after);
+    if (method === "QUERY") headers["content-type"] = "application/x-www-form-urlencoded";
     if (request.key) headers["idempotency-key"] = request.key;
     const controller = new AbortController();
     const exchange = async (): Promise<Success<T> | Failure> => {
@@ -360,8 +363,13 @@ function prepare(route: Route, typed: unknown): Request {
   const [method, template] = route.split(" ") as [string, string];
   const params = typed as AnyParams;
   const body = params.body === undefined ? null : stringifyJson(params.body);
+  const target = targetOf(template, params);
+  if (method === "GET" && target.length > TARGET_MAX) {
+    const [path, form = ""] = target.split("?");
+    return { method: "QUERY", target: `${path}?`, body: form.slice(0, -1), mayHaveArrived: false };
+  }
   const key = method === "GET" ? undefined : newEventId();
-  return { method, target: targetOf(template, params), body, key, mayHaveArrived: false };
+  return { method, target, body, key, mayHaveArrived: false };
 }
 
 function baseUrl(text: string): string {

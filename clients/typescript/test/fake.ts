@@ -22,7 +22,7 @@ export function scripted(replies: Reply[], options: Partial<ClientOptions> = {})
     attemptTimeoutMs: 30_000,
     async fetch(url, init) {
       const { host, pathname, searchParams } = new URL(url);
-      const json = init.body && JSON.parse(init.body);
+      const json = init.method !== "QUERY" && init.body && JSON.parse(init.body);
       const request = { ...init, node: host, path: pathname, query: searchParams, json };
       const reply = replies[Math.min(sent.push(request), replies.length) - 1];
       assert(reply);

@@ -59,7 +59,7 @@ def test_there_is_a_row_for_every_route(tmp_path: Path) -> None:
     routes = {
         f"{route.method} {route.resource.canonical}"
         for route in http_app(tmp_path).router.routes()
-        if route.method != "HEAD" and route.resource is not None
+        if route.method not in ("HEAD", "QUERY") and route.resource is not None
     }
     assert {row.route for row in ROUTES} == routes - PROBES
     assert routes >= PROBES

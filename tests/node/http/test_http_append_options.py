@@ -48,6 +48,12 @@ def comparable(request: AppendRequest) -> AppendRequest:
     )
 
 
+@pytest.mark.parametrize(("delay_ms", "due_us"), [(-3, 0), (-1e30, 0), (100 * 1.1, 110_000), (0.5, 500)])
+def test_a_delay_may_be_negative_or_have_a_fraction(form: str, delay_ms: float, due_us: int) -> None:
+    [timer] = built(form, {"timers": [{**TIMER, "delay_ms": delay_ms}]}, "s").timers
+    assert timer.due_us == due_us
+
+
 def test_a_body_gives_the_request_of_the_python_call(form: str) -> None:
     event, due = NewEvent.json("T", 1, id=ID), datetime(2030, 1, 1, 11, tzinfo=UTC)
     part = {
@@ -100,7 +106,7 @@ BAD_PARTS: list[tuple[dict[str, Any], str]] = [
     ),
     *(
         ({"timers": [{**TIMER, "delay_ms": delay}]}, "timers[0].delay_ms")
-        for delay in (-1, 1.5, "1s", True, None, 2**62)
+        for delay in ("1s", True, None, 2**62)
     ),
     ({"timers": [{**TIMER, "labels": [""]}]}, "timers[0].labels"),
     ({"timers": [{**TIMER, "event": [EVENT]}]}, "timers[0].event"),

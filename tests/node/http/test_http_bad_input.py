@@ -288,7 +288,7 @@ async def test_unknown_route_and_wrong_method(http: Http) -> None:
         await refused(await http.get(url), 404, "no_such_route", url)
     answer = await http.put("/v1/streams/s/events")
     await refused(answer, 405, "method_not_allowed", "GET", "POST")
-    assert answer.headers["Allow"] == "GET, HEAD, POST"
+    assert answer.headers["Allow"] == "GET, HEAD, POST, QUERY"
 
 
 @pytest.mark.parametrize(

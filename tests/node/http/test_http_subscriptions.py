@@ -131,7 +131,7 @@ async def test_an_invalid_query_gets_the_usual_error(
 async def test_the_head_method_is_not_allowed(http: aiohttp.ClientSession) -> None:
     await append(http, "s", 1)
     async with http.head("/v1/subscribe?stream=s") as answer:
-        assert (answer.status, answer.headers["Allow"]) == (405, "GET")
+        assert (answer.status, answer.headers["Allow"]) == (405, "GET, QUERY")
     async with http.get("/v1/streams/s") as answer:
         assert answer.status == 200
 

@@ -44,7 +44,7 @@ def test_the_document_has_every_route_and_no_other() -> None:
     routes = {
         f"{route.method} {route.resource.canonical}"
         for route in http_app().router.routes()
-        if route.method != "HEAD" and route.resource.canonical != "/v1/"
+        if route.method not in ("HEAD", "QUERY") and route.resource.canonical != "/v1/"
     }
     paths = described()["paths"]
     assert {f"{method.upper()} {path}" for path in paths for method in paths[path]} == routes

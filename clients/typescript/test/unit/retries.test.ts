@@ -267,3 +267,19 @@ test("bad arguments are rejected before anything is sent", async () => {
     assert.throws(() => new Client({ urls }), InvalidRequestError);
   }
 });
+
+test("all attempts of a removal have one key, and the next call has another", async () => {
+  const { client, sent } = scripted([reset, ok({})]);
+  await client.truncate("s", 2);
+  await client.truncate("s", 2);
+  const [first, second, third] = sent.map(({ headers }) => headers["idempotency-key"]);
+  assert(first && first === second && third && third !== first);
+});
+
+test("a query that is too long for a URL goes into the body", async () => {
+  const types = Array.from({ length: 256 }, (_, number) => `${"T?".repeat(50)}${number}`);
+  const { client, sent } = scripted([ok({ events: [], next_from: null })]);
+  await client.readTag("t", { types }).toArray();
+  assert.deepEqual([sent[0]?.method, sent[0]?.path], ["QUERY", "/v1/tags/t/events"]);
+  assert.deepEqual(new URLSearchParams(sent[0]?.body ?? "").getAll("type"), types);
+});
