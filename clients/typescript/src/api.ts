@@ -287,7 +287,7 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Acknowledge all events of a batch
+         * Acknowledge the events of a batch
          * @description If the cluster has a users file, only the user who joined may send this request.
          */
         post: operations["acknowledgeBatch"];
@@ -589,6 +589,11 @@ export interface components {
              * @description The `batch` of the last fetch.
              */
             batch: number;
+            /**
+             * Format: int64
+             * @description For `ack`: only the first `count` events are handled.
+             */
+            count?: number;
         };
         /**
          * Erase

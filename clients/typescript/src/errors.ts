@@ -19,7 +19,7 @@ export abstract class AllsourceError extends Error {
 
   constructor(code: ErrorCode, message: string, details: ErrorDetails = {}, options?: { cause?: unknown }) {
     super(message, options);
-    this.name = new.target.name;
+    this.name = NAMES.get(new.target) ?? new.target.name;
     this.code = code;
     this.details = details;
   }
@@ -101,6 +101,29 @@ export class EventsDeletedError extends RejectedError {}
 export class HandlerFailedError extends AllsourceError {
   readonly definite = false;
 }
+
+/** A minifier renames classes, but not the keys of an object. */
+const NAMES = new Map<unknown, string>(
+  Object.entries({
+    RejectedError,
+    OutcomeUnknownError,
+    UnavailableError,
+    InvalidRequestError,
+    HistoryChangedError,
+    UnauthorizedError,
+    AccessDeniedError,
+    NotFoundError,
+    StreamDeletedError,
+    EventIdConflictError,
+    ConditionFailedError,
+    TimerFiredError,
+    MarkRefusedError,
+    WrongExpectedVersionError,
+    WrongExpectedTagError,
+    EventsDeletedError,
+    HandlerFailedError,
+  }).map(([name, kind]) => [kind, name]),
+);
 
 const CLASSES = new Map<ErrorCode, typeof RejectedError | typeof HandlerFailedError>([
   ["access_denied", AccessDeniedError],

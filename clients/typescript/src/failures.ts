@@ -19,6 +19,8 @@ export interface Failure {
 
 /** The codes of a node that cannot serve this client, such as an older one, while others may. */
 const WRONG_NODE = new Set(["wrong_cluster", "host_refused", "tls_needed", "no_such_route"]);
+/** The statuses with which a proxy rejects a request's form, credential or size. Waiting does not help. */
+const ABOUT_REQUEST = new Set<unknown>([400, 401, 413, 414, 431]);
 /** The codes with which Node.js reports a TLS handshake that cannot succeed. */
 const TLS_REFUSED = /CERT|^UNABLE_TO_|^ERR_SSL_(WRONG_VERSION_NUMBER|TLSV1_ALERT_UNKNOWN_CA)$/;
 
@@ -45,6 +47,21 @@ export function failureOfResponse(
   if (typeof askedMs === "number") return { error, definite, remedy: "wait", waitMs: askedMs };
   if (WRONG_NODE.has(error.code)) return { error, definite, remedy: "failover", waitMs: Infinity };
   return { error, definite, remedy: error instanceof UnavailableError ? "failover" : "none", waitMs };
+}
+
+/** Whether a node itself has rejected the attempt. */
+export function isFromNode({ error }: Failure): boolean {
+  return error.code !== "http_error" && !(error instanceof UnavailableError);
+}
+
+/**
+ * A proxy that has lost its route to a node responds with a status of its own, often 404. That is an outage,
+ * if the addresses are known to be right.
+ */
+export function asOutage(failure: Failure): Failure {
+  const { code, message, details } = failure.error;
+  if (code !== "http_error" || ABOUT_REQUEST.has(details.status)) return failure;
+  return { ...failure, error: new UnavailableError(code, message, details), remedy: "failover" };
 }
 
 /** The failure for a request without a complete response. A browser never says whether it was sent. */

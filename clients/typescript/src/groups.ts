@@ -5,6 +5,7 @@ import {
   type CallOptions,
   type ErrorCode,
   HandlerFailedError,
+  InvalidRequestError,
   invalid,
   messageOf,
   UnavailableError,
@@ -19,12 +20,14 @@ import {
   rejectUnknown,
   type Time,
 } from "./events.js";
+import { handleInLanes, type Progress } from "./lanes.js";
+import { noticeOf } from "./notices.js";
 import type { Input, Schemas } from "./routes.js";
 import type { Transport } from "./transport.js";
 import { backoffMs, within } from "./waiting.js";
 
 export interface ConsumeOptions extends EventFilter, CallOptions {
-  /** Stops the worker: it finishes its batch and leaves the group, and then the call returns. */
+  /** Stops the worker: it finishes the calls in progress and leaves the group, and then the call returns. */
   signal?: AbortSignal | undefined;
   /** Where a new group starts: `"start"`, which is the default, `"end"`, or a time. */
   from?: Time | undefined;
@@ -32,6 +35,8 @@ export interface ConsumeOptions extends EventFilter, CallOptions {
   ordered?: boolean | undefined;
   /** Also deliver an event for each truncation, deletion and erasure. */
   notices?: boolean | undefined;
+  /** For `consume`: the most events of a batch in progress at once, each of another stream. The default is 1. */
+  concurrency?: number | undefined;
   /** The most events in a batch. The default is 100. */
   batch?: number | undefined;
   /** How often an event is delivered before `poison` applies. The default is 5. */
@@ -89,6 +94,8 @@ export class Worker<E extends EventType> {
   readonly #handler: Handler<E>;
   readonly #options: ConsumeOptions;
   #lastFailure: unknown;
+  /** The handled events that no node has recorded. One that has overtaken a failure is delivered again. */
+  readonly #handled = new Map<string, { partition: number; generation: number }>();
 
   constructor(transport: Transport, group: string, handler: Handler<E>, options: ConsumeOptions) {
     this.#transport = transport;
@@ -100,6 +107,7 @@ export class Worker<E extends EventType> {
   async run(): Promise<void> {
     if (typeof Object.values(this.#handler)[0] !== "function")
       throw invalid("the handler must be a function");
+    checkConcurrency(this.#options, "perBatch" in this.#handler);
     const { signal, timeoutMs } = this.#options;
     let member: Member | undefined;
     try {
@@ -110,6 +118,7 @@ export class Worker<E extends EventType> {
           await this.#next(current);
           rejoins = 0;
         } catch (error) {
+          this.#handled.clear();
           if (hasCode(error, "member_gone")) {
             this.#warn(error);
             await within(backoffMs(rejoins++), signal);
@@ -159,56 +168,100 @@ export class Worker<E extends EventType> {
     for (const warning of fetched.warnings) this.#warn(warning);
     const { batch } = fetched;
     if (batch === null) return;
-    const failure = await this.#handle(member, { ...fetched, batch });
-    const options = { timeoutMs, holdMs: 0 };
-    await this.#persist(() => {
-      if (!failure)
-        return this.#transport.request(
-          "POST /v1/groups/{name}/members/{member}/ack",
-          { path, body: { batch } },
-          options,
-        );
-      const route =
-        failure.error instanceof Park
-          ? "POST /v1/groups/{name}/members/{member}/park"
-          : "POST /v1/groups/{name}/members/{member}/retry";
-      return this.#transport.request(
-        route,
-        { path, body: { batch, index: failure.index, error: describe(failure.error) } },
-        options,
-      );
-    });
-  }
-
-  /** Runs the handler, and returns its failure. Throws if the batch is lost. */
-  async #handle(member: Member, { batch, attempt, claims, events }: Batch) {
     const lease = new Lease(this.#transport, member, batch);
-    const { signal } = lease;
-    const decoded = events.map((event) => decodeEvent<E>(event));
-    let index: number | undefined;
+    const isStopped = () => signal?.aborted ?? false;
     try {
-      if ("perBatch" in this.#handler) {
-        await this.#handler.perBatch(decoded, { signal, attempt, claims });
-        return undefined;
+      let progress = await this.#handle(lease, { ...fetched, batch }, isStopped);
+      if (
+        isStopped() &&
+        progress.failure &&
+        !(progress.failure.error instanceof Park) &&
+        progress.count > 0
+      ) {
+        // The stop may have caused the failure. After a `retry`, the successor would repeat the earlier events.
+        this.#warn(progress.failure.error);
+        if (await this.#acknowledgePart(member, batch, progress.count)) return;
+      } else if (!progress.failure && progress.count < fetched.events.length) {
+        if (progress.count === 0 || (await this.#acknowledgePart(member, batch, progress.count))) return;
+        progress = await this.#handle(lease, { ...fetched, batch }, () => false);
       }
-      const generations = new Map(claims.map((claim) => [claim.partition, claim.generation]));
-      for (const [at, event] of decoded.entries()) {
-        index = at;
-        await lease.renewIfOverdue();
-        signal.throwIfAborted();
-        await this.#handler.perEvent(event, {
-          signal,
-          attempt,
-          generation: generations.get(event.partition) ?? 0,
-        });
-      }
-      return undefined;
-    } catch (error) {
-      signal.throwIfAborted();
-      this.#lastFailure = error;
-      return { error, index };
+      lease.end();
+      await this.#persist(() => this.#settle(member, batch, progress));
+      for (const event of fetched.events.slice(0, progress.count)) this.#handled.delete(keyOf(event));
     } finally {
       lease.end();
+    }
+  }
+
+  /** Returns false if the node is older than 0.5.0, and takes only whole batches. */
+  #acknowledgePart({ path }: Member, batch: number, count: number): Promise<boolean> {
+    const options = { timeoutMs: this.#options.timeoutMs, holdMs: 0 };
+    return this.#transport
+      .request("POST /v1/groups/{name}/members/{member}/ack", { path, body: { batch, count } }, options)
+      .then(
+        () => true,
+        (error: unknown) => (error instanceof InvalidRequestError ? false : Promise.reject(error)),
+      );
+  }
+
+  #settle({ path }: Member, batch: number, { count, failure }: Progress) {
+    const options = { timeoutMs: this.#options.timeoutMs, holdMs: 0 };
+    if (!failure) {
+      return this.#transport.request(
+        "POST /v1/groups/{name}/members/{member}/ack",
+        { path, body: { batch } },
+        options,
+      );
+    }
+    this.#lastFailure = failure.error;
+    const route =
+      failure.error instanceof Park
+        ? "POST /v1/groups/{name}/members/{member}/park"
+        : "POST /v1/groups/{name}/members/{member}/retry";
+    const index = "perEvent" in this.#handler ? count : undefined;
+    return this.#transport.request(
+      route,
+      { path, body: { batch, index, error: describe(failure.error) } },
+      options,
+    );
+  }
+
+  /** Runs the handler. Throws if the batch is lost during a failure. */
+  async #handle(lease: Lease, batch: Batch, isStopped: () => boolean): Promise<Progress> {
+    const { attempt, claims } = batch;
+    const { signal } = lease;
+    const handler = this.#handler;
+    const events = batch.events.map((event) => decodeEvent<E>(event));
+    const generations = new Map(claims.map((claim) => [claim.partition, claim.generation]));
+    this.#forgetEarlierClaims(generations);
+    let progress: Progress = { count: events.length };
+    if ("perBatch" in handler) {
+      try {
+        await handler.perBatch(events, { signal, attempt, claims });
+      } catch (error) {
+        progress = { count: 0, failure: { error } };
+      }
+    } else {
+      const streams = events.map((event) => noticeOf(event)?.stream ?? event.stream);
+      progress = await handleInLanes(streams, this.#options.concurrency ?? 1, isStopped, async (index) => {
+        const event = events[index] as RecordedEvent<E>;
+        const [key, { partition }] = [keyOf(event), event];
+        const generation = generations.get(partition) ?? 0;
+        if (this.#handled.has(key)) return;
+        await lease.renewIfOverdue();
+        signal.throwIfAborted();
+        await handler.perEvent(event, { signal, attempt, generation });
+        this.#handled.set(key, { partition, generation });
+      });
+    }
+    if (progress.failure) signal.throwIfAborted();
+    return progress;
+  }
+
+  /** After a new claim, such as that of a reset, every event must be handled again. */
+  #forgetEarlierClaims(generations: Map<number, number>): void {
+    for (const [key, { partition, generation }] of this.#handled) {
+      if ((generations.get(partition) ?? generation) !== generation) this.#handled.delete(key);
     }
   }
 
@@ -281,7 +334,17 @@ class Lease {
 
 function joinBody(options: ConsumeOptions, replaces: string | undefined): Input<Schemas["JoinGroup"]> {
   const { prefix, types, notTypes, notices, ordered, from, batch, attempts, poison, ...more } = options;
-  const { backoffMs, backoffMaxMs, onDeleted, leaseMs, signal, timeoutMs, onWarning, ...others } = more;
+  const {
+    backoffMs,
+    backoffMaxMs,
+    onDeleted,
+    leaseMs,
+    signal,
+    timeoutMs,
+    onWarning,
+    concurrency,
+    ...others
+  } = more;
   rejectUnknown("the worker's options", others);
   return {
     prefixes: prefixes(options),
@@ -299,6 +362,19 @@ function joinBody(options: ConsumeOptions, replaces: string | undefined): Input<
     lease_ms: leaseMs,
     replaces,
   };
+}
+
+function checkConcurrency({ concurrency = 1, ordered }: ConsumeOptions, takesBatches: boolean): void {
+  if (!Number.isInteger(concurrency) || concurrency < 1) {
+    throw invalid(`concurrency must be a whole number from 1, not ${concurrency}`);
+  }
+  if (concurrency > 1 && (ordered || takesBatches)) {
+    throw invalid("an ordered group and consumeBatches make one call at a time; omit concurrency");
+  }
+}
+
+function keyOf({ id, partition, position }: Pick<RecordedEvent, "id" | "partition" | "position">): string {
+  return `${partition} ${position} ${id}`;
 }
 
 function hasCode(error: unknown, code: ErrorCode): boolean {

@@ -24,6 +24,7 @@ export {
 export type { EventType, NewEvent, Query, RecordedEvent, Time } from "./events.js";
 export { type BatchContext, type ConsumeOptions, type EventContext, Park } from "./groups.js";
 export { newEventId } from "./ids.js";
+export { type Notice, noticeOf } from "./notices.js";
 export type {
   ConsistencyOptions,
   FindOptions,

@@ -13,6 +13,7 @@ import {
   type TypeFilter,
 } from "./events.js";
 import { stringifyJson } from "./json.js";
+import { CALL, checkSelection, type Keys } from "./options.js";
 import type { QueryOf, Schemas } from "./routes.js";
 import { positive, type Transport } from "./transport.js";
 
@@ -55,6 +56,21 @@ export interface FindOptions extends PageOptions<string>, TypeFilter, TimeRange 
   tag?: string | undefined;
   consistency?: ConsistencyOptions["consistency"];
 }
+
+export const CONSISTENCY: Keys<ConsistencyOptions> = { consistency: true, token: true, ...CALL };
+const PAGE = {
+  types: true,
+  notTypes: true,
+  from: true,
+  direction: true,
+  limit: true,
+  pageSize: true,
+  ...CALL,
+} as const;
+const READ_STREAM: Keys<ReadStreamOptions> = { asOf: true, ...PAGE, ...CONSISTENCY };
+const READ_TAG: Keys<ReadTagOptions> = { query: true, ...PAGE, ...CONSISTENCY };
+const READ_ALL: Keys<ReadAllOptions> = { prefix: true, since: true, until: true, ...PAGE };
+const FIND: Keys<FindOptions> = { tag: true, since: true, until: true, consistency: true, ...PAGE };
 
 interface Page<Cursor> {
   events: Schemas["StoredEvent"][];
@@ -145,6 +161,7 @@ export function readStream<E extends EventType>(
   stream: string,
   options: ReadStreamOptions,
 ) {
+  checkSelection("readStream", options, READ_STREAM, ["stream", "streamid", "tag", "partition", "prefix"]);
   const { consistency, token, asOf } = options;
   const step = options.direction === "backward" ? -1 : 1;
   const overtaken = () => {
@@ -175,6 +192,7 @@ export function readStream<E extends EventType>(
 }
 
 export function readTag<E extends EventType>(transport: Transport, tag: string, options: ReadTagOptions) {
+  checkSelection("readTag", options, READ_TAG, ["tag", "partition"]);
   const { consistency, token } = options;
   const step = options.direction === "backward" ? -1 : 1;
   const query = options.query && stringifyJson(options.query);
@@ -199,6 +217,7 @@ export function readTag<E extends EventType>(transport: Transport, tag: string, 
 }
 
 export function readAll<E extends EventType>(transport: Transport, options: ReadAllOptions) {
+  checkSelection("readAll", options, READ_ALL);
   const [prefix, since, until] = [prefixes(options), encodeTime(options.since), encodeTime(options.until)];
   return new Reader<E, string>(options, (from, limit) =>
     transport.request(
@@ -210,6 +229,7 @@ export function readAll<E extends EventType>(transport: Transport, options: Read
 }
 
 export function find<E extends EventType>(transport: Transport, label: string[], options: FindOptions) {
+  checkSelection("find", options, FIND, ["label"]);
   const { tag, consistency } = options;
   const [since, until] = [encodeTime(options.since), encodeTime(options.until)];
   return new Reader<E, string>(options, (from, limit) =>

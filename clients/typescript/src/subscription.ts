@@ -12,10 +12,11 @@ import {
 } from "./events.js";
 import { failureOfNetwork } from "./failures.js";
 import { parseJson } from "./json.js";
+import { CALL, checkSelection, type Keys } from "./options.js";
 import type { Schemas } from "./routes.js";
 import { EventStreamParser, type Message } from "./sse.js";
 import { positive, type Transport } from "./transport.js";
-import { backoffMs, within } from "./waiting.js";
+import { backoffMs, onAbort, within } from "./waiting.js";
 
 /** Pass one of `stream`, `tag`, `partition` and `prefix`, or none of them for all events. */
 export interface SubscribeOptions extends EventFilter, CallOptions {
@@ -44,6 +45,25 @@ export interface SubscribeOptions extends EventFilter, CallOptions {
 export type SubscribedEvent<E extends EventType = EventType> = RecordedEvent<E> & { cursor: string };
 
 const IDLE_TIMEOUT_MS = 20_000;
+/** Ends the waits of a loop that its caller has left. */
+const LEFT = new Error("the loop has ended");
+const KEYS: Keys<SubscribeOptions> = {
+  stream: true,
+  tag: true,
+  partition: true,
+  prefix: true,
+  types: true,
+  notTypes: true,
+  from: true,
+  after: true,
+  ordered: true,
+  notices: true,
+  follow: true,
+  onCaughtUp: true,
+  onDeleted: true,
+  idleTimeoutMs: true,
+  ...CALL,
+};
 
 /** The events of a subscription. It connects when it is iterated. A second loop continues the first. */
 export class Subscription<E extends EventType = EventType> implements AsyncIterable<SubscribedEvent<E>> {
@@ -57,20 +77,39 @@ export class Subscription<E extends EventType = EventType> implements AsyncItera
   #isIterating = false;
 
   constructor(transport: Transport, options: SubscribeOptions) {
+    checkSelection("subscribe", options, KEYS);
     this.cursor = options.after;
     this.#transport = transport;
     this.#options = options;
     this.#idleTimeoutMs = positive("idleTimeoutMs", options.idleTimeoutMs ?? IDLE_TIMEOUT_MS);
   }
 
-  async *[Symbol.asyncIterator](): AsyncGenerator<SubscribedEvent<E>, void, undefined> {
+  /** A generator queues `return` and `throw` behind a waiting `next`, so here they first end that wait. */
+  [Symbol.asyncIterator](): AsyncGenerator<SubscribedEvent<E>, void, undefined> {
+    const ended = new AbortController();
+    const events = this.#iterate(ended);
+    const [finish, fail] = [events.return.bind(events), events.throw.bind(events)];
+    events.return = (value) => {
+      ended.abort(LEFT);
+      return finish(value);
+    };
+    events.throw = (error) => {
+      ended.abort(LEFT);
+      return fail(error);
+    };
+    return events;
+  }
+
+  async *#iterate(ended: AbortController): AsyncGenerator<SubscribedEvent<E>, void, undefined> {
     if (this.#isIterating) throw invalid("another loop is iterating over this subscription");
     this.#isIterating = true;
-    const { signal, follow = true, onCaughtUp } = this.#options;
+    const { signal: callers, follow = true, onCaughtUp } = this.#options;
+    const { signal } = ended;
+    const forget = onAbort(callers, () => ended.abort(callers?.reason));
     try {
-      for await (const messages of this.#receive()) {
+      for await (const messages of this.#receive(signal)) {
         for (const { event: kind, id: cursor = this.cursor ?? "", data = "{}" } of messages) {
-          signal?.throwIfAborted();
+          signal.throwIfAborted();
           const body = kind && parseJson(data);
           if (kind === "deleted")
             await this.#passDeleted(body as { count: number; partition: number }, cursor);
@@ -87,7 +126,10 @@ export class Subscription<E extends EventType = EventType> implements AsyncItera
           }
         }
       }
+    } catch (error) {
+      if (error !== LEFT) throw error;
     } finally {
+      forget();
       this.#isIterating = false;
     }
   }
@@ -101,20 +143,20 @@ export class Subscription<E extends EventType = EventType> implements AsyncItera
   }
 
   /** The messages of one connection after another. Only the first connection is bound by the timeout. */
-  async *#receive(): AsyncGenerator<Message[]> {
-    const { signal, follow = true } = this.#options;
+  async *#receive(signal: AbortSignal): AsyncGenerator<Message[]> {
+    const { follow = true } = this.#options;
     let hasConnected = false;
     for (let failures = 0; ; failures++) {
       let url: string | undefined;
       try {
-        const opened = await this.#open();
+        const opened = await this.#open(signal);
         [url, hasConnected, this.waitingFor] = [opened.url, true, []];
-        for await (const messages of this.#read(url, opened.value)) {
+        for await (const messages of this.#read(url, opened.value, signal)) {
           if (messages.some(({ event }) => event === "event")) failures = 0;
           yield messages;
         }
       } catch (error) {
-        signal?.throwIfAborted();
+        signal.throwIfAborted();
         if (!(error instanceof UnavailableError) || (!url && !(hasConnected && follow))) throw error;
         if (url) this.#transport.failOver(url, error);
       }
@@ -122,7 +164,7 @@ export class Subscription<E extends EventType = EventType> implements AsyncItera
     }
   }
 
-  #open() {
+  #open(signal: AbortSignal) {
     const { stream, tag, partition, types, notTypes, from, ordered, notices } = this.#options;
     return this.#transport.open(
       "GET /v1/subscribe",
@@ -140,20 +182,26 @@ export class Subscription<E extends EventType = EventType> implements AsyncItera
           after: this.cursor || undefined,
         },
       },
-      this.#options,
+      { signal, timeoutMs: this.#options.timeoutMs },
     );
   }
 
   /** The messages of one connection. It always ends with an error, because a subscription has no end. */
-  async *#read(url: string, body: ReadableStream<Uint8Array>): AsyncGenerator<Message[]> {
+  async *#read(
+    url: string,
+    body: ReadableStream<Uint8Array>,
+    signal: AbortSignal,
+  ): AsyncGenerator<Message[]> {
     const reader = body.getReader();
+    const close = () => void reader.cancel().catch(() => {}); // it fails if the connection has already broken
+    const forget = onAbort(signal, close); // also while the loop's body runs
     const parser = new EventStreamParser();
     const broken = (cause: unknown): never => {
       throw failureOfNetwork(url, cause).error;
     };
     try {
       for (let isFirst = true; ; isFirst = false) {
-        const chunk = await within(this.#idleTimeoutMs, this.#options.signal, reader.read()).catch(broken);
+        const chunk = await within(this.#idleTimeoutMs, signal, reader.read()).catch(broken);
         const messages = parser.push(
           chunk?.value ?? broken(chunk ? "it closed the connection" : "it is silent"),
         );
@@ -162,10 +210,11 @@ export class Subscription<E extends EventType = EventType> implements AsyncItera
         if (end) throw errorFromBody(parseJson(end.data ?? "") as Schemas["Error"]);
         // A node that has lost its peers gets no events, but it still sends the cursor.
         const isIdle = !isFirst && messages.length > 0 && messages.every(({ event }) => !event);
-        if (isIdle) await this.#transport.checkReady(url, this.#options.signal);
+        if (isIdle) await this.#transport.checkReady(url, signal);
       }
     } finally {
-      reader.cancel().catch(() => {}); // it fails if the connection has already broken
+      forget();
+      close();
     }
   }
 }

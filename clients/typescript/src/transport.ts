@@ -4,9 +4,17 @@ import { type Attempt, Batcher, type BatchRequest, type BatchResponse } from "./
 import { Clock, isTooFarAhead } from "./clock.js";
 import { type CallOptions, invalid, OutcomeUnknownError, RejectedError, UnavailableError } from "./errors.js";
 import { rejectUnknown } from "./events.js";
-import { type Failure, failureOfNetwork, failureOfResponse, settlesAppend } from "./failures.js";
+import {
+  asOutage,
+  type Failure,
+  failureOfNetwork,
+  failureOfResponse,
+  isFromNode,
+  settlesAppend,
+} from "./failures.js";
 import { newEventId } from "./ids.js";
 import { parseJson, stringifyJson } from "./json.js";
+import { CALL, warnOfUnknown } from "./options.js";
 import { type AnyParams, type Params, type QueryOf, type Result, type Route, targetOf } from "./routes.js";
 import { backoffMs, Semaphore, within } from "./waiting.js";
 
@@ -18,7 +26,8 @@ export interface FetchInit {
   headers: Record<string, string>;
   body: string | null;
   signal: AbortSignal;
-  redirect: "error";
+  /** The client follows no redirect. Cloudflare Workers reject the value `"error"`. */
+  redirect: "manual";
 }
 
 export interface FetchResponse {
@@ -82,6 +91,8 @@ interface Success<T> {
   url: string;
 }
 
+/** Cloudflare Workers drop the pending work of a request that ends, so no call may wait for that of another. */
+const IS_WORKERD = globalThis.navigator?.userAgent === "Cloudflare-Workers";
 const CLOCK_HEADER = "x-allsource-clock";
 /** After these requests a node stores a group's position, which must be dated after the output. */
 const SETTLES_BATCH = /\/members\/[^/]+\/(ack|retry|park)\?/;
@@ -107,6 +118,8 @@ export class Transport {
   readonly #permits: Semaphore;
   readonly #batcher: Batcher | undefined;
   #url: string;
+  /** Whether a node has responded, which shows that `urls` lead to nodes. */
+  #hasReachedNode = false;
 
   constructor(options: ClientOptions) {
     const {
@@ -128,8 +141,9 @@ export class Transport {
     this.#options = { urls, token, foundingId, fetch, onRetry };
     this.#timeoutMs = positive("timeoutMs", timeoutMs ?? 15_000);
     this.#attemptTimeoutMs = positive("attemptTimeoutMs", attemptTimeoutMs ?? 3000);
-    this.#permits = new Semaphore(positive("maxConcurrency", maxConcurrency ?? 64));
-    this.#batcher = (batchAppends ?? true) ? new Batcher((batch) => this.#postBatch(batch)) : undefined;
+    this.#permits = new Semaphore(positive("maxConcurrency", maxConcurrency ?? (IS_WORKERD ? Infinity : 64)));
+    this.#batcher =
+      (batchAppends ?? !IS_WORKERD) ? new Batcher((batch) => this.#postBatch(batch)) : undefined;
   }
 
   get url(): string {
@@ -166,9 +180,13 @@ export class Transport {
       } catch (error) {
         const isSettled = write.hasEvents && error instanceof RejectedError && settlesAppend(error);
         throw request.mayHaveArrived && !isSettled
-          ? new OutcomeUnknownError(error, write.eventIds, send)
+          ? new OutcomeUnknownError(error, write.eventIds, retry)
           : error;
       }
+    };
+    const retry = (options: CallOptions) => {
+      warnOfUnknown("retry", options, CALL);
+      return send(options);
     };
     return send(options);
   }
@@ -220,9 +238,11 @@ export class Transport {
       const limitMs = Math.min(holdMs + firstLimitMs * 2 ** round, deadline - performance.now());
       const { asked } = this.clock;
       const outcome = await this.#attempt(url, request, limitMs, signal, read, attempt === 0);
+      this.#hasReachedNode ||= "value" in outcome || isFromNode(outcome);
       if ("value" in outcome) return outcome;
 
-      const { error, definite, remedy, waitMs } = this.#learnTime(request, outcome, asked);
+      const failure = this.#hasReachedNode ? asOutage(outcome) : outcome;
+      const { error, definite, remedy, waitMs } = this.#learnTime(request, failure, asked);
       request.mayHaveArrived ||= !definite;
       signal?.throwIfAborted();
       if (remedy === "none") throw error;
@@ -277,7 +297,7 @@ export class Transport {
     if (request.key) headers["idempotency-key"] = request.key;
     const controller = new AbortController();
     const exchange = async (): Promise<Success<T> | Failure> => {
-      const init = { method, headers, body, signal: controller.signal, redirect: "error" } as const;
+      const init = { method, headers, body, signal: controller.signal, redirect: "manual" } as const;
       const response = await this.#fetch(url, target, end - performance.now(), init);
       if (isSuccess(response)) return { value: await read(response), status: response.status, url };
       return failureOfResponse(
@@ -293,7 +313,9 @@ export class Transport {
       throw new Error(`timed out after ${Math.round(limitMs)} ms`);
     } catch (error) {
       controller.abort();
-      return failureOfNetwork(url, error);
+      const failure = failureOfNetwork(url, error);
+      // Bun sends a DELETE again when its connection breaks, and reports only the second failure.
+      return method === "DELETE" && "Bun" in globalThis ? { ...failure, definite: false } : failure;
     }
   }
 
@@ -306,7 +328,7 @@ export class Transport {
     signal,
   }: BatchRequest): Promise<BatchResponse> {
     const headers = this.#headers(body, authorization, after);
-    const init = { method: BATCH.method, headers, body, signal, redirect: "error" } as const;
+    const init = { method: BATCH.method, headers, body, signal, redirect: "manual" } as const;
     const response = await this.#fetch(url, BATCH.target, limitMs, init);
     return {
       status: response.status,

@@ -176,6 +176,25 @@ class Batches:
             self._waiting.extendleft(reversed(self._current.calls))
             self._current = None
 
+    def acknowledge(self, number: int, count: int | None) -> None:
+        """Settle a batch whose first `count` events are handled, or all. The others wait for the next
+        batch, and use up no attempt. Raises as `settle` does."""
+        if count is None or self._settled == (number, "ack"):
+            self.settle(number, "ack")
+            return
+        batch = self.current(number)
+        if count > len(batch.events):
+            raise InvalidRequest(f"count {count} is out of range: 1 to {len(batch.events)}")
+        for call in batch.calls:
+            handled, call.events = call.events[:count], call.events[count:]
+            count -= len(handled)
+            for event in handled:
+                call.reports[event.partition].handled = event.position
+            if not call.events:
+                call.result.set_result(None)
+        self.take_back()
+        self._settled = number, "ack"
+
     def settle(self, number: int, outcome: Outcome, index: int | None = None, reason: str = "") -> None:
         """End the calls of a batch. With `index`, only that event has failed, and the events before it are
         handled. Raises `BatchLost` and `InvalidRequest`, and then changes nothing."""
@@ -224,4 +243,5 @@ class Batches:
         """Leave to the next member the waiting calls of the partitions that are being released."""
         for call in self._waiting:
             if not call.result.done() and any(map(is_releasing, call.reports)):
-                call.result.set_exception(RetryAbandoned())
+                handled = {number: each.handled for number, each in call.reports.items() if each.handled}
+                call.result.set_exception(RetryAbandoned(handled))

@@ -290,6 +290,12 @@ class CurrentBatch(msgspec.Struct, forbid_unknown_fields=True):
     """The batch that the worker is handling."""
 
     batch: _BatchNumber
+    count: (
+        Annotated[
+            int, Meta(ge=1, le=1000, description="For `ack`: only the first `count` events are handled.")
+        ]
+        | UnsetType
+    ) = UNSET
 
 
 class FailedBatch(msgspec.Struct, forbid_unknown_fields=True):

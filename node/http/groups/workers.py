@@ -195,10 +195,8 @@ class WorkerRoutes:
 
     @_about_batch("ack", "acknowledgeBatch", "The events are handled.", shapes.CurrentBatch)
     async def ack(self, request: web.Request) -> web.Response:
-        """Acknowledge all events of a batch."""
-        return await self._act(
-            request, shapes.CurrentBatch, lambda batches, body: batches.settle(body.batch, "ack")
-        )
+        """Acknowledge the events of a batch."""
+        return await self._act(request, shapes.CurrentBatch, _acknowledge)
 
     @_about_batch("retry", "retryBatch", "The failure is counted.", shapes.FailedBatch)
     async def retry(self, request: web.Request) -> web.Response:
@@ -213,9 +211,7 @@ class WorkerRoutes:
     @_about_batch("heartbeat", "renewLease", "The batch is still this member's.", shapes.CurrentBatch)
     async def heartbeat(self, request: web.Request) -> web.Response:
         """Renew a member's lease while its worker handles a batch."""
-        return await self._act(
-            request, shapes.CurrentBatch, lambda batches, body: batches.current(body.batch)
-        )
+        return await self._act(request, shapes.CurrentBatch, _check_current)
 
     @Operation(
         "DELETE /v1/groups/{name}/members/{member}",
@@ -436,6 +432,16 @@ async def _without_quotations(batches: Batches, body: _B) -> _B:
             if len(events := batches.current(body.batch).events) > 1:
                 body = structs.replace(body, error=await redact(body.error, *events))
     return body
+
+
+def _acknowledge(batches: Batches, body: shapes.CurrentBatch) -> None:
+    batches.acknowledge(body.batch, None if body.count is UNSET else body.count)
+
+
+def _check_current(batches: Batches, body: shapes.CurrentBatch) -> None:
+    if body.count is not UNSET:
+        raise InvalidRequest("a heartbeat acknowledges no events; send `count` with `ack`")
+    batches.current(body.batch)
 
 
 def _fail(batches: Batches, body: shapes.FailedBatch, outcome: Outcome) -> None:

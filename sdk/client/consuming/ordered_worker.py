@@ -229,8 +229,13 @@ class OrderedWorker:
             partition = self._partitions[number]
             await partition.attempts.record_first()
             parts.append(Context(self._options.group, number, position, partition.generation, 1))
-        if not await self._partitions[events[-1].partition].attempts.handle_together(events, parts):
-            return False
+        try:
+            if not await self._partitions[events[-1].partition].attempts.handle_together(events, parts):
+                return False
+        except RetryAbandoned as abandoned:
+            for number, position in abandoned.handled.items():
+                self._partitions[number].progress.reach(position)
+            raise
         for number, position in last_positions.items():
             self._partitions[number].progress.reach(position)
         return True

@@ -430,8 +430,14 @@ class PartitionWorker:
             for event in some:
                 self.progress.begin(event.position)
             await self.attempts.record_first()
-            if self._given_up.is_set() or not await self.attempts.handle(some):
-                return False
+            try:
+                if self._given_up.is_set() or not await self.attempts.handle(some):
+                    return False
+            except RetryAbandoned as abandoned:
+                for event in some:
+                    if event.position <= abandoned.handled.get(event.partition, 0):
+                        self.progress.done(event.position)
+                raise
             for event in some:
                 self.progress.done(event.position)
             self._update_unchecked()

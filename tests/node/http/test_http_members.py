@@ -171,6 +171,24 @@ async def joined_batch(member, client, streams):
 # -- batches
 
 
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_a_part_of_a_batch_is_acknowledged_and_the_successor_gets_the_rest(client, http, ordered):
+    streams = STREAMS if ordered else STREAMS[:1] * 3
+    for number in range(3):
+        await fill(client, streams[number], 2 * number, 2 * number + 1)
+    member = await join(http, ordered=ordered)
+    for handled in (0, 1, 2):
+        fetched = await member.next()
+        assert (data_of(fetched)[0], fetched["attempt"]) == (handled, 1)
+        for action, count in (("ack", 7), ("heartbeat", 1)):
+            with pytest.raises(InvalidRequest):
+                await member.send(action, fetched, count=count)
+        await member.send("ack", fetched, count=1)
+        await member.send("ack", fetched, count=1)  # a repetition
+    await member.leave()
+    assert await (await join(http, ordered=ordered)).take(3) == [3, 4, 5]
+
+
 async def test_a_worker_gets_the_events_of_its_filter_and_the_group_keeps_its_position(client, http):
     await fill(client, "s-1", 1, 2**64, 3)
     await fill(client, "s-1", "other", kind="Other")

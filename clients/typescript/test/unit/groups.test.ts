@@ -70,7 +70,7 @@ test("a batch handler's failure names no event, whatever it throws", async () =>
   assert.match(log[2] ?? "", /^retry m1 1 \D/);
 });
 
-test("a stopped worker finishes its batch, and leaves", async () => {
+test("a stopped worker finishes its event, acknowledges it, and leaves", async () => {
   const { client, log, stop, options } = cluster({ fetch: [batch(1, 1, 2), batch(2, 3)] });
   const aborted: boolean[] = [];
   await client.consume(
@@ -81,12 +81,87 @@ test("a stopped worker finishes its batch, and leaves", async () => {
     },
     options,
   );
+  assert.deepEqual([aborted, log], [[false], ["join", "fetch m1", "ack m1 1 1", "leave m1"]]);
+});
+
+test("a handler that fails at the stop does not make the successor repeat earlier events", async () => {
+  const { client, log, stop, options, warnings } = cluster({ fetch: [batch(1, 1, 2, 3)] });
+  await client.consume(
+    "g",
+    ({ version }) => {
+      if (version === 3) stop.abort();
+      stop.signal.throwIfAborted();
+    },
+    options,
+  );
+  assert.deepEqual([log.slice(2), warnings.length], [["ack m1 1 2", "leave m1"], 1]);
+});
+
+test("a stopped worker finishes its batch if the node takes no part of one", async () => {
+  const { client, log, stop, options } = cluster({
+    fetch: [batch(1, 1, 2, 3)],
+    ack: [refusal(400, "invalid")],
+  });
+  const seen: number[] = [];
+  await client.consume("g", ({ version }) => stop.abort(seen.push(version)), options);
   assert.deepEqual(
-    [aborted, log],
+    [seen, log.slice(2)],
     [
-      [false, false],
-      ["join", "fetch m1", "ack m1 1", "leave m1"],
+      [1, 2, 3],
+      ["ack m1 1 1", "ack m1 1", "leave m1"],
     ],
+  );
+});
+
+test("an event that has overtaken a failure is handled again only under a new claim", async () => {
+  const events = [stored(1), { ...stored(2), stream: "t" }];
+  const under = (generation: number, batch: number) =>
+    ok({ batch, attempt: 1, claims: [{ partition: 0, generation }], warnings: [], events });
+  const { client, log, options } = cluster({ fetch: [under(1, 1), under(1, 2), under(2, 3)] });
+  const seen: string[] = [];
+  await client.consume(
+    "g",
+    ({ stream }, { generation }) => {
+      seen.push(stream);
+      if (stream === "s" && generation === 1) throw new Error("no");
+    },
+    { ...options, concurrency: 2 },
+  );
+  assert.equal(seen.join(""), "stsst");
+  assert.deepEqual(
+    log.filter((line) => /^(ack|retry)/.test(line)),
+    ["retry m1 1 0 Error: no", "retry m1 2 0 Error: no", "ack m1 3"],
+  );
+});
+
+test("a notice waits for the events of the stream that it is about", async () => {
+  const notice = { ...stored(2), stream: "$deletions/0-1", data: { operation: "erase", stream: "s" } };
+  const events = [stored(1), notice];
+  const { client, options } = cluster({ fetch: [ok({ batch: 1, claims, warnings: [], events })] });
+  const seen: number[] = [];
+  await client.consume(
+    "g",
+    async ({ position }) => {
+      seen.push(position);
+      await new Promise(setImmediate);
+      seen.push(position);
+    },
+    { ...options, concurrency: 2 },
+  );
+  assert.deepEqual(seen, [1, 1, 2, 2]);
+});
+
+test("concurrency is rejected where it cannot apply", async () => {
+  const { client } = cluster({});
+  for (const options of [{ concurrency: 0 }, { concurrency: 1.5 }, { concurrency: 2, ordered: true }]) {
+    await failure(
+      client.consume("g", () => {}, options),
+      InvalidRequestError,
+    );
+  }
+  await failure(
+    client.consumeBatches("g", () => {}, { concurrency: 2 }),
+    InvalidRequestError,
   );
 });
 

@@ -1,8 +1,10 @@
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { Readable } from "node:stream";
 import { mock, test } from "node:test";
 import { EventsDeletedError, HistoryChangedError, UnavailableError } from "../../src/index.js";
 import { EventStreamParser } from "../../src/sse.js";
-import { busy, collect, failure, ok, type Reply, refusal, refused, scripted, stored } from "../fake.js";
+import { busy, collect, failure, hang, ok, type Reply, refusal, refused, scripted, stored } from "../fake.js";
 
 const message = (kind: string, id: string, data: object = {}) =>
   `event: ${kind}\nid: ${id}\ndata: ${JSON.stringify(data)}\n\n`;
@@ -116,4 +118,56 @@ test("an abort ends a waiting subscription, closes its connection, and blames no
     name: "AbortError",
   });
   assert.deepEqual([cancel.mock.callCount(), client.url], [1, "http://a"]);
+});
+
+test("return(), throw() and destroy() end a subscription that waits for an event", async () => {
+  const ways = [
+    async (events: AsyncGenerator) => {
+      const next = events.next();
+      return async () =>
+        assert.deepEqual([(await events.return(undefined)).done, (await next).done], [true, true]);
+    },
+    async (events: AsyncGenerator) => {
+      events.next();
+      return () => assert.rejects(events.throw(new RangeError()), RangeError);
+    },
+    async (events: AsyncGenerator) => {
+      const readable = Readable.from(events).resume();
+      return () => once(readable.destroy(), "close");
+    },
+  ];
+  for (const way of ways) {
+    for (const isConnected of [true, false]) {
+      const cancel = mock.fn();
+      const { client, sent } = scripted([isConnected ? stream([], "silence", cancel) : hang]);
+      const leave = await way(client.subscribe({ idleTimeoutMs: 1e9 })[Symbol.asyncIterator]());
+      while (sent.length === 0) await new Promise(setImmediate);
+      await new Promise(setImmediate);
+      await leave();
+      assert(isConnected ? cancel.mock.callCount() === 1 : sent[0]?.signal.aborted);
+      assert.deepEqual([sent.length, client.url], [1, "http://a"]);
+    }
+  }
+});
+
+test("an abort closes the connection while nobody asks for the next event", async () => {
+  const [stop, cancel] = [new AbortController(), mock.fn()];
+  const { client } = scripted([stream([event(1)], "silence", cancel)]);
+  await client.subscribe({ signal: stop.signal })[Symbol.asyncIterator]().next();
+  stop.abort();
+  assert.equal(cancel.mock.callCount(), 1);
+});
+
+test("a proxy's own response is an outage once a node has responded, unless it is about the request", async () => {
+  const page = (status: number) => ok("a proxy's page", status);
+  await assert.rejects(collect(scripted([page(404)]).client.subscribe()), { name: "RejectedError" });
+  const { client } = scripted([
+    stream([event(1)], "close"),
+    page(404),
+    page(403),
+    stream([event(2)]),
+    page(413),
+  ]);
+  assert.equal((await collect(client.subscribe(), 2)).length, 2);
+  await assert.rejects(client.streamInfo("s"), { name: "RejectedError" });
 });
