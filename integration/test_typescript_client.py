@@ -90,7 +90,8 @@ def test_the_package_has_its_licence_and_no_dependency(tmp_path_factory: pytest.
     assert json.loads((package / "package.json").read_text())["version"] == VERSION
     uses_node = [path.name for path in (package / "dist").glob("*.js") if '"node:' in path.read_text()]
     assert uses_node == ["node.js"], "everything else must load in a browser"
-    assert '"resolved"' not in (CLIENT / "package-lock.json").read_text(), "it would pin a registry"
+    for locked in (CLIENT, Path(__file__).with_name("runtimes")):
+        assert '"resolved"' not in (locked / "package-lock.json").read_text(), "it would pin a registry"
 
 
 def test_the_guide_and_the_readme_run(tmp_path_factory: pytest.TempPathFactory) -> None:

@@ -54,9 +54,22 @@ def install_package(project: Path) -> Path:
     return project
 
 
+def _shared(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    base = tmp_path_factory.getbasetemp()
+    return base.parent if "PYTEST_XDIST_WORKER" in os.environ else base
+
+
+def runtime(name: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The executable of a package in `integration/runtimes`. All xdist workers share one installation."""
+    directory = _shared(tmp_path_factory) / "typescript-runtimes"
+    with _sources():
+        if not (directory / "node_modules/.package-lock.json").exists():  # npm writes it last
+            shutil.copytree(CLIENT.parents[1] / "integration/runtimes", directory, dirs_exist_ok=True)
+            run(npm(), "ci", "--ignore-scripts", "--prefer-offline", *_QUIET, cwd=directory)
+    return min(directory.glob(f"node_modules/@*/*/**/{name}"), key=lambda path: len(str(path)))
+
+
 def new_project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A new directory whose programs can import `allsource`. All xdist workers share one build."""
-    base = tmp_path_factory.getbasetemp()
-    shared = base.parent if "PYTEST_XDIST_WORKER" in os.environ else base
-    installed = install_package(shared / "typescript-package")
+    installed = install_package(_shared(tmp_path_factory) / "typescript-package")
     return shutil.copytree(installed, tmp_path_factory.mktemp("typescript"), dirs_exist_ok=True)

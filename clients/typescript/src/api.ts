@@ -180,6 +180,26 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/erasures": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Remove the data, metadata and labels of all events that have all the labels
+         * @description The streams are changed one at a time. After `outcome_unknown`, repeat the request. If the cluster has a users file, this requires the roles `read` and `delete` on the streams.
+         */
+        post: operations["eraseByLabel"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/log": {
         parameters: {
             query?: never;
@@ -231,6 +251,46 @@ export interface paths {
         get: operations["subscribe"];
         put?: never;
         post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/groups/{name}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Read a consumer group's progress in each partition, and its failures
+         * @description If the cluster has a users file, this requires the role `ops`, or `consume` on the group.
+         */
+        get: operations["getGroup"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/groups/{name}/wait": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Wait until a consumer group has handled an append
+         * @description The request changes nothing. If the cluster has a users file, this requires the role `ops`, or `consume` on the group.
+         */
+        post: operations["waitForGroup"];
         delete?: never;
         options?: never;
         head?: never;
@@ -550,6 +610,19 @@ export interface components {
             token: string;
         };
         /**
+         * AwaitedAppend
+         * @description An append, by these keys of its response.
+         */
+        AwaitedAppend: {
+            /** Format: int64 */
+            partition: number;
+            /** Format: int64 */
+            first_position: number;
+            /** Format: int64 */
+            last_position: number;
+            token: string;
+        };
+        /**
          * BatchedAppend
          * @description An atomic append to one stream.
          */
@@ -607,6 +680,44 @@ export interface components {
              * @default any
              */
             expected_version?: ("any" | "no_stream" | "exists") | number;
+        };
+        /**
+         * EraseByLabel
+         * @description An erasure of the events that have all the labels.
+         */
+        EraseByLabel: {
+            labels: string[];
+            /**
+             * @description Only report what would be erased.
+             * @default false
+             */
+            dry_run?: boolean;
+        };
+        /**
+         * ErasedByLabel
+         * @description What was erased, or would be erased in a dry run.
+         */
+        ErasedByLabel: {
+            dry_run: boolean;
+            /**
+             * Format: int64
+             * @description The number of events.
+             */
+            events: number;
+            /**
+             * @description The caller may not read all streams, and the others were not searched.
+             * @constant
+             */
+            restricted?: true;
+            /** @description The number of events for each stream. */
+            streams: {
+                [key: string]: number;
+            };
+            /**
+             * Format: int64
+             * @description The number of cancelled timers.
+             */
+            timers?: number;
         };
         /**
          * Error
@@ -920,6 +1031,68 @@ export interface components {
             restricted?: true;
         };
         /**
+         * GroupDetails
+         * @description A consumer group with its partitions, and the failures that it has not got past, newest first.
+         */
+        GroupDetails: {
+            failures: components["schemas"]["MemberFailure"][];
+            filter: components["schemas"]["StoredFilter"] | null;
+            group: string;
+            /**
+             * Format: int64
+             * @description The stored events that pass the group's filter and are not handled yet.
+             */
+            lag: number;
+            /** @description False if the lag is an estimate. */
+            lag_is_exact: boolean;
+            last_error: string | null;
+            members: string[];
+            /** @description Seconds since the oldest event that `lag` counts; 0 without one, null if unknown. */
+            oldest_unhandled_age_s: number | null;
+            /** @description Whether one member handles all partitions in one order. */
+            ordered: boolean;
+            /** Format: int64 */
+            parked: number;
+            partitions: components["schemas"]["GroupProgress"][];
+            /** @description The longest of each partition. */
+            retries: components["schemas"]["RetryInProgress"][];
+            /** @enum {unknown} */
+            status: "failing" | "paused" | "running" | "stopped";
+        };
+        /**
+         * GroupProgress
+         * @description A group's progress in one partition. Every event up to `position` is handled or parked.
+         */
+        GroupProgress: {
+            /**
+             * Format: int64
+             * @description The stored events that pass the group's filter and are not handled yet.
+             */
+            lag: number;
+            member: string | null;
+            /** Format: int64 */
+            newest: number;
+            /** @description Seconds since the oldest event that `lag` counts; 0 without one, null if unknown. */
+            oldest_unhandled_age_s: number | null;
+            /** Format: int64 */
+            parked: number;
+            /** Format: int64 */
+            partition: number;
+            /** Format: int64 */
+            position: number;
+        };
+        /**
+         * Handled
+         * @description The group has handled the append that ends at `position`, or its filter passes over it.
+         */
+        Handled: {
+            group: string;
+            /** Format: int64 */
+            partition: number;
+            /** Format: int64 */
+            position: number;
+        };
+        /**
          * Health
          * @description The response of a probe.
          */
@@ -1074,6 +1247,19 @@ export interface components {
             types?: string[];
         };
         /**
+         * MemberFailure
+         * @description An error that stopped a member. `position` and `stream` are null if no event was the cause.
+         */
+        MemberFailure: {
+            error: string;
+            /** Format: int64 */
+            partition: number;
+            position: number | null;
+            stream: string | null;
+            /** Format: date-time */
+            time: string;
+        };
+        /**
          * MemberLease
          * @description A member, and the time within which its worker must send the next request; 0 once it has left.
          */
@@ -1200,6 +1386,25 @@ export interface components {
             token: string;
         };
         /**
+         * RetryInProgress
+         * @description A call that has been failing `since` a time. Of a batch of `events`, it names the first. `position`,
+         *         `stream` and `version` are null if no event is the cause, as when a member waits for its database.
+         */
+        RetryInProgress: {
+            /** Format: int64 */
+            attempt: number;
+            error: string;
+            /** Format: int64 */
+            events: number;
+            /** Format: int64 */
+            partition: number;
+            position: number | null;
+            /** Format: date-time */
+            since: string;
+            stream: string | null;
+            version: number | null;
+        };
+        /**
          * StoredEvent
          * @description An event as it is stored.
          */
@@ -1253,6 +1458,18 @@ export interface components {
              * @description Counts from 1 in its stream, without gaps.
              */
             version: number;
+        };
+        /**
+         * StoredFilter
+         * @description The events that a group handles. An empty field selects everything.
+         */
+        StoredFilter: {
+            not_types: string[];
+            notices: boolean;
+            prefix: string;
+            /** @description If there are several; `prefix` is then their common start. */
+            prefixes: string[];
+            types: string[];
         };
         /**
          * StreamAppend
@@ -2159,6 +2376,50 @@ export interface operations {
             };
         };
     };
+    eraseByLabel: {
+        parameters: {
+            query?: {
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+                /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
+                "X-Allsource-Clock"?: string | unknown | unknown;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                /**
+                 * @example {
+                 *       "labels": [
+                 *         "customer:7"
+                 *       ],
+                 *       "dry_run": true
+                 *     }
+                 */
+                "application/json": components["schemas"]["EraseByLabel"];
+            };
+        };
+        responses: {
+            /** @description The erasures are committed, unless this was a dry run. */
+            200: {
+                headers: {
+                    /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
+                    "X-Allsource-Clock"?: number;
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErasedByLabel"];
+                };
+            };
+        };
+    };
     readLog: {
         parameters: {
             query?: {
@@ -2291,6 +2552,92 @@ export interface operations {
                 };
                 content: {
                     "text/event-stream": string;
+                };
+            };
+        };
+    };
+    getGroup: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description `linearizable` sees every append acknowledged before the read; `local` reads from any replica and may be slightly stale. */
+                consistency?: "linearizable" | "local";
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+            };
+            path: {
+                /**
+                 * @description The group's name, percent-encoded.
+                 * @example billing
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The group. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["GroupDetails"];
+                };
+            };
+        };
+    };
+    waitForGroup: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description How long to wait for the group. */
+                wait?: string;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+                /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
+                "Idempotency-Key"?: string;
+            };
+            path: {
+                /**
+                 * @description The group's name, percent-encoded.
+                 * @example billing
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                /**
+                 * @example {
+                 *       "partition": 8,
+                 *       "first_position": 1,
+                 *       "last_position": 2,
+                 *       "token": "8:4"
+                 *     }
+                 */
+                "application/json": components["schemas"]["AwaitedAppend"];
+            };
+        };
+        responses: {
+            /** @description The group has handled the append. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Handled"];
                 };
             };
         };

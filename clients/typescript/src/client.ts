@@ -1,13 +1,16 @@
 /** The client: every operation that a program can call. */
 
+import { type EraseByLabelOptions, eraseByLabel, type LabelErasure } from "./erasures.js";
 import { invalid } from "./errors.js";
 import { decodeContent, type EventType, type NewEvent, type RecordedEvent } from "./events.js";
 import { type BatchContext, type ConsumeOptions, type EventContext, Worker } from "./groups.js";
 import { warnOfUnknown } from "./options.js";
+import * as progress from "./progress.js";
 import * as reads from "./reads.js";
 import type { Schemas } from "./routes.js";
 import { type SubscribeOptions, Subscription } from "./subscription.js";
 import { type ClientOptions, Transport } from "./transport.js";
+import { schemaVersionIn } from "./versions.js";
 import * as writes from "./writes.js";
 
 export interface StreamInfo {
@@ -24,7 +27,7 @@ export interface PendingTimer {
   name: string;
   due: string;
   labels: string[];
-  event: EventType & { id: string; metadata: unknown };
+  event: EventType & { id: string; metadata: unknown; schemaVersion: number | null };
 }
 
 export type Mark = Schemas["MarkFacts"];
@@ -111,7 +114,7 @@ export class Client {
   }
 
   /**
-   * Joins a consumer group, and handles its events one at a time, at least once. An event whose handler
+   * Joins a consumer group, and handles each stream's events in order, at least once. An event whose handler
    * throws is delivered again. The call returns after `options.signal` has aborted.
    */
   consume<E extends EventType = EventType>(
@@ -129,6 +132,16 @@ export class Client {
     options: ConsumeOptions = {},
   ): Promise<void> {
     return new Worker(this.#transport, group, { perBatch: handler }, options).run();
+  }
+
+  /** Returns a group's status, lag, members and failures. It throws `NotFoundError` if there is none. */
+  groupState(group: string, options: progress.GroupStateOptions = {}): Promise<progress.GroupState> {
+    return progress.groupState(this.#transport, group, options);
+  }
+
+  /** Returns when a group has handled an append. It throws `WaitTimeoutError` or `EventNotHandledError`. */
+  waitFor(group: string, appended: progress.Appended, options: progress.WaitOptions = {}): Promise<void> {
+    return progress.waitFor(this.#transport, group, appended, options);
   }
 
   /** Describes a stream. It throws `NotFoundError` if there is none. */
@@ -163,7 +176,12 @@ export class Client {
     return timers.map(({ name, due, labels, event }) => {
       const data = decodeContent(event.data, event.encoding);
       const metadata = decodeContent(event.metadata, event.metadata_encoding);
-      return { name, due, labels, event: { id: event.id, type: event.type, data, metadata } };
+      return {
+        name,
+        due,
+        labels,
+        event: { id: event.id, type: event.type, data, metadata, schemaVersion: schemaVersionIn(metadata) },
+      };
     });
   }
 
@@ -190,6 +208,11 @@ export class Client {
     options: writes.RemoveOptions = {},
   ): Promise<writes.RemoveResult> {
     return writes.erase(this.#transport, stream, versions, options);
+  }
+
+  /** Erases the events that have all the labels, and cancels the pending timers that have them. */
+  eraseByLabel(labels: string | readonly string[], options: EraseByLabelOptions = {}): Promise<LabelErasure> {
+    return eraseByLabel(this.#transport, [labels].flat(), options);
   }
 
   /** Deletes all events of a stream. */

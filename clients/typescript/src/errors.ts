@@ -97,6 +97,11 @@ export class WrongExpectedTagError extends RejectedError {
 /** Events were deleted before this reader reached them. */
 export class EventsDeletedError extends RejectedError {}
 
+/** The group has not handled the append in time, and may still do so. The append itself is stored. */
+export class WaitTimeoutError extends RejectedError {}
+/** The group has parked, discarded or skipped an event of the append. `details.reason` says which. */
+export class EventNotHandledError extends RejectedError {}
+
 /** A group's handler used up its attempts on the event in `details`. `cause` is what it threw last. */
 export class HandlerFailedError extends AllsourceError {
   readonly definite = false;
@@ -121,6 +126,8 @@ const NAMES = new Map<unknown, string>(
     WrongExpectedVersionError,
     WrongExpectedTagError,
     EventsDeletedError,
+    WaitTimeoutError,
+    EventNotHandledError,
     HandlerFailedError,
   }).map(([name, kind]) => [kind, name]),
 );
@@ -130,6 +137,7 @@ const CLASSES = new Map<ErrorCode, typeof RejectedError | typeof HandlerFailedEr
   ["condition_failed", ConditionFailedError],
   ["disk_full", UnavailableError],
   ["event_id_conflict", EventIdConflictError],
+  ["event_not_handled", EventNotHandledError],
   ["events_deleted", EventsDeletedError],
   ["handler_failed", HandlerFailedError],
   ["history_changed", HistoryChangedError],
@@ -146,6 +154,7 @@ const CLASSES = new Map<ErrorCode, typeof RejectedError | typeof HandlerFailedEr
   ["too_large", InvalidRequestError],
   ["unauthorized", UnauthorizedError],
   ["unavailable", UnavailableError],
+  ["wait_timeout", WaitTimeoutError],
   ["wrong_expected_tag", WrongExpectedTagError],
   ["wrong_expected_version", WrongExpectedVersionError],
 ]);

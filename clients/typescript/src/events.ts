@@ -3,6 +3,7 @@
 import { invalid } from "./errors.js";
 import { newEventId } from "./ids.js";
 import type { Schemas } from "./routes.js";
+import { schemaVersionIn, withSchemaVersion } from "./versions.js";
 
 /** The shape of an application's events. Pass a union of such types to a read, and `type` narrows `data`. */
 export interface EventType {
@@ -17,6 +18,8 @@ export type NewEvent<E extends EventType = EventType> = E & {
   id?: string | undefined;
   /** Like `data`. */
   metadata?: unknown;
+  /** The version of the shape of `data`, which typed readers upcast from. Without one, it counts as 1. */
+  schemaVersion?: number | undefined;
 };
 
 interface Envelope {
@@ -32,6 +35,8 @@ interface Envelope {
   timestamp: string;
   /** `null` if the event has none. */
   metadata: unknown;
+  /** From the metadata. It is 1 if that has none, and `null` if the stored one is invalid. */
+  schemaVersion: number | null;
   labels: string[];
 }
 
@@ -58,8 +63,9 @@ export interface EventFilter extends TypeFilter {
 export type Query = readonly { labels?: readonly string[]; types?: readonly string[] }[];
 
 export function encodeEvent(event: NewEvent): Schemas["NewEvent"] & { id: string } {
-  const { id = newEventId(), type, data, metadata, ...others } = event;
+  const { id = newEventId(), type, data, metadata: own, schemaVersion, ...others } = event;
   rejectUnknown("an event", others);
+  const metadata = withSchemaVersion(own, schemaVersion);
   if (typeof id !== "string") throw invalid("an event's id must be a UUID; omit it to get a random one");
   if (data === undefined) throw invalid(`the event ${type} has no data; pass null if it needs none`);
   return {
@@ -85,6 +91,7 @@ export function decodeEvent<E extends EventType>(event: Schemas["StoredEvent"]):
     timestamp: event.timestamp,
     data: decodeContent(event.data, event.encoding),
     metadata: decodeContent(event.metadata, event.metadata_encoding),
+    schemaVersion: schemaVersionIn(event.metadata),
     labels: event.labels ?? [],
     erased: event.erased ?? false,
   };

@@ -1,4 +1,6 @@
 export { Client, type Mark, type PendingTimer, type StreamInfo } from "./client.js";
+export { type ConflictOptions, retryOnConflict } from "./conflicts.js";
+export type { EraseByLabelOptions, LabelErasure } from "./erasures.js";
 export {
   AccessDeniedError,
   AllsourceError,
@@ -6,6 +8,7 @@ export {
   ConditionFailedError,
   type ErrorCode,
   EventIdConflictError,
+  EventNotHandledError,
   EventsDeletedError,
   HandlerFailedError,
   HistoryChangedError,
@@ -18,13 +21,15 @@ export {
   TimerFiredError,
   UnauthorizedError,
   UnavailableError,
+  WaitTimeoutError,
   WrongExpectedTagError,
   WrongExpectedVersionError,
 } from "./errors.js";
 export type { EventType, NewEvent, Query, RecordedEvent, Time } from "./events.js";
 export { type BatchContext, type ConsumeOptions, type EventContext, Park } from "./groups.js";
-export { newEventId } from "./ids.js";
+export { derivedEventId, newEventId } from "./ids.js";
 export { type Notice, noticeOf } from "./notices.js";
+export type { GroupState, GroupStateOptions, WaitOptions } from "./progress.js";
 export type {
   ConsistencyOptions,
   FindOptions,

@@ -16,6 +16,7 @@ import { newEventId } from "./ids.js";
 import { parseJson, stringifyJson } from "./json.js";
 import { CALL, warnOfUnknown } from "./options.js";
 import { type AnyParams, type Params, type QueryOf, type Result, type Route, targetOf } from "./routes.js";
+import { HIDES_SENDING, IS_WORKERD, RESENDS_DELETE } from "./runtime.js";
 import { backoffMs, Semaphore, within } from "./waiting.js";
 
 /** The part of `fetch` that the client uses. */
@@ -91,8 +92,6 @@ interface Success<T> {
   url: string;
 }
 
-/** Cloudflare Workers drop the pending work of a request that ends, so no call may wait for that of another. */
-const IS_WORKERD = globalThis.navigator?.userAgent === "Cloudflare-Workers";
 const CLOCK_HEADER = "x-allsource-clock";
 /** After these requests a node stores a group's position, which must be dated after the output. */
 const SETTLES_BATCH = /\/members\/[^/]+\/(ack|retry|park)\?/;
@@ -146,6 +145,10 @@ export class Transport {
       (batchAppends ?? !IS_WORKERD) ? new Batcher((batch) => this.#postBatch(batch)) : undefined;
   }
 
+  get timeoutMs(): number {
+    return this.#timeoutMs;
+  }
+
   get url(): string {
     return this.#url;
   }
@@ -168,7 +171,7 @@ export class Transport {
     route: R,
     params: Params<R>,
     write: Write,
-    options: CallOptions,
+    options: SendOptions,
     convert: (result: Result<R>, isDuplicate: boolean) => T,
   ): Promise<T> {
     const request = { ...prepare(route, params), write };
@@ -194,9 +197,7 @@ export class Transport {
   /** Throws `UnavailableError` if the node says that it can serve no partition, and there are other nodes. */
   async checkReady(url: string, signal: AbortSignal | undefined): Promise<void> {
     if (this.#urls.length === 1) return;
-    const params: Params<"GET /health/ready"> = { query: { partial: true } };
-    const probe = prepare("GET /health/ready", params);
-    const outcome = await this.#attempt(url, probe, this.#attemptTimeoutMs, signal, readJson);
+    const outcome = await this.#probe(url, this.#attemptTimeoutMs, signal);
     if ("error" in outcome && outcome.error.code === "not_ready") throw outcome.error;
   }
 
@@ -204,6 +205,11 @@ export class Transport {
   failOver(url: string, error: Error): void {
     if (this.#url === url) this.#url = this.#inOrder()[1] ?? url;
     this.#options.onRetry?.(error, url);
+  }
+
+  #probe(url: string, limitMs: number, signal: AbortSignal | undefined): Promise<Success<unknown> | Failure> {
+    const params: Params<"GET /health/ready"> = { query: { partial: true } };
+    return this.#attempt(url, prepare("GET /health/ready", params), limitMs, signal, readJson);
   }
 
   /** All addresses, beginning with the one in use. */
@@ -278,6 +284,11 @@ export class Transport {
     mayShare = false,
   ): Promise<Success<T> | Failure> {
     const end = performance.now() + limitMs;
+    if (HIDES_SENDING && request.write?.isRepeatable === false) {
+      // This write gets one attempt, which a node that is down must not use up.
+      const probed = await this.#probe(url, limitMs / 2, signal);
+      if ("error" in probed && probed.error.code === "unavailable") return { ...probed, definite: true };
+    }
     const isDated = request.write !== undefined || SETTLES_BATCH.test(request.target);
     const after = isDated ? this.clock.seen : 0;
     const authorization = await this.#authorization(limitMs, signal);
@@ -314,8 +325,7 @@ export class Transport {
     } catch (error) {
       controller.abort();
       const failure = failureOfNetwork(url, error);
-      // Bun sends a DELETE again when its connection breaks, and reports only the second failure.
-      return method === "DELETE" && "Bun" in globalThis ? { ...failure, definite: false } : failure;
+      return method === "DELETE" && RESENDS_DELETE ? { ...failure, definite: false } : failure;
     }
   }
 

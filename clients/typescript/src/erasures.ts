@@ -1,0 +1,37 @@
+/** Erasure by label, which a node carries out one stream at a time. */
+
+import type { CallOptions } from "./errors.js";
+import { rejectUnknown } from "./events.js";
+import type { Schemas } from "./routes.js";
+import type { Transport } from "./transport.js";
+
+export interface EraseByLabelOptions extends CallOptions {
+  /** Only count the events and timers. */
+  dryRun?: boolean | undefined;
+}
+
+/** What was erased, or would be in a dry run. After a retry, it counts only what was left. */
+export interface LabelErasure {
+  events: number;
+  /** The number of events for each stream. */
+  streams: Record<string, number>;
+  /** The number of pending timers with the labels, which are cancelled. */
+  timers: number;
+  /** Whether the user may not read all streams. The others were not searched. */
+  restricted: boolean;
+}
+
+export async function eraseByLabel(transport: Transport, labels: string[], options: EraseByLabelOptions) {
+  const { dryRun = false, signal, timeoutMs = transport.timeoutMs, ...others } = options;
+  rejectUnknown("the erasure", others);
+  const params = { body: { labels, dry_run: dryRun } };
+  // Each attempt searches from the start, so the first one gets half of the time.
+  const terms = { signal, timeoutMs: timeoutMs / 2, holdMs: timeoutMs / 2 };
+  if (dryRun) return erasureOf(await transport.request("POST /v1/erasures", params, terms));
+  const write = { eventIds: [], hasEvents: false, isRepeatable: true };
+  return transport.write("POST /v1/erasures", params, write, terms, erasureOf);
+}
+
+function erasureOf({ events, streams, timers = 0, restricted }: Schemas["ErasedByLabel"]): LabelErasure {
+  return { events, streams, timers, restricted: restricted ?? false };
+}

@@ -1,0 +1,10 @@
+/** Where the runtimes other than Node.js and browsers need other behaviour. */
+
+/** Cloudflare Workers drop the pending work of a request that ends, so no call may wait for that of another. */
+export const IS_WORKERD = globalThis.navigator?.userAgent === "Cloudflare-Workers";
+
+/** Bun sends a DELETE again when its connection breaks, and reports only the second failure. */
+export const RESENDS_DELETE = "Bun" in globalThis;
+
+/** Whether a refused connection may follow a request that was sent. Deno resends every method, as Bun does one. */
+export const HIDES_SENDING = IS_WORKERD || RESENDS_DELETE || "Deno" in globalThis;

@@ -1,0 +1,34 @@
+/** The schema version of an event. As in `allsource.typed`, it is a key of the metadata. */
+
+import { invalid } from "./errors.js";
+
+const KEY = "schema_version";
+
+/** The metadata to store. It has version 1 too, because a registry can require a version. */
+export function withSchemaVersion(metadata: unknown, version: number | undefined): unknown {
+  if (version === undefined) return metadata;
+  if (!isVersion(version)) throw invalid(`schemaVersion must be a whole number from 1, not ${version}`);
+  const noted = hasKey(metadata) ? metadata[KEY] : undefined;
+  if (noted === version) return metadata; // a copy of a stored event
+  if (noted !== undefined)
+    throw invalid(`the metadata has another ${KEY} than schemaVersion; remove that key`);
+  const fields = metadata ?? {};
+  if (Object.prototype.toString.call(fields) !== "[object Object]" || "toJSON" in Object(fields)) {
+    throw invalid("an event with a schemaVersion needs a plain object as its metadata, or none");
+  }
+  return Object.assign({ [KEY]: version }, fields, { [KEY]: version }); // the first key, as in Python
+}
+
+/** The version in stored metadata, or `null` if it is invalid. */
+export function schemaVersionIn(metadata: unknown): number | null {
+  if (!hasKey(metadata)) return 1;
+  return isVersion(metadata[KEY]) ? metadata[KEY] : null;
+}
+
+function hasKey(metadata: unknown): metadata is { [KEY]: unknown } {
+  return typeof metadata === "object" && metadata !== null && KEY in metadata;
+}
+
+function isVersion(value: unknown): value is number {
+  return Number.isSafeInteger(value) && (value as number) >= 1;
+}

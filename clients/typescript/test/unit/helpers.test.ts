@@ -1,0 +1,72 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import {
+  derivedEventId,
+  InvalidRequestError,
+  newEventId,
+  OutcomeUnknownError,
+  retryOnConflict,
+  WrongExpectedVersionError,
+} from "../../src/index.js";
+import { appended, EVENT, failure, ok, refusal, scripted, stored } from "../fake.js";
+
+const conflict = refusal(409, "wrong_expected_version", { expected: 1, actual: 2 });
+
+test("only conflicts are decided again, and only so often", async () => {
+  const others = [refusal(409, "wrong_expected_tag"), refusal(409, "condition_failed")];
+  const { client } = scripted([conflict, ...others, appended, conflict]);
+  assert.equal(await retryOnConflict((attempt) => client.append("s", EVENT).then(() => attempt)), 4);
+  let calls = 0;
+  const decide = () => client.append(`s${calls++}`, EVENT);
+  await failure(retryOnConflict(decide, { attempts: 2 }), WrongExpectedVersionError);
+  await assert.rejects(retryOnConflict(decide, { signal: AbortSignal.abort() }), { name: "AbortError" });
+  await failure(retryOnConflict(decide, { attempts: 0 }), InvalidRequestError);
+  assert.equal(calls, 2);
+  const lost = scripted([refusal(504, "outcome_unknown"), refusal(403, "access_denied"), appended]).client;
+  await failure(
+    retryOnConflict(() => lost.append("s", EVENT)),
+    OutcomeUnknownError,
+  );
+});
+
+test("an id is derived only from a UUID and valid text", () => {
+  assert.throws(() => derivedEventId("order-7", "a"), InvalidRequestError);
+  assert.throws(() => derivedEventId(newEventId(), "\ud83d"), InvalidRequestError);
+  assert.throws(() => derivedEventId(newEventId(), undefined as never), InvalidRequestError);
+});
+
+test("a schema version is never lost or contradicted", async () => {
+  const { client, sent } = scripted([appended]);
+  await client.append("s", { ...EVENT, schemaVersion: 2, metadata: { schema_version: 2 } });
+  assert.deepEqual(sent[0]?.json.events[0].metadata, { schema_version: 2 });
+  for (const metadata of [{ schema_version: 3 }, "text", [1], new Uint8Array(1), { toJSON: () => 1 }]) {
+    await failure(client.append("s", { ...EVENT, schemaVersion: 2, metadata }), InvalidRequestError);
+  }
+  for (const schemaVersion of [0, 1.5, "2", null] as never[]) {
+    await failure(client.append("s", { ...EVENT, schemaVersion }), InvalidRequestError);
+  }
+  const events = [null, "text", { schema_version: 3 }, { schema_version: "3" }].map((metadata) => ({
+    ...stored(1),
+    metadata,
+  }));
+  const read = await scripted([ok({ events, next_from: null })])
+    .client.readAll()
+    .toArray();
+  assert.deepEqual(
+    read.map((event) => event.schemaVersion),
+    [1, 1, 3, null],
+  );
+});
+
+test("an erasure by label that has begun is repeated, and never reported as without effect", async () => {
+  const begun = refusal(504, "outcome_unknown");
+  const { client } = scripted([
+    begun,
+    ok({ events: 1, streams: { s: 1 } }),
+    begun,
+    refusal(403, "access_denied"),
+  ]);
+  assert.equal((await client.eraseByLabel("l")).events, 1);
+  await failure(client.eraseByLabel("l"), OutcomeUnknownError);
+  await failure(client.eraseByLabel("l", { dry_run: true } as never), InvalidRequestError);
+});
