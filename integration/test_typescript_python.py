@@ -52,14 +52,14 @@ class Closed:
 
 
 def test_schema_versions_are_stored_as_python_stores_them(project: Path) -> None:
-    types = EventTypes()
+    types = EventTypes(require_version=True)
     types.register("Paid", version=2)(Paid)
     types.register("Closed")(Closed)
     types.upcast("Paid", 1)(lambda data: {"cents": 100 * data["units"]})
     ours = [
-        types.encode(Paid(1000)),
-        types.encode(Paid(1000), metadata={"by": "ada"}),
-        types.encode(Closed()),
+        types.to_event(Paid(1000)),
+        types.to_event(Paid(1000), metadata={"by": "ada"}),
+        types.to_event(Closed()),
     ]
     program = """
         import { Client } from "allsource";
@@ -68,7 +68,7 @@ def test_schema_versions_are_stored_as_python_stores_them(project: Path) -> None
           { type: "Paid", data: { cents: 1000 }, schemaVersion: 2 },
           { type: "Paid", data: { cents: 1000 }, schemaVersion: 2, metadata: { by: "ada" } },
           { type: "Closed", data: {}, schemaVersion: 1 },
-          { type: "Paid", data: { units: 10 } },
+          { type: "Paid", data: { units: 10 }, schemaVersion: 1 },
         ]);
         const events = await client.readStream("python").toArray();
         console.log(JSON.stringify(events.map((event) => event.schemaVersion)));
@@ -77,9 +77,8 @@ def test_schema_versions_are_stored_as_python_stores_them(project: Path) -> None
         client.append("python", ours)
         assert output_of(project, program, URL=store.http) == [2, 2, 1]
         theirs = client.read_stream("typescript").events
-    assert [event.metadata for event in theirs[:2]] == [event.metadata for event in ours[:2]]
-    assert [event.metadata for event in theirs[2:]] == [b'{"schema_version":1}', b""]
-    assert [types.decode(event) for event in theirs] == [Paid(1000), Paid(1000), Closed(), Paid(1000)]
+    assert [event.metadata for event in theirs[:3]] == [event.metadata for event in ours]
+    assert [types.to_value(event) for event in theirs] == [Paid(1000), Paid(1000), Closed(), Paid(1000)]
 
 
 def test_a_test_node_starts_fires_timers_and_stops(project: Path) -> None:

@@ -179,7 +179,7 @@ class Batches:
     def acknowledge(self, number: int, count: int | None) -> None:
         """Settle a batch whose first `count` events are handled, or all. The others wait for the next
         batch, and use up no attempt. Raises as `settle` does."""
-        if count is None or self._settled == (number, "ack"):
+        if count is None or (number, "ack") in self._settled:
             self.settle(number, "ack")
             return
         batch = self.current(number)
@@ -193,7 +193,7 @@ class Batches:
             if not call.events:
                 call.result.set_result(None)
         self.take_back()
-        self._settled = number, "ack"
+        self._settled.append((number, "ack"))
 
     def settle(self, number: int, outcome: Outcome, index: int | None = None, reason: str = "") -> None:
         """End the calls of a batch. With `index`, only that event has failed, and the events before it are
