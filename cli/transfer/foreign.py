@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import Decimal, InvalidOperation
@@ -154,18 +154,15 @@ def _date_format_of(text: str) -> str | None:
     return None
 
 
-def scalar_values(fields: Fields) -> list[bytes]:
-    """The strings and numbers that an option can name."""
-    return [value_at(fields, path) for path in scalar_paths(fields)]
-
-
-def scalar_paths(fields: Fields, depth: int = 3) -> Iterator[str]:
-    """The paths of the strings and numbers, the outer ones first."""
-    yield from (key for key, raw in fields.items() if raw[:1] == b'"' or raw[:1].isdigit())
+def scalars(fields: Fields, depth: int = 3) -> dict[str, bytes]:
+    """By path, the strings and numbers that an option can name, the outer ones first."""
+    found = {key: raw for key, raw in fields.items() if raw[:1] == b'"' or raw[:1].isdigit()}
     for key, raw in fields.items():
         if raw[:1] == b"{" and depth > 1:
             with suppress(InvalidRequest):  # such as a duplicate key, which is valid in an event's data
-                yield from (f"{key}.{path}" for path in scalar_paths(rawjson.members(raw), depth - 1))
+                for path, value in scalars(rawjson.members(raw), depth - 1).items():
+                    found.setdefault(f"{key}.{path}", value)
+    return found
 
 
 def _is_event(fields: Fields) -> bool:

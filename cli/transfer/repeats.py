@@ -18,7 +18,7 @@ from allsource.cli.records import Record
 from allsource.cli.schema_versions import before_version, version_in
 from allsource.cli.transfer.deletions import COPY_KEY_BYTES, copy_key
 from allsource.cli.transfer.events import NO_ID, Derivation, derived_id, text_for_id
-from allsource.cli.transfer.foreign import CLOCK, joined_time, scalar_values, text_of_value, time_in
+from allsource.cli.transfer.foreign import CLOCK, joined_time, scalars, text_of_value, time_in
 from allsource.cli.transfer.lines import Stored
 from allsource.client import Event, InvalidRequest, NewEvent
 from allsource.storage.model.times import as_datetime, read_time
@@ -233,7 +233,7 @@ class OtherReading:
             with suppress(InvalidRequest):
                 return event.id == id_in(given)
             return False
-        values = scalar_values(given)
+        values = list(scalars(given).values())
         if json.dumps(event.type, ensure_ascii=False).encode() not in values:
             return False
         named = {key: given[key] for key in ("data", "metadata", "version") if key in given}

@@ -10,12 +10,13 @@ import re
 import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 
 from allsource.cli.event_fields import Fields, string_in
 from allsource.cli.transfer.foreign import (
     CLOCK,
     KEYS,
-    scalar_paths,
+    scalars,
     text_of_value,
     time_at,
     time_in,
@@ -51,16 +52,18 @@ _EVENT_ARRAYS = re.compile(".*events|history|records")
 _DATES = ("%d.%m.%Y", "%Y/%m/%d", "%d/%m/%Y", "%m/%d/%Y", "%d-%m-%Y", "%m-%d-%Y", "%d.%m.%y", "%Y-%m-%d")
 _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p")
 _LISTED_MAX = 20
+_CONSIDERED_MAX = 1000
 
 
 def suggest_options(fields: Fields, given: Mapping[str, str], document: bytes, under: str | None) -> str:
     """Say which options would read this object. `given` are the user's paths. `document` is the object's
     text, and `under` the value of `--events`."""
     arrays = _event_arrays(document, under)
-    is_event = all(given.get(key) == "" or _candidates(fields, key, given) for key in _MEANINGS)
+    flat = _flat(fields, given)
+    is_event = all(given.get(key) == "" or _candidates(flat, key, given) for key in _MEANINGS)
     if arrays and (not is_event or any(_EVENT_ARRAYS.fullmatch(_plain(path)) for path in arrays)):
         return _for_arrays(arrays, given)
-    return _for_object(fields, given, "To read another program's data", [])
+    return _for_object(flat, given, "To read another program's data", [])
 
 
 def suggest_array(beginning: bytes, given: Mapping[str, str], under: str | None) -> str:
@@ -69,12 +72,18 @@ def suggest_array(beginning: bytes, given: Mapping[str, str], under: str | None)
     return _for_arrays(arrays, given) if arrays else ""
 
 
+def _flat(fields: Fields, given: Mapping[str, str]) -> Fields:
+    """The values that are considered, by path."""
+    named = {path: raw for path in given.values() if (raw := value_at(fields, path))}
+    return dict(islice(scalars(fields).items(), _CONSIDERED_MAX)) | named
+
+
 def _event_arrays(document: bytes, under: str | None) -> dict[str, Fields]:
     """The arrays that look most like events, with their first items."""
     prefix = f"{under}." if under else ""
     arrays = {prefix + path: item for path, item in first_items(document).items() if _can_be_typed(path)}
     ranks = {
-        path: (bool(_EVENT_ARRAYS.fullmatch(_plain(path))), bool(_candidates(item, "type", {})))
+        path: (bool(_EVENT_ARRAYS.fullmatch(_plain(path))), bool(_candidates(_flat(item, {}), "type", {})))
         for path, item in arrays.items()
     }
     best = max(ranks.values(), default=None)
@@ -89,7 +98,7 @@ def _for_arrays(arrays: Mapping[str, Fields], given: Mapping[str, str]) -> str:
     is_own = {"stream", "type", "data"} <= item.keys() <= KEYS.keys()
     if not given and (is_own or "specversion" in item):
         return f"{purpose}, pass {option}"
-    return _for_object(item, given, purpose, [option])
+    return _for_object(_flat(item, given), given, purpose, [option])
 
 
 def _for_object(fields: Fields, given: Mapping[str, str], purpose: str, options: Sequence[str]) -> str:
@@ -109,8 +118,8 @@ def _for_object(fields: Fields, given: Mapping[str, str], purpose: str, options:
     steps = [f"pass {' '.join(certain)}"] * bool(certain) + choices
     times = " or ".join(_time_options(fields, taken))
     keeps_times = f" (and {times} to keep the times)" if times else ""
-    names = [shlex.quote(path[:200]) for path in scalar_paths(fields)]
-    rest = f" and {len(names) - _LISTED_MAX} more" * (len(names) > _LISTED_MAX)
+    names = [shlex.quote(path[:200]) for path in fields]
+    rest = " and others" * (len(names) > _LISTED_MAX)
     return printable(
         f"{purpose}, {' and '.join(steps)}{keeps_times}. The fields are"
         f" {', '.join(names[:_LISTED_MAX]) or 'missing'}{rest}"
@@ -138,7 +147,7 @@ def _candidates(fields: Fields, key: str, given: Mapping[str, str]) -> list[str]
 
 
 def _free_paths(fields: Fields, given: Mapping[str, str]) -> list[str]:
-    return [path for path in scalar_paths(fields) if _can_be_typed(path) and path not in given.values()]
+    return [path for path in fields if _can_be_typed(path) and path not in given.values()]
 
 
 def _likeliest(key: str, paths: Sequence[str]) -> list[str]:

@@ -161,6 +161,11 @@ def test_the_suggested_options_work_when_pasted(cli, header, row, time):
     assert [(one.type, f"{one.timestamp:%F %R}") for one in cli.events()] == [("T", time)]
 
 
+def test_a_very_wide_object_gets_a_short_message(cli):
+    status, printed = cli.load(lines({"orders": {f"o{n}": {"type": "T"} for n in range(20_000)}}))
+    assert (status, len(printed) < 2000) == (1, True)
+
+
 def test_a_choice_is_left_to_the_user(cli):
     printed = cli.load(b"Order ID,User ID,Status,Service Type,Date\n1,2,Paid,Repair,01/02/2021\n")[1]
     assert "--stream 'Order ID' or --stream 'User ID'" in printed
