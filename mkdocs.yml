@@ -50,6 +50,7 @@ nav:
       - The eventsourcing library: guides/eventsourcing-library.md
       - CloudEvents: guides/cloudevents.md
       - Go and other generated clients: guides/go.md
+      - Java: guides/java.md
   - Operating:
       - Deploy: operating/deploy.md
       - systemd: operating/systemd.md

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 from urllib.request import ProxyHandler, build_opener
 
+from allsource.node.http.openapi.document import ON_REQUEST
 from allsource.testing.node import MemoryNode
 
 CLIENT = Path(__file__).resolve().parents[1] / "clients" / "typescript"
@@ -54,6 +55,7 @@ def client_part(document: dict[str, Any]) -> dict[str, Any]:
 def _json_successes(operation: dict[str, Any]) -> dict[str, Any]:
     responses = {status: answer for status, answer in operation["responses"].items() if status[0] == "2"}
     for message in (operation.get("requestBody", {}), *responses.values()):
+        message.pop(ON_REQUEST, None)
         if "application/json" in message.get("content", ()):
             message["content"] = {"application/json": message["content"]["application/json"]}
     return {**operation, "responses": responses}

@@ -82,7 +82,8 @@ _Stream = Annotated[Raw, _raw_value_schema("1 to 128 bytes of UTF-8.", schemas.O
 _Expected = Annotated[
     Raw,
     _raw_value_schema(
-        "The version that the stream must have, else `wrong_expected_version`.", schemas.EXPECTED
+        "The version that the stream must have, else `wrong_expected_version`. Default: `any`.",
+        schemas.EXPECTED,
     ),
 ]
 _ExpectedTag = Annotated[
@@ -357,8 +358,11 @@ def json_content(raw: bytes, where: str) -> Content:
 
 def base64_content(raw: bytes, where: str) -> Content:
     """The content that this JSON string holds in base64."""
-    # Base64 has no character that must be escaped; only `\\/` is an escape that some encoders write.
-    return from_base64(raw[1:-1].replace(b"\\/", b"/") if raw[:1] == b'"' else None, where)
+    text = raw[1:-1] if raw[:1] == b'"' else None
+    if text and b"\\" in text:  # PHP escapes `/`, Gson `=` and .NET `+`
+        with suppress(ValueError):  # the backslash is then reported as invalid base64
+            text = msgspec.json.decode(raw, type=str).encode()
+    return from_base64(text, where)
 
 
 def _parsed(fields: dict[str, Any], where: str) -> dict[str, Any]:

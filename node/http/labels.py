@@ -68,7 +68,7 @@ _Restricted = Annotated[
     bool,
     Meta(
         description="The caller may not read all streams, and the others were not searched.",
-        extra_json_schema={"const": True},
+        extra_json_schema=schemas.ONLY_TRUE,
     ),
 ]
 

@@ -62,13 +62,15 @@ NUMBER: Schema = {"type": "integer", "minimum": 1, "maximum": NUMBER_MAX}
 OPTIONAL_COUNT: Schema = {**COUNT, "type": ["integer", "null"]}
 EVENT_ID: Schema = {"type": ["string", "null"], "format": "uuid"}
 ENCODING: Schema = {"enum": ["json", "base64", None], "default": "json"}
-EXPECTED: Schema = {
-    "anyOf": [{"type": "string", "enum": ["any", "no_stream", "exists"]}, COUNT],
-    "default": "any",
-}
+_EXPECTATION: Schema = {"type": "string", "enum": ["any", "no_stream", "exists"]}
+EXPECTED: Schema = {"anyOf": [_EXPECTATION, COUNT]}
+EXPECTED_IN_URL: Schema = {"if": _EXPECTATION, "else": COUNT}
+"""A generated Java client cannot write a union into a URL. Without a type, it takes any value."""
+ONLY_TRUE: Schema = {"not": {"const": False}}
+"""For a boolean that is absent unless it is true. `const` would become an enum, which gson cannot read."""
 FLAG: Schema = {"type": "boolean", "default": False}
 MOMENT: Schema = {"type": "string", "format": "date-time"}
-START: Schema = {"anyOf": [{"type": "string", "enum": ["start", "end"]}, MOMENT], "default": "start"}
+START: Schema = {"type": "string", "if": {"enum": ["start", "end"]}, "else": MOMENT, "default": "start"}
 MEMBER: Schema = {"type": "string", "pattern": "^([A-Za-z0-9_.-]{1,64})-http-([0-9a-f]{12})[0-9a-f]{12}$"}
 TOKEN: Schema = {"type": "string", "pattern": "^([0-9]{1,6}:[0-9]{1,19})?$"}
 PLACE: Schema = {"type": "string", "pattern": "^([0-9]{1,6}):([0-9]{1,19})$"}

@@ -10,6 +10,8 @@ from typing import Annotated, Any, NotRequired, TypedDict
 
 from msgspec import Meta
 
+from allsource.node.http.schemas import ONLY_TRUE
+
 _Count = Annotated[int, Meta(ge=0)]
 _Number = Annotated[int, Meta(ge=1)]
 _Time = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
@@ -83,9 +85,7 @@ class StoredEvent(TypedDict):
     metadata: Annotated[Any, Meta(description="Null if the event has no metadata.")]
     labels: NotRequired[Annotated[list[str], Meta(description="Absent if the event has no labels.")]]
     erased: NotRequired[
-        Annotated[
-            bool, Meta(description="Data and metadata were erased.", extra_json_schema={"const": True})
-        ]
+        Annotated[bool, Meta(description="Data and metadata were erased.", extra_json_schema=ONLY_TRUE)]
     ]
     encoding: NotRequired[
         Annotated[

@@ -69,7 +69,7 @@ _Version = Annotated[int, Meta(ge=1, le=NUMBER_MAX)]
 _Expected = Annotated[
     Any,
     Meta(
-        description="The version that the stream must have, else `wrong_expected_version`.",
+        description="The version that the stream must have, else `wrong_expected_version`. Default: `any`.",
         extra_json_schema=schemas.EXPECTED,
     ),
 ]
@@ -102,8 +102,8 @@ _STREAM = STREAM._replace(schema=schemas.OWN_NAME)
 _EXPECTED = Parameter(
     "expected_version",
     "query",
-    "Only for CloudEvents, whose body has no field for the expected version.",
-    schemas.EXPECTED,
+    "Only for CloudEvents, whose body has no field for it: a version, `any`, `no_stream` or `exists`.",
+    schemas.EXPECTED_IN_URL,
 )
 _LABEL = Parameter(
     "label",
@@ -294,7 +294,9 @@ class WriteRoutes(ServiceRoutes):
             STREAM,
             ID,
             _FOREVER,
-            _EXPECTED._replace(about="The version that the stream must have."),
+            _EXPECTED._replace(
+                about="The version that the stream must have, or `any`, `no_stream` or `exists`."
+            ),
             *TIMEOUTS,
         ),
         note=_ROLE,

@@ -538,10 +538,7 @@ export interface components {
          */
         AppendToStream: {
             events?: components["schemas"]["NewEvent"][];
-            /**
-             * @description The version that the stream must have, else `wrong_expected_version`.
-             * @default any
-             */
+            /** @description The version that the stream must have, else `wrong_expected_version`. Default: `any`. */
             expected_version?: ("any" | "no_stream" | "exists") | number;
             /** @description Indexed strings that the events get, each 1 to 128 bytes of UTF-8. */
             labels?: string[];
@@ -675,10 +672,7 @@ export interface components {
         Erase: {
             /** @description Omit it to erase all events. */
             versions?: number[];
-            /**
-             * @description The version that the stream must have, else `wrong_expected_version`.
-             * @default any
-             */
+            /** @description The version that the stream must have, else `wrong_expected_version`. Default: `any`. */
             expected_version?: ("any" | "no_stream" | "exists") | number;
         };
         /**
@@ -1024,11 +1018,8 @@ export interface components {
             events: components["schemas"]["StoredEvent"][];
             /** @description The `from` of the next page; null if there are no more events. */
             next_from: string | null;
-            /**
-             * @description The caller may not read all streams, and the others were not searched.
-             * @constant
-             */
-            restricted?: true;
+            /** @description The caller may not read all streams, and the others were not searched. */
+            restricted?: boolean;
         };
         /**
          * GroupDetails
@@ -1125,7 +1116,7 @@ export interface components {
              * @description Where a new group starts.
              * @default start
              */
-            from?: string | ("start" | "end");
+            from?: string;
             /**
              * Format: int64
              * @description The most events in a batch.
@@ -1416,11 +1407,8 @@ export interface components {
              * @constant
              */
             encoding?: "base64";
-            /**
-             * @description Data and metadata were erased.
-             * @constant
-             */
-            erased?: true;
+            /** @description Data and metadata were erased. */
+            erased?: boolean;
             /** Format: uuid */
             id: string;
             /** @description Absent if the event has no labels. */
@@ -1483,10 +1471,7 @@ export interface components {
              */
             stream: string;
             events?: components["schemas"]["NewEvent"][];
-            /**
-             * @description The version that the stream must have, else `wrong_expected_version`.
-             * @default any
-             */
+            /** @description The version that the stream must have, else `wrong_expected_version`. Default: `any`. */
             expected_version?: ("any" | "no_stream" | "exists") | number;
             /** @description Indexed strings that the events get, each 1 to 128 bytes of UTF-8. */
             labels?: string[];
@@ -1611,10 +1596,7 @@ export interface components {
              * @description The first version that stays.
              */
             before: number;
-            /**
-             * @description The version that the stream must have, else `wrong_expected_version`.
-             * @default any
-             */
+            /** @description The version that the stream must have, else `wrong_expected_version`. Default: `any`. */
             expected_version?: ("any" | "no_stream" | "exists") | number;
         };
     };
@@ -1654,7 +1636,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
-                "X-Allsource-Clock"?: string | unknown | unknown;
+                "X-Allsource-Clock"?: string;
             };
             path: {
                 /**
@@ -1711,8 +1693,8 @@ export interface operations {
             query?: {
                 /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
                 id?: string;
-                /** @description Only for CloudEvents, whose body has no field for the expected version. */
-                expected_version?: ("any" | "no_stream" | "exists") | number;
+                /** @description Only for CloudEvents, whose body has no field for it: a version, `any`, `no_stream` or `exists`. */
+                expected_version?: unknown;
                 /** @description Only for CloudEvents, whose body has no field for labels. May be given several times. */
                 label?: string[];
                 /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
@@ -1722,7 +1704,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
-                "X-Allsource-Clock"?: string | unknown | unknown;
+                "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
                 "Idempotency-Key"?: string;
             };
@@ -1802,7 +1784,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
-                "X-Allsource-Clock"?: string | unknown | unknown;
+                "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
                 "Idempotency-Key"?: string;
             };
@@ -1907,7 +1889,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
-                "X-Allsource-Clock"?: string | unknown | unknown;
+                "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
                 "Idempotency-Key"?: string;
             };
@@ -1966,7 +1948,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
-                "X-Allsource-Clock"?: string | unknown | unknown;
+                "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
                 "Idempotency-Key"?: string;
             };
@@ -2067,8 +2049,8 @@ export interface operations {
                 id?: string;
                 /** @description Whether the stream can never be reopened. */
                 forever?: boolean;
-                /** @description The version that the stream must have. */
-                expected_version?: ("any" | "no_stream" | "exists") | number;
+                /** @description The version that the stream must have, or `any`, `no_stream` or `exists`. */
+                expected_version?: unknown;
                 /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
                 timeout?: string;
             };
@@ -2076,7 +2058,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
-                "X-Allsource-Clock"?: string | unknown | unknown;
+                "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
                 "Idempotency-Key"?: string;
             };
@@ -2124,7 +2106,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
-                "X-Allsource-Clock"?: string | unknown | unknown;
+                "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
                 "Idempotency-Key"?: string;
             };
@@ -2268,7 +2250,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
-                "X-Allsource-Clock"?: string | unknown | unknown;
+                "X-Allsource-Clock"?: string;
             };
             path: {
                 /**
@@ -2354,7 +2336,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
-                "X-Allsource-Clock"?: string | unknown | unknown;
+                "X-Allsource-Clock"?: string;
             };
             path?: never;
             cookie?: never;
@@ -2446,7 +2428,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
-                "X-Allsource-Clock"?: string | unknown | unknown;
+                "X-Allsource-Clock"?: string;
             };
             path?: never;
             cookie?: never;
@@ -2522,7 +2504,7 @@ export interface operations {
                 /** @description No events of this type; may be given several times. */
                 not_type?: string[];
                 /** @description Where to start. */
-                from?: ("start" | "end") | string;
+                from?: string;
                 /** @description Start after this cursor. */
                 after?: string;
                 /** @description For a WebSocket: how many events may be sent before the client grants more. Unlimited by default. */
@@ -2704,7 +2686,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
-                "X-Allsource-Clock"?: string | unknown | unknown;
+                "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
                 "Idempotency-Key"?: string;
             };

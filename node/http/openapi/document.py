@@ -5,6 +5,7 @@ return.
 
 Code generators choose types that are too small unless the document says otherwise, so every number has a
 64-bit format, and event data has a Go type that keeps its text (`_with_formats`, `_RAW_IN_GO`).
+`tests/node/http/test_openapi_generators.py` lists the constructs that break them.
 """
 
 from __future__ import annotations
@@ -39,6 +40,8 @@ from allsource.storage.model.append import MARKS_MAX
 from allsource.storage.model.errors import AccessDenied, AllsourceError, InvalidRequest, Overloaded
 
 PATH = "/v1/openapi.json"
+ON_REQUEST = "x-content-on-request"
+"""The key of a response for its media types besides JSON, in the form of `content`."""
 
 _REF = "#/components/schemas/{name}"
 _SIGNED, _TOKEN = "nodesKey", "token"
@@ -48,7 +51,7 @@ _CLOCK = Parameter(
     "header",
     "The highest value of this header in the responses so far, or the `timestamp` of an event. An append"
     " gets a later timestamp.",
-    {"type": "string", "anyOf": [{"pattern": "^[0-9]{1,18}$"}, {"format": "date-time"}]},
+    {"type": "string", "if": {"pattern": "^[0-9]{1,18}$"}, "else": {"format": "date-time"}},
 )
 _KEY = Parameter(
     KEY_HEADER,
@@ -95,7 +98,7 @@ _RETRY_AFTER = {
 _CONFLICT: Mapping[str, Schema] = {
     "stream": {"type": "string"},
     "tag": {"type": "string"},
-    "expected": {"anyOf": EXPECTED["anyOf"], "description": "The version or tag number in the request."},
+    "expected": {**EXPECTED, "description": "The version or tag number in the request."},
     "actual": {**COUNT, "description": "The stream's version or the tag's newest number; 0 for none."},
 }
 """The details of `wrong_expected_version` and `wrong_expected_tag`, on which every writer acts."""
@@ -156,7 +159,8 @@ def document(
 def _about(limits: Limits, partitions: int) -> str:
     return (
         "Any node serves any request. All errors have the same shape; programs should test `error` and "
-        "`definite`. Unknown parameters and body keys are rejected.\n\nLimits of this node: "
+        f"`definite`. Unknown parameters and body keys are rejected. A response's `{ON_REQUEST}` lists the "
+        "media types that `Accept` can ask for in place of JSON.\n\nLimits of this node: "
         f"{partitions} partitions; an append has at most {limits.append_events_max} events and "
         f"{limits.append_bytes_max} bytes, an event {limits.event_bytes_max} bytes of data and metadata, "
         f"a body {body_bytes_max(limits)} bytes; a page has at most {limits.read_events_max} events and "
@@ -217,6 +221,8 @@ def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[
         skip["properties"]["partition"]["maximum"] = partitions - 1
     if error := schemas.get(AppendError.__name__):
         error |= {"properties": {**error["properties"], **_CONFLICT}, "additionalProperties": True}
+    for schema in schemas.values():  # Java's generator writes the default of a union as invalid code
+        schema.get("properties", {}).get("expected_version", {}).pop("default", None)
     return _with_raw_contents(schemas)
 
 
@@ -296,9 +302,15 @@ def _answer(answer: Returns, schemas: _Schemas) -> dict[str, Any]:
         return {"description": answer.about, "content": {answer.shape: {"schema": {"type": "string"}}}}
     content = _content(schemas.of(answer.shape), answer.example)
     if not answer.is_page:
-        return {"description": answer.about, "content": content}
-    content[BATCH] = _cloud_events()[BATCH]
-    return {"description": answer.about, "headers": _LINK, "content": content}
+        return _response(answer.about, content)
+    return _response(answer.about, content | {BATCH: _cloud_events()[BATCH]}) | {"headers": _LINK}
+
+
+def _response(about: str, content: Mapping[str, Any]) -> dict[str, Any]:
+    """A response in JSON. Generated clients put every type of `content` into `Accept` and then parse JSON,
+    but a node prefers any other type that is named. So those have a key of their own."""
+    others = {kind: form for kind, form in content.items() if kind != JSON}
+    return {"description": about, "content": {JSON: content[JSON]}, ON_REQUEST: others}
 
 
 def _cloud_events(*, names_stream: bool = False) -> dict[str, Any]:
@@ -372,8 +384,6 @@ def _first_sentence(error: type[Exception]) -> str:
 
 def _error_response(status: int, codes: Mapping[str, str]) -> dict[str, Any]:
     schema = {"$ref": f"#/components/schemas/{_error_name(status)}"}
-    response = {
-        "description": "\n".join(f"- `{code}`: {text}" for code, text in codes.items()),
-        "content": {JSON: {"schema": schema}, MSGPACK: {"schema": _PACKED}},
-    }
+    about = "\n".join(f"- `{code}`: {text}" for code, text in codes.items())
+    response = _response(about, _content(schema, None))
     return {**response, "headers": _RETRY_AFTER} if status == 503 else response

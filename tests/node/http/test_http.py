@@ -259,6 +259,22 @@ async def test_binary_data_as_base64(http: TestClient[Any, Any], service: ToySer
     assert service.store.of_stream("s")[0].events(0)[0].data == raw
 
 
+@pytest.mark.parametrize(
+    ("text", "status"),
+    [(rb"\u002B\/8\u003d", 201), (rb"+/8\ud800", 400), (rb"+/8\u00e4", 400), (b"+/8\\/\xff", 400)],
+)
+async def test_base64_may_have_json_escapes(
+    http: TestClient[Any, Any], service: ToyService, text: bytes, status: int
+) -> None:
+    body = b'{"events": [{"type": "T", "encoding": "base64", "data": "%b"}]}' % text
+    answer = await http.post(
+        "/v1/streams/s/events", data=body, headers={"content-type": "application/json"}
+    )
+    assert answer.status == status
+    if status == 201:
+        assert service.store.of_stream("s")[0].events(0)[0].data == b"\xfb\xff"
+
+
 async def test_invalid_json_from_a_native_client_is_returned_as_base64(
     http: TestClient[Any, Any], service: ToyService
 ) -> None:
