@@ -134,6 +134,7 @@ def ask(operation: Any, effort: RequestCounts, seed: int, judge: ResponseChecker
     schema, modes = operation.schema, list(GenerationMode)
     config = schema.config.generation_for(operation=operation)
     edges = list(schema.iter_coverage_cases(operation, generation_modes=modes, generation_config=config))
+    edges = [case for case in edges if case.method.upper() != "QUERY"]  # OpenAPI 3.1 cannot declare it
     Random(seed).shuffle(edges)
     asked: Counter[Any] = Counter()
     for case in edges:
