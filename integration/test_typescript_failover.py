@@ -202,3 +202,13 @@ async def test_a_page_of_another_origin_appends_and_follows_through_a_failover(
         assert await items.all_text_contents() == [
             f"{number + 1}: {2**64 + number}" for number in range(20)
         ]
+
+
+async def test_a_stopped_worker_repeats_nothing_at_a_node_of_release_0_4(
+    project: Path, clusters: Clusters
+) -> None:
+    cluster = await clusters.adopt(clusters.config(1))
+    build_of(FORMAT_4).put_into(cluster, "n1")
+    await cluster.start_all()
+    async with started(project / "stopping.js", urls=[cluster.url("n1")]) as worker:
+        assert await output_of(worker) == [1, 2, 3, 4]
