@@ -57,7 +57,7 @@ public class Calls {
         call("appendToStream", STREAM, one(new NewEvent().type("Counted").data(Map.of("n", LARGE)).metadata(List.of(Long.MAX_VALUE)))
             .expectedVersion(new AppendToStreamExpectedVersion("no_stream"))
             .labels(List.of("a", "b c"))
-            .addTimersItem(new NewTimer().name("later").delayMs(1L << 33).event(due)));
+            .addTimersItem(new NewTimer().name("later").delayMs(1e10).event(due)));
         call("appendToStream", STREAM, one(new NewEvent().type("Priced").data(List.of(new BigDecimal("0.10000000000000000001"), "<a=b>"))));
         String text = Base64.getEncoder().encodeToString(new byte[] {0, -1});
         call("appendToStream", STREAM, one(new NewEvent().type("Raw").data(text).encoding(NewEvent.EncodingEnum.BASE64)));
