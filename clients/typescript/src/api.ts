@@ -698,11 +698,8 @@ export interface components {
              * @description The number of events.
              */
             events: number;
-            /**
-             * @description The caller may not read all streams, and the others were not searched.
-             * @constant
-             */
-            restricted?: true;
+            /** @description The caller may not read all streams, and the others were not searched. */
+            restricted?: boolean;
             /** @description The number of events for each stream. */
             streams: {
                 [key: string]: number;
@@ -2368,7 +2365,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
-                "X-Allsource-Clock"?: string | unknown | unknown;
+                "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
                 "Idempotency-Key"?: string;
             };
