@@ -7,9 +7,9 @@ last changes. A cancellation is skipped if that consumer has made one for the sa
 its timer belongs to a later event and has fired. Any other change is made. If it ends a timer that may
 belong to a later event, that timer is *displaced*, and is set again when the handler repeats it.
 
-A consumer is a group in one partition, or an ordered group. A group that changes between these, or whose
-events are imported into another cluster, is a new consumer. The `Reach` of its other rows then shows which
-cancellations it has made.
+A consumer is a group in one partition, or an ordered group with batches. A group that changes between
+these, or whose events are imported into another cluster, is a new consumer. The `Reach` of its other rows
+then shows which cancellations it has made.
 
 The rows are a string of fixed-size values, oldest first, as in `timer_history`.
 """

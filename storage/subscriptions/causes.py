@@ -19,7 +19,7 @@ Send = Callable[[AppendRequest], Awaitable[AppendResult]]
 
 class HandlerCall:
     """One call of a group's handler. It covers the appends inside its `with` block, also those of other
-    tasks. `partition` is None if the handler gets the events of all partitions in one order. `is_in_order`
+    tasks. `partition` is None if the handler gets batches with events of several partitions. `is_in_order`
     is that of `Cause`."""
 
     __slots__ = (

@@ -113,6 +113,19 @@ def test_an_import_takes_any_reuse_of_ids_that_the_source_has_taken(start, seed)
         assert [target.state(each) for each in "ab"] == [source.state(each) for each in "ab"]
 
 
+def test_the_advice_works_for_an_id_of_two_partitions_that_become_one(start):
+    source, target = start(8), start(1)
+    for stream in ("out", "other"):
+        source.db.append(stream, outputs(2))
+    source.export()
+    assert "give this line a new id" in target.load(status=1)
+    source.write(
+        [line | {"id": str(uuid4())} if line.get("stream") == "other" else line for line in source.lines()]
+    )
+    target.load()
+    assert target.data("out") == target.data("other") == {1: 2}
+
+
 def test_an_id_of_two_partitions_is_indexed_in_both(start):
     source, target = start(8), start(8)
     source.db.append("out", outputs(1))

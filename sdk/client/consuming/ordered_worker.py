@@ -191,7 +191,8 @@ class OrderedWorker:
             count = pluralize(delivery.deleted, "deleted event")
             LOG.get().warning("group %s: passing over %s", self._options.group, count)
         wanted = [event for event in delivery.events if not is_bookkeeping(event.stream, event.type)]
-        await persist(lambda: self.late.begin(wanted), self._given_up)
+        if self._options.batch:
+            await persist(lambda: self.late.begin(wanted), self._given_up)
         size = max(self._options.batch, 1)
         for at in range(0, len(wanted), size):
             if not await self._handle(wanted[at : at + size]):

@@ -6,7 +6,7 @@ from uuid import uuid4, uuid5
 
 import pytest
 
-from allsource import EventIdConflict, NewEvent, TimerFired
+from allsource import EventIdConflict, NewEvent, Timer, TimerFired
 from allsource.client.consuming.late_events import LateEvents
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.subscriptions import Selection
@@ -55,6 +55,32 @@ async def test_an_ordered_group_cancels_for_an_event_whose_timestamp_steps_back(
             moment = as_datetime(done.timestamp_us - 1)
             await asyncio.wait_for(handled.get(), DEADLINE_S)
             assert not await pending(client)
+
+
+async def test_a_reset_keeps_a_timer_that_an_event_with_an_earlier_timestamp_has_set(client):
+    handled = asyncio.Queue()
+
+    @client.consumer("g", types=["Open", "Close"], ordered=True)
+    async def handle(event, context):
+        due = Timer("t", timedelta(days=1), NewEvent.json("Due", {}, id=uuid5(event.uuid, "due")))
+        await client.append(
+            ORDER, [], **{"Open": {"timers": [due]}, "Close": {"cancel_timers": ["t"]}}[event.type]
+        )
+        handled.put_nowait(event.type)
+
+    async def next_type():
+        return await asyncio.wait_for(handled.get(), DEADLINE_S)
+
+    async with running(handle):
+        await caught_up(client)
+        closed = await client.append(FAST, NewEvent.json("Close", {}))
+        await next_type()
+        earlier = as_datetime(closed.timestamp_us - 1)
+        await client.append_many([(SLOW, NewEvent.json("Open", {}), "any")], timestamp=earlier)
+        await next_type()
+        await client.group("g").reset("beginning")
+        assert [await next_type(), await next_type()] == ["Open", "Close"]
+    assert await pending(client) == ["t"]
 
 
 @pytest.mark.parametrize(("type_", "is_late"), [("Close", True), ("Other", False)])
