@@ -1,4 +1,4 @@
-"""A node's memory of its newest responses to requests with an `Idempotency-Key` (see `idempotency`)."""
+"""A node's memory of its newest responses to requests with a key (see `idempotency`)."""
 
 from __future__ import annotations
 

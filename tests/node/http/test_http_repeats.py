@@ -44,7 +44,7 @@ class Scene:
 
     async def twice(self, method, path, body=None):
         """Both copies succeed with one response, which this returns."""
-        headers = {"Idempotency-Key": str(uuid4())}
+        headers = {"Allsource-Request-Key": str(uuid4())}
         async with self.http.request(method, self.proxy.url + path, json=body, headers=headers):
             pass
         first, second = (_said(*response) for response in self.proxy.responses)
@@ -288,7 +288,7 @@ async def test_a_node_recognizes_a_copy(scene, check, at_once):
 
 async def test_a_late_erasure_by_label_spares_newer_events_at_any_node(scene, without_memory):
     await scene.append(labels=[scene.name])
-    url, headers = f"{scene.node.http}/v1/erasures", {"Idempotency-Key": "k"}
+    url, headers = f"{scene.node.http}/v1/erasures", {"Allsource-Request-Key": "k"}
     for erased in (1, 0):
         async with scene.http.post(url, json={"labels": [scene.name]}, headers=headers) as response:
             assert (await response.json())["events"] == erased
@@ -297,14 +297,14 @@ async def test_a_late_erasure_by_label_spares_newer_events_at_any_node(scene, wi
 
 
 async def test_a_rejected_deletion_stays_rejected(scene):
-    async with scene.http.delete(scene.proxy.url + scene.stream, headers={"Idempotency-Key": "k"}):
+    async with scene.http.delete(scene.proxy.url + scene.stream, headers={"Allsource-Request-Key": "k"}):
         await scene.append()
     assert (await scene.proxy.deliver(scene.proxy.requests[-1], scene.node.http))[0] == 404
     assert await scene.data() == [1]
 
 
 async def test_a_key_with_other_events_is_a_conflict(scene):
-    url, headers = f"{scene.node.http}{scene.stream}/events", {"Idempotency-Key": "k"}
+    url, headers = f"{scene.node.http}{scene.stream}/events", {"Allsource-Request-Key": "k"}
     for data, timeout, status in ((1, "50s", 201), (1, "60s", 200), (2, "60s", 409)):
         body = {"events": [{"type": "T", "data": data}]}
         async with scene.http.post(
@@ -321,7 +321,7 @@ async def test_without_a_key_each_copy_is_a_request(scene):
 async def _signed_twice(app, secret, method, path, body):
     """The statuses of two concurrent copies."""
     data = json.dumps(body).encode()
-    headers = {**signed_headers(secret, method, path, data), "Idempotency-Key": "k"}
+    headers = {**signed_headers(secret, method, path, data), "Allsource-Request-Key": "k"}
     async with (
         TestServer(app) as server,
         aiohttp.ClientSession() as http,
@@ -359,4 +359,14 @@ async def test_the_membership_changes_once(operation):
 
 
 def test_a_browser_may_send_the_key():
-    assert "idempotency-key" in preflight_response().headers["Access-Control-Allow-Headers"]
+    assert "allsource-request-key" in preflight_response().headers["Access-Control-Allow-Headers"]
+
+
+async def test_a_forwarded_idempotency_key_is_ignored(scene):
+    """A program may pass its own caller's header on with each of its appends."""
+    url, headers = f"{scene.node.http}{scene.stream}/events", {"Idempotency-Key": "order-17"}
+    for data in "ABA":
+        body = {"events": [{"type": "T", "data": data}]}
+        async with scene.http.post(url, json=body, headers=headers) as response:
+            assert response.status == 201
+    assert await scene.data() == list("ABA")

@@ -272,7 +272,7 @@ test("all attempts of a removal have one key, and the next call has another", as
   const { client, sent } = scripted([reset, ok({})]);
   await client.truncate("s", 2);
   await client.truncate("s", 2);
-  const [first, second, third] = sent.map(({ headers }) => headers["idempotency-key"]);
+  const [first, second, third] = sent.map(({ headers }) => headers["allsource-request-key"]);
   assert(first && first === second && third && third !== first);
 });
 
