@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from contextlib import suppress
 
@@ -36,7 +37,8 @@ def given_version(fields: Fields) -> int | None:
 
 def with_version(event: NewEvent, version: int | None, default: int | None = None) -> NewEvent:
     """The event with `version` in its metadata, or else with `default` if the metadata has none. The other
-    metadata stays as written. Raises `InvalidRequest` if the metadata contradicts `version`."""
+    metadata stays as written. Raises `InvalidRequest` if the metadata contradicts `version`, or has an
+    invalid one. Null counts as none."""
     if (wanted := version or default) is None:
         return event
     metadata = event.metadata.strip() or b"{}"
@@ -47,12 +49,17 @@ def with_version(event: NewEvent, version: int | None, default: int | None = Non
             "the schema version is stored in the metadata, which must therefore be a JSON object without"
             f" duplicate keys, not {shown_json(metadata)}"
         ) from None
+    if members.get(KEY) == b"null":
+        members = {key: raw for key, raw in members.items() if key != KEY}
+        metadata = b"{%b}" % b",".join(
+            json.dumps(key).encode() + b":" + raw for key, raw in members.items()
+        )
     if KEY not in members:
         rest = b"," + metadata[1:] if members else b"}"
         return NewEvent.again(_as_stored(event, b'{"%b":%d%b' % (KEY.encode(), wanted, rest)))
-    if version is not None and members[KEY] != b"%d" % version:
+    if members[KEY] != b"%d" % wanted and (version is not None or not _NUMBER.fullmatch(members[KEY])):
         raise InvalidRequest(
-            f"the schema version is {version}, but the metadata has {KEY} {shown_json(members[KEY])}:"
+            f"the schema version is {wanted}, but the metadata has {KEY} {shown_json(members[KEY])}:"
             " remove one of them"
         )
     return event
@@ -65,6 +72,7 @@ def _as_stored(event: NewEvent, metadata: bytes) -> Event:
 def before_version(metadata: bytes) -> set[bytes]:
     """What the metadata may have been before `with_version`, as JSON."""
     rest = re.sub(rb'^\{"%b":\d+,?' % KEY.encode(), b"{", metadata)
-    return (
-        {metadata or b"null"} if rest == metadata else {metadata, rest, b"null" if rest == b"{}" else rest}
-    )
+    if rest == metadata:
+        return {metadata or b"null"}
+    with_null = re.sub(rb"\d+", b"null", metadata, count=1)
+    return {metadata, rest, with_null, b"null" if rest == b"{}" else rest}

@@ -71,9 +71,10 @@ _MAY_BE_DELETED = (
     " a file of their own, with --new-times and without --sort"
 )
 _OTHER_READING = (
-    "stream {stream!r} has this event from an import with another --type, --time or --time-format, so these"
-    " options would store it twice. Repeat the earlier options, with --new-times if the cluster cannot take"
-    " the times. To replace the imported events, delete their streams first"
+    "stream {stream!r} has this event from an import with another --stream, --stream-name, --type, --time,"
+    " --date, --time-format or --schema-version, so these options would store it twice. Repeat the earlier"
+    " options, with --new-times if the cluster cannot take the times. To replace the imported events,"
+    " delete their streams first"
 )
 _UNDATED = (
     "stream {stream!r} has events of an earlier import, and this input begins it in the same way and then"
@@ -240,6 +241,11 @@ class InputCheck:
             self.records += 1
             self._last_line = record.place.line
         return self.records - before
+
+    def check_version_field(self) -> None:
+        """After the whole input, reject a field of `--schema-version` that no event has."""
+        if complaint := self._reader.schema_versions.complaint:
+            raise InvalidRequest(f"{complaint}: correct the option, or drop it")
 
     def _add_record(self, record: Record, fields: Fields) -> None:
         reader, completeness = self._reader, self._completeness

@@ -73,7 +73,10 @@ class _Index:
         if name not in self._has_numbers:
             self._has_numbers[name] = is_number and len(cell) <= _FIRST_NUMBER_DIGITS
             if self._has_numbers[name]:
-                self._warn(f"column {column} has no name and holds row numbers, which are not imported")
+                self._warn(
+                    f"column {column} has no name and holds row numbers, which are not imported."
+                    f" --stream '{name}' takes them for the names of streams"
+                )
         if not self._has_numbers[name] and name not in self._other_names:
             return False
         if not (is_number and self._has_numbers[name]):

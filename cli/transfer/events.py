@@ -28,10 +28,10 @@ from allsource.cli.event_fields import (
     string_in,
 )
 from allsource.cli.records import Place, Record
-from allsource.cli.schema_versions import given_version, with_version
 from allsource.cli.transfer.deletions import Removal
 from allsource.cli.transfer.foreign import KEYS, FieldMissing, FieldNames, time_in
 from allsource.cli.transfer.lines import Stored, deletion_in_line, event_lines_in
+from allsource.cli.transfer.row_versions import RowVersions
 from allsource.cli.transfer.suggestions import suggest_options
 from allsource.node.http.cloudevents.incoming import Mode, cloud_events
 from allsource.storage.model.errors import InvalidRequest
@@ -56,10 +56,6 @@ _NOT_STORED = {
 _LABELS_AS_DATA = (
     "the whole object is stored as the event's data, so 'labels' gives it no labels. To label it, name its"
     " fields stream, type and timestamp, and pass --keep-times in place of --stream, --type and --time"
-)
-_VERSION_AS_DATA = (
-    "the field 'schema_version' is stored as data, so the event has no schema version. To give new events"
-    " that version, pass --schema-version schema_version"
 )
 _NOT_AGAIN = (
     "Do that only for other events or another cluster: this one could store the edited events twice"
@@ -105,7 +101,7 @@ class EventReader:
     """Reads the events of one input, in order. `repeated` counts the events that it listed again.
     `warn` is called once for each way in which the input may not mean what is stored. With
     `dates_exports`, an export's events have their original times, if readable, without `keep_times`.
-    `under` is the key of the input's array, and `schema_version` that of the events that have none."""
+    `under` is the key of the input's array. `version_field` and `schema_version` are for `RowVersions`."""
 
     def __init__(
         self,
@@ -117,6 +113,7 @@ class EventReader:
         dates_exports: bool = False,
         under: str | None = None,
         schema_version: int | None = None,
+        version_field: str | None = None,
     ) -> None:
         self.repeated = 0
         self.derivation: Derivation | None = None
@@ -124,11 +121,10 @@ class EventReader:
         self._warn = warn
         self._names = names
         self._under = under
-        self._schema_version = schema_version
+        self.schema_versions = RowVersions(version_field, schema_version, warn)
         self._keep_times = keep_times
         self._dates_exports = dates_exports
         self._has_reported_labels = False
-        self._may_lack_version = schema_version is None
         self._has_read = self._has_dated = False
         self._unreported = dict(_NOT_STORED)
         if keep_times or new_times:
@@ -141,21 +137,25 @@ class EventReader:
 
     def read(self, record: Record, fields: Fields, *, in_export: bool = False) -> Stored | None:
         """The event; None if it repeats an earlier one with its id. Raises `InvalidRequest`."""
-        self.derivation = None
+        self.derivation, given, versions = None, fields, self.schema_versions
+        is_wrapped = False
         if self._names is not None and not in_export:
-            given, fields = fields, self._renamed(self._names, record, fields)
+            fields, is_wrapped = self._renamed(self._names, record, fields), self._names.wraps
             is_unlabelled = "labels" in given and "data" in given and "labels" not in fields
             if is_unlabelled and not self._has_reported_labels:
                 self._has_reported_labels = True
                 self._warn(f"{record.place}: {_LABELS_AS_DATA}. {_NOT_AGAIN}")
-            self._check_version_as_data(given, fields, record.place)
         elif "specversion" in fields:
             parsed = _cloud_event(record)._replace(timestamp_us=self._time_in(fields, "time"))
-            parsed = parsed._replace(event=with_version(parsed.event, None, self._schema_version))
+            parsed = parsed._replace(event=versions.applied(parsed.event, given, record.place))
             # A redelivery may have other attributes, such as `traceparent`.
             return self._once(
                 parsed, hash((parsed.event.type, parsed.event.data, frozenset(parsed.labels)))
             )
+        # Without other options, the id is the same as without --schema-version.
+        for_id = fields
+        if self._names is None and versions.field in fields:
+            fields = {key: raw for key, raw in fields.items() if key != versions.field}
         try:
             check_keys(fields, _REQUIRED, KEYS)
         except InvalidRequest as error:
@@ -170,11 +170,11 @@ class EventReader:
         check_stream_id(stream)
         id_ = id_in(fields)
         event = event_of(
-            _with_erasure(fields), id_ or self._derived_id(stream, fields), was_stored=in_export
+            _with_erasure(fields), id_ or self._derived_id(stream, for_id), was_stored=in_export
         )
         # The schema version is no part of a derived id, so a repeat that adds it stores nothing twice.
         if fields.get("erased") != b"true":
-            event = with_version(event, given_version(fields), self._schema_version)
+            event = versions.applied(event, given, record.place, is_wrapped=is_wrapped)
         parsed = Stored(stream, _version(fields), event, record.place, self._time_in(fields, "timestamp"))
         if in_export and self._dates_exports:
             with suppress(InvalidRequest):
@@ -258,11 +258,6 @@ class EventReader:
 
     def _time_in(self, fields: Fields, key: str) -> int:
         return time_in(fields, key) if self._keep_times else 0
-
-    def _check_version_as_data(self, given: Fields, named: Fields, place: Place) -> None:
-        if self._may_lack_version and "schema_version" in given and "schema_version" not in named:
-            self._may_lack_version = False
-            self._warn(f"{place}: {_VERSION_AS_DATA}")
 
     def _check_dropped_keys(self, fields: Fields, place: Place) -> None:
         for key in [key for key in self._unreported if key in fields]:

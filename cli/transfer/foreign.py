@@ -48,6 +48,7 @@ class FieldMissing(InvalidRequest):
 class FieldNames:
     """Maps objects to the keys that `import` knows. `paths` holds, for some of the keys `stream`, `type`,
     `timestamp`, `date` and `schema_version`, the field that has the value; dots lead into nested objects.
+    Only the last of these may be missing.
     `time_format` is the `strptime` format of the time, and `stream` is the stream of all events.
 
     The first object decides for all. If its other keys are those of an event, they keep their meaning.
@@ -76,10 +77,13 @@ class FieldNames:
     def renamed(self, record: Record, fields: Fields) -> Fields:
         """The object's fields under the usual keys. Raises `InvalidRequest`."""
         named = {key: value_at(fields, path) for key, path in self.paths.items()} | self._constants
+        named.pop("schema_version", None)  # `RowVersions` reads it
         if missing := [self.paths[key] for key, value in named.items() if not value]:
             if self._wraps is not None:  # other options would change the ids of the earlier objects
                 raise InvalidRequest(f"the field {missing[0]!r} is missing: add it, or remove this event")
-            raise FieldMissing(missing[0], {key: path for key, path in self.given.items() if named[key]})
+            raise FieldMissing(
+                missing[0], {key: path for key, path in self.given.items() if named.get(key)}
+            )
         if "timestamp" in named:
             named["timestamp"] = time_at(named, self._time_format)
             named.pop("date", None)

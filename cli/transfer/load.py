@@ -128,7 +128,9 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
 @click.option(
     "--schema-version",
     metavar="N|FIELD",
-    help="The schema version of the events that have none, or the field or column that has it.",
+    multiple=True,
+    help="The schema version of the events that have none, or the field or column that has it. Repeat it"
+    " to give both.",
 )
 @click.option("--sort", is_flag=True, help="Sort the whole input by time first. Implies --keep-times.")
 @click.option(
@@ -187,7 +189,11 @@ def load(
         new_times=new_times,
         sort=sort,
         reading=Reading(
-            options.pop("encoding"), options.pop("under"), given.names(keep_times), given.version
+            options.pop("encoding"),
+            options.pop("under"),
+            given.names(keep_times),
+            given.version,
+            given.version_field,
         ),
         **options,
     )
@@ -272,6 +278,8 @@ class Import:
         self._passed = 0
         """How many events were not checked, because they were imported earlier."""
         self._last_line = 0
+        self._skipped_text: list[str] = []
+        """The warnings of the passes that check a file."""
 
     @property
     def has_begun(self) -> bool:
@@ -325,6 +333,12 @@ class Import:
                 f"{min(edited)}: the cluster has this event's id with other content, and keeps that"
                 f" ({pluralize(len(edited), 'such event')}). To store an edited event, give it a new id"
             )
+        if places := [place for storing in self._storings for place in storing.other_schema]:
+            _warn(
+                f"{min(places)}: the cluster has this event with another schema version or none, and keeps"
+                f" that ({pluralize(len(places), 'such event')}). A stored event cannot change: to correct"
+                " the versions, import into another cluster"
+            )
 
     def missing(self) -> str:
         """The error if the cluster has deleted events that the input does not delete; else empty."""
@@ -376,14 +390,20 @@ class Import:
                 if self._check.is_done:
                     break
                 await asyncio.sleep(0)  # for signals and the client's connections
+        except InvalidRequest:
+            if not self._check.records:  # the first event may lack what was skipped
+                for warning in self._skipped_text:
+                    _warn(warning)
+            raise
         finally:
             progress.end()
+        self._check.check_version_field()
         await self._check.end(destination, batches())
 
     def _batches(self, file: BufferedReader, start: int, bytes_max: int) -> Iterator[Iterable[Record]]:
         file.seek(start)
         splitter = Splitter(bytes_max)
-        texts = self._reading.texts(file, bytes_max, lambda _: None)
+        texts = self._reading.texts(file, bytes_max, self._skipped_text.append)
         try:
             yield from map(splitter.feed, filter(None, texts))
         except InvalidRequest as error:
@@ -419,6 +439,8 @@ class Import:
             await self._check_first(client, self._sorted.batches)
             for records in self._sorted.batches():
                 await self._take(client, records)
+        if complaint := self._reader.schema_versions.complaint:  # a file was checked for that
+            _warn(complaint)
         if not self._partial:
             self._check_end(is_blank=splitter.is_blank)
         await self._store_in_order()

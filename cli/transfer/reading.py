@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from io import BufferedReader
+from itertools import filterfalse
 from typing import NamedTuple
 
 import click
@@ -20,6 +21,8 @@ from allsource.cli.transfer.wrapped import arrays_under
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import check_stream_id
 
+_NUMBER = re.compile(r"[-+]?[0-9.]+")
+
 
 class FieldOptions(NamedTuple):
     """The options of `import` that name fields, or give their values."""
@@ -30,13 +33,15 @@ class FieldOptions(NamedTuple):
     time: str | None
     date: str | None
     time_format: str | None
-    schema_version: str | None
+    schema_version: tuple[str, ...]
 
     def check(self) -> None:
         if self.time_format is not None and self.time is None:
             raise click.UsageError("--time-format needs --time, which names the field")
         if self.date is not None and self.time in (None, self.date):
             raise click.UsageError("--date needs another field as --time. For a date alone, use --time")
+        if len(self.schema_version) > (self.version is not None) + (self.version_field is not None):
+            raise click.UsageError("give --schema-version at most one number and one field")
         if self.stream_name is not None:
             if self.stream is not None:
                 raise click.UsageError("give --stream or --stream-name, not both")
@@ -44,17 +49,22 @@ class FieldOptions(NamedTuple):
 
     @property
     def version(self) -> int | None:
-        """The value of `--schema-version`, if that is a number."""
-        if not re.fullmatch(r"[-+]?[0-9.]+", text := self.schema_version or ""):
-            return None
-        return given_version({"schema_version": text.encode()})
+        """The value of `--schema-version` that is a number."""
+        text = next(filter(_NUMBER.fullmatch, self.schema_version), None)
+        return None if text is None else given_version({"schema_version": text.encode()})
+
+    @property
+    def version_field(self) -> str | None:
+        """The value of `--schema-version` that is no number."""
+        return next(filterfalse(_NUMBER.fullmatch, self.schema_version), None)
 
     def names(self, has_times: bool) -> FieldNames | None:
         given = {"stream": self.stream, "type": self.type_, "date": self.date, "timestamp": self.time}
-        given["schema_version"] = None if self.version else self.schema_version
         paths = {key: path for key, path in given.items() if path is not None}
         if not paths and self.stream_name is None:
             return None
+        if self.version_field is not None:
+            paths["schema_version"] = self.version_field
         if has_times:
             paths.setdefault("timestamp", "timestamp")
         return FieldNames(paths, self.time_format, self.stream_name)
@@ -67,10 +77,11 @@ class Reading(NamedTuple):
     under: str | None = None
     names: FieldNames | None = None
     schema_version: int | None = None
+    version_field: str | None = None
 
     @property
     def has_version(self) -> bool:
-        return bool(self.schema_version or (self.names and "schema_version" in self.names.paths))
+        return self.schema_version is not None or self.version_field is not None
 
     def texts(self, file: BufferedReader, bytes_max: int, warn: Callable[[str], object]) -> Iterator[bytes]:
         """The input as JSON objects, or arrays of them."""
@@ -83,7 +94,12 @@ class Reading(NamedTuple):
 
     def reader(self, warn: Callable[[str], object] = lambda _: None, **times: bool) -> EventReader:
         return EventReader(
-            warn, names=self.names, under=self.under, schema_version=self.schema_version, **times
+            warn,
+            names=self.names,
+            under=self.under,
+            schema_version=self.schema_version,
+            version_field=self.version_field,
+            **times,
         )
 
     def explained(self, error: RecordTooLarge) -> InvalidRequest:

@@ -8,18 +8,21 @@ erased one: that row gives the event's id again, after the id that preceded it t
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from datetime import datetime
+from functools import cached_property
 from itertools import chain, product, starmap
 from typing import NamedTuple, TypeVar
 
-from allsource.cli.event_fields import EVENT_KEYS, Fields, id_in
+from allsource.cli.event_fields import Fields, id_in
 from allsource.cli.records import Record
 from allsource.cli.schema_versions import before_version, version_in
 from allsource.cli.transfer.deletions import COPY_KEY_BYTES, copy_key
 from allsource.cli.transfer.events import NO_ID, Derivation, derived_id, text_for_id
-from allsource.cli.transfer.foreign import CLOCK, joined_time, scalars, text_of_value, time_in
+from allsource.cli.transfer.foreign import CLOCK, KEYS, joined_time, scalars, text_of_value, time_in
 from allsource.cli.transfer.lines import Stored
+from allsource.cli.transfer.loose_times import possible_times
 from allsource.client import Event, InvalidRequest, NewEvent
 from allsource.storage.model.times import as_datetime, read_time
 
@@ -29,7 +32,7 @@ _LOOKED_BACK = 1 << 16
 """About how many ids are derived for a stream, to find rows with other events between them."""
 _RUN = 3
 """So many different rows without a time, in the order of stored events, are taken for those events."""
-_NOT_NAMED = {*EVENT_KEYS, "version"} - {"type"}
+_NOT_NAMED = KEYS.keys() - {"stream", "type", "timestamp"}
 _Item = TypeVar("_Item")
 
 
@@ -204,6 +207,8 @@ class OtherReading:
         self._is_unwrapped = False
         self._wrapped: set[bytes] = set()
         """The ids of the events whose data is the whole row."""
+        self._tried: dict[tuple[str, int | None], tuple[set[bytes], str]] = {}
+        """By type and schema version: what other options can have derived an id from, and `_unread`."""
 
     @property
     def is_found(self) -> bool:
@@ -233,27 +238,75 @@ class OtherReading:
             with suppress(InvalidRequest):
                 return event.id == id_in(given)
             return False
-        values = list(scalars(given).values())
-        if json.dumps(event.type, ensure_ascii=False).encode() not in values:
+        if json.dumps(event.type, ensure_ascii=False).encode() not in self._values:
             return False
-        named = {key: given[key] for key in ("data", "metadata", "version") if key in given}
-        named |= {"stream": json.dumps(event.stream).encode(), "type": json.dumps(event.type).encode()}
-        # The field of --schema-version is named too.
-        has_version = str(version_in(event.metadata)) in map(text_of_value, values)
-        times = self._times(values, named_fields=2 + has_version)
-        texts = {text_for_id({**named, "timestamp": time}) for time in times} - {self._text}
+        if (key := (event.type, version_in(event.metadata))) not in self._tried:
+            self._tried[key] = self._texts_with(event, self._times(event)), self._unread(event)
+        texts, unread = self._tried[key]
+        # Without its year in the row, the event is rather an equal row of another time.
+        if unread and f"{(moment := as_datetime(event.timestamp_us)):%y}" in unread:
+            texts = texts | self._texts_with(event, [_in_json(moment)])
         return event.id in starmap(derived_id, product({NO_ID, bytes(self._ids[-16:])}, texts))
 
-    def _times(self, values: list[bytes], named_fields: int) -> Iterator[bytes]:
+    @cached_property
+    def _values(self) -> list[bytes]:
+        return list(scalars(self._given).values())
+
+    @property
+    def _is_wrapped(self) -> bool:
+        return self.item.event.data == self._whole
+
+    def _texts_with(self, event: Event, times: Iterable[bytes]) -> set[bytes]:
+        """What other options derive the event's id from, if it is the row with one of these times."""
+        given = self._given
+        named = {key: given[key] for key in ("data", "metadata", "version") if key in given}
+        named |= {"stream": json.dumps(event.stream).encode(), "type": json.dumps(event.type).encode()}
+        readings = [named]
+        version = text_of_value(given.get("version", b""))
+        if version.isdigit():  # a cell is text if --schema-version names its column
+            readings.append({**named, "version": version.encode()})
+        if version == str(version_in(event.metadata)):  # the earlier import may have named it
+            readings.append({**named, "version": b"null"})
+        texts = set()
+        for time, fields in product(times, readings):
+            if time != b"null":  # also recognizes a row that has gained its labels since
+                texts.add(text_for_id({**fields, "timestamp": time}))
+            with suppress(InvalidRequest):  # another program's `labels`
+                texts.add(
+                    text_for_id({**fields, "timestamp": time, "labels": given.get("labels", b"null")})
+                )
+        return texts - {self._text}
+
+    def _unexplained(self, event: Event) -> list[str]:
+        """The row's outer values that the event has no place for, except as its time."""
+        used = {event.stream, event.type, str(version_in(event.metadata)), "", "null"}
+        texts = (text_of_value(raw) for key, raw in self._given.items() if key not in _NOT_NAMED)
+        return [text for text in texts if text not in used]
+
+    def _times(self, event: Event) -> Iterator[bytes]:
         """What other options can have taken for the row's time."""
+        values, unexplained = self._values, self._unexplained(event)
         yield from values
-        if len(self._given.keys() - _NOT_NAMED) <= named_fields:
-            yield b"null"  # a field besides the stream and the type would have made the whole row the data
+        if not unexplained:
+            yield b"null"  # any other field would have made the whole row the data
+        # Otherwise the same options can have read such a time in another row, as 02.01. for 01.02.
+        if self._is_wrapped or not unexplained:
+            yield from map(_in_json, possible_times(list(map(text_of_value, values))))
         clocks = [value for value in values if CLOCK.fullmatch(text_of_value(value).strip())][:_TRIED]
         yield from starmap(joined_time, product(values, clocks))
         if self.item.timestamp_us:
             moment = as_datetime(self.item.timestamp_us)
-            yield json.dumps(moment.isoformat()).encode()
+            yield _in_json(moment)
             for clock in map(text_of_value, clocks):  # with --date and --time-format
                 with suppress(ValueError):
-                    yield json.dumps(read_time(f"{moment:%Y-%m-%d} {clock}").isoformat()).encode()
+                    yield _in_json(read_time(f"{moment:%Y-%m-%d} {clock}"))
+
+    def _unread(self, event: Event) -> str:
+        """The values that may have the event's own time, in a form that `possible_times` does not know."""
+        texts = self._unexplained(event) if self._is_wrapped else []
+        return "" if possible_times(texts) else " ".join(texts)
+
+
+def _in_json(moment: datetime) -> bytes:
+    """A time as `--time-format` passes it on."""
+    return json.dumps(moment.isoformat()).encode()

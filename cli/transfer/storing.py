@@ -23,12 +23,13 @@ import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import groupby
+from itertools import groupby, product, starmap
 from operator import attrgetter
 from typing import Literal, NamedTuple
 
 from allsource.cli.output import note
 from allsource.cli.records import Place
+from allsource.cli.schema_versions import before_version
 from allsource.cli.transfer.checking import time_decreases
 from allsource.cli.transfer.deleted import DeletedEvents
 from allsource.cli.transfer.deletions import Removal, Removing
@@ -114,6 +115,8 @@ class Storing:
         """How many of those have another version than in the input."""
         self.edited: set[Place] = set()
         """The events that were there already, but with other content."""
+        self.other_schema: set[Place] = set()
+        """Those that differ only in their schema version, and do not count as `edited`."""
         self.undeleted: dict[str, list[Undeleted]] = {}
         self.removed_from: set[str] = set()
         """The streams that the input's deletions have changed."""
@@ -393,12 +396,14 @@ class Storing:
 
     def _compare(self, incoming: Stored, event: Event) -> None:
         new = incoming.event
+        if event.erased or (not new.data and new.encoding != BINARY):  # that is erased too
+            return
         is_same = (new.type, set(incoming.labels)) == (event.type, set(event.labels))
-        is_same = (
-            is_same and is_same_value(new.data, event.data) and is_same_value(new.metadata, event.metadata)
-        )
-        if not (is_same or event.erased or (not new.data and new.encoding != BINARY)):  # that is erased too
+        if not (is_same and is_same_value(new.data, event.data)):
             self.edited.add(incoming.place)
+        elif not is_same_value(new.metadata, event.metadata):
+            pairs = product(before_version(new.metadata), before_version(event.metadata))
+            (self.other_schema if any(starmap(is_same_value, pairs)) else self.edited).add(incoming.place)
 
     def _pass(self, event: Event) -> None:
         if (self._behind or not self._whole) and len(self._passed) < PASSED_MAX:

@@ -49,6 +49,8 @@ _USUAL_NAMES = {
 """Patterns for the fields that may have each value, the likeliest first."""
 _MEANINGS = {"stream": "the stream", "type": "the event type"}
 _EVENT_ARRAYS = re.compile(".*events|history|records")
+_PAGES = re.compile(".*(events|history|records|items|results)")
+"""The names for which even an empty array is suggested."""
 _DATES = ("%d.%m.%Y", "%Y/%m/%d", "%d/%m/%Y", "%m/%d/%Y", "%d-%m-%Y", "%m-%d-%Y", "%d.%m.%y", "%Y-%m-%d")
 _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p")
 _LISTED_MAX = 20
@@ -58,9 +60,9 @@ _CONSIDERED_MAX = 1000
 def suggest_options(fields: Fields, given: Mapping[str, str], document: bytes, under: str | None) -> str:
     """Say which options would read this object. `given` are the user's paths. `document` is the object's
     text, and `under` the value of `--events`."""
-    arrays = _event_arrays(document, under)
     flat = _flat(fields, given)
     is_event = all(given.get(key) == "" or _candidates(flat, key, given) for key in _MEANINGS)
+    arrays = _event_arrays(document, under, may_be_empty=not is_event)
     if arrays and (not is_event or any(_EVENT_ARRAYS.fullmatch(_plain(path)) for path in arrays)):
         return _for_arrays(arrays, given)
     return _for_object(flat, given, "To read another program's data", [])
@@ -78,10 +80,14 @@ def _flat(fields: Fields, given: Mapping[str, str]) -> Fields:
     return dict(islice(scalars(fields).items(), _CONSIDERED_MAX)) | named
 
 
-def _event_arrays(document: bytes, under: str | None) -> dict[str, Fields]:
+def _event_arrays(document: bytes, under: str | None, *, may_be_empty: bool = False) -> dict[str, Fields]:
     """The arrays that look most like events, with their first items."""
     prefix = f"{under}." if under else ""
-    arrays = {prefix + path: item for path, item in first_items(document).items() if _can_be_typed(path)}
+    arrays = {
+        prefix + path: item
+        for path, item in first_items(document).items()
+        if _can_be_typed(path) and (item or (may_be_empty and _PAGES.fullmatch(_plain(path))))
+    }
     ranks = {
         path: (bool(_EVENT_ARRAYS.fullmatch(_plain(path))), bool(_candidates(_flat(item, {}), "type", {})))
         for path, item in arrays.items()
@@ -96,7 +102,7 @@ def _for_arrays(arrays: Mapping[str, Fields], given: Mapping[str, str]) -> str:
     ((path, item),) = arrays.items()
     purpose, option = f"To read the events in the array {path!r}", _either("--events", [path])
     is_own = {"stream", "type", "data"} <= item.keys() <= KEYS.keys()
-    if not given and (is_own or "specversion" in item):
+    if not item or (not given and (is_own or "specversion" in item)):
         return f"{purpose}, pass {option}"
     return _for_object(_flat(item, given), given, purpose, [option])
 

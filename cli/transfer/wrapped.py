@@ -20,6 +20,7 @@ from allsource.storage.model.errors import InvalidRequest
 _IN_STRING = re.compile(rb'(?:[^"\\\n]++|\\.)*+')
 _WORD = re.compile(rb'[^\s,:"\[\]{}]*+')
 _TOKEN = re.compile(rb'("(?:[^"\\\n]++|\\.)*+")(\s*+:)?|[\[\]{}]')
+_EMPTY_ARRAY = re.compile(rb"\[\s*+\]")
 _KEY_BYTES_MAX = 1 << 16
 _ARRAYS_MAX = 20
 """How many arrays may enclose the events, and how deep they are searched."""
@@ -199,7 +200,8 @@ class _Documents:
 
 
 def first_items(text: bytes) -> dict[str, Fields]:
-    """By path, the first object of each array in an object's text, which may be cut off."""
+    """By path, the first object of each array in an object's text, which may be cut off. An empty
+    array has an empty object."""
     found: dict[str, Fields] = {}
     opened: list[tuple[bytes, int, tuple[bytes, ...]]] = []
     """For each open bracket: the bracket, its offset, and the keys that lead to it."""
@@ -217,4 +219,7 @@ def first_items(text: bytes) -> dict[str, Fields]:
                 seen.add(keys)
                 with suppress(InvalidRequest, ValueError):
                     found[".".join(map(json.loads, keys))] = rawjson.members(text[start : token.end()])
+            elif _EMPTY_ARRAY.match(text, start) and keys not in seen and len(keys) < _ARRAYS_MAX:
+                with suppress(ValueError):
+                    found[".".join(map(json.loads, keys))] = {}
     return found

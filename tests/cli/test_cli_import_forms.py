@@ -171,3 +171,47 @@ def test_a_choice_is_left_to_the_user(cli):
     assert "--stream 'Order ID' or --stream 'User ID'" in printed
     assert "--type Status or --type 'Service Type'" in printed
     assert ("%d/%m/%Y" in printed, "%m/%d/%Y" in printed, "pass --" in printed) == (True, True, False)
+
+
+def split_time(day, clock):
+    return f'stream,type,data,Day,Clock\ns,T,{{}},"{day}",{clock}\n'.encode()
+
+
+@pytest.mark.parametrize(
+    ("day", "clock", "time_format", "more"),
+    [
+        ("01.06.2024", "9:30", "%d.%m.%Y %H:%M", ()),
+        ("2024-153", "9:30", "%Y-%j %H:%M", ()),
+        ("2024-06-01", "2:30 PM", "%Y-%m-%d %I:%M %p", ("--new-times",)),
+        ("Jun 1, 24", "9:30:05.25+0200", "%b %d, %y %H:%M:%S.%f%z", ("--new-times",)),
+        ("06-01-2024", "930", "%m-%d-%Y %H%M", ("--new-times",)),
+    ],
+)
+def test_the_options_for_a_formatted_time_cannot_be_dropped(cli, day, clock, time_format, more):
+    text = split_time(day, clock)
+    assert cli.load(text, "--date", "Day", "--time", "Clock", "--time-format", time_format, *more)[0] == 0
+    date = ("--time", "Day", "--time-format", time_format.rpartition(" %")[0], "--new-times")
+    if "%p" in time_format:
+        date = ("--time", "Day", "--new-times")
+    for options in (date, ("--type", "type")):
+        status, printed = cli.load(text, *options)
+        assert (status, "--date" in printed, len(cli.events())) == (1, True, 1)
+
+
+def test_equal_data_at_another_time_is_another_event(cli):
+    both = ("--date", "Day", "--time", "Clock", "--time-format", "%d.%m.%Y %H:%M")
+    for day, clock in (("02.01.2024", "0:00"), ("02.01.2024", "9:30"), ("01.02.2024", "9:30")):
+        assert cli.load(split_time(day, clock), *both)[0] == 0
+    assert cli.load(split_time("03.02.2024", "9:30"), "--type", "type")[0] == 0
+    assert len(cli.events()) == 4
+
+
+def test_the_key_is_suggested_if_the_first_page_is_empty(cli):
+    text = lines({"events": [], "next": 2}, {"events": [event(0)]})
+    assert cli.load(text, *suggested(cli.load(text)[1]))[0] == 0
+    assert cli.data() == [0]
+
+
+def test_a_numeric_index_is_offered_as_the_stream(cli):
+    status, printed = cli.load(b",type,x\n1001,T,a\n1002,T,b\n")
+    assert (status, "--stream 'Unnamed: 0'" in printed) == (1, True)

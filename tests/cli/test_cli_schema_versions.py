@@ -84,3 +84,84 @@ def test_an_export_rejects_the_option(cli, tmp_path):
     assert cli("export", tmp_path / "export")[0] == 0
     status, printed = cli("import", tmp_path / "export", "--schema-version", 2)
     assert (status, "--schema-version" in printed) == (1, True)
+
+
+def versions(cli):
+    return [json.loads(raw or "{}").get("schema_version") for raw in metadata(cli)]
+
+
+@pytest.mark.parametrize("step", [1, -1], ids=["forth", "back"])
+@pytest.mark.parametrize(
+    ("other", "status"), [(("--schema-version", "schema_version"), 0), (("--type", "type"), 1)]
+)
+def test_a_labelled_event_is_stored_once(cli, other, status, step):
+    text = lines(event(0, schema_version=2, labels=["customer:7"]))
+    assert [cli.load(text, *options)[0] for options in ((), other)[::step]] == [0, status]
+    assert len(cli.events()) == 1
+
+
+@pytest.mark.parametrize("step", [1, -1], ids=["forth", "back"])
+@pytest.mark.parametrize(("named", "status"), [((), 0), (("--type", "type"), 1)])
+def test_the_key_version_can_have_the_schema_version(cli, named, status, step):
+    text, both = lines(event(0, version=2)), (named, (*named, "--schema-version", "version"))
+    assert [cli.load(text, *options)[0] for options in both[::step]] == [0, status]
+    assert len(cli.events()) == 1
+
+
+@pytest.mark.parametrize("rest", [{"total": 1}, {"data": 1}])
+@pytest.mark.parametrize("step", [1, -1], ids=["old first", "new first"])
+@pytest.mark.parametrize(
+    ("field", "values", "old"), [("v", ["v"], None), ("v", ["v", 1], 1), ("schema_version", [1], 1)]
+)
+def test_only_newer_rows_have_a_version(cli, rest, step, field, values, old):
+    row = {"order": "s", "type": "T", **rest}
+    options = [word for value in values for word in ("--schema-version", value)]
+    assert cli.load(lines(*[row, {**row, field: 2}][::step]), "--stream", "order", *options)[0] == 0
+    assert versions(cli) == [old, 2][::step]
+
+
+@pytest.mark.parametrize("options", [(), ("--type", "type")])
+@pytest.mark.parametrize("other", [{"schema_version": 3}, {"metadata": {"schema_version": 3}}])
+def test_two_versions_in_a_row_are_rejected(cli, options, other):
+    row = event(0, v=2, **other) | ({"note": ""} if options else {})
+    status, printed = cli.load(lines(row), *options, "--schema-version", "v")
+    assert (status, "schema version" in printed, cli.events()) == (1, True, [])
+
+
+def test_a_field_that_no_event_has_is_reported(cli):
+    for run, expected in ((cli.load, 1), (cli.pipe, 0)):
+        status, printed = run(lines(event(0)), "--schema-version", "typo")
+        assert (status, "no event has the field 'typo'" in printed) == (expected, True)
+    assert cli.load(lines(event(0)), "--schema-version", 1, "--schema-version", 2)[0] == 2
+
+
+def test_null_in_the_metadata_is_no_version_and_other_values_are_rejected(cli):
+    assert cli.load(lines(event(0, metadata={"schema_version": "3"})), "--schema-version", 2)[0] == 1
+    assert (
+        cli.load(lines(event(0, metadata={"a": 1, "schema_version": None})), "--schema-version", 2)[0] == 0
+    )
+    assert metadata(cli) == [b'{"schema_version":2,"a":1}']
+
+
+def test_an_attribute_of_a_cloud_event_has_the_version(cli):
+    row = {"specversion": "1.0", "id": "1", "source": "x", "type": "T", "subject": "s", "data": {}}
+    assert cli.load(lines(row, {**row, "id": "2", "v": 2}), "--schema-version", "v")[0] == 0
+    assert versions(cli) == [None, 2]
+
+
+def test_a_repeat_with_a_version_does_not_advise_a_new_id(cli):
+    text = lines(event(0, id="00000000-0000-4000-8000-000000000001"))
+    cli.load(text)
+    status, printed = cli.load(text, "--schema-version", 2)
+    assert (status, "another schema version" in printed, "new id" in printed) == (0, True, False)
+
+
+@pytest.mark.parametrize("step", [1, -1], ids=["forth", "back"])
+def test_a_column_named_version_is_not_read_in_both_ways(cli, step):
+    text, both = b"order,type,data,version\ns,T,{},2\n", ((), ("--schema-version", "version"))
+    assert [cli.load(text, "--stream", "order", *options)[0] for options in both[::step]] == [0, 1]
+
+
+def test_an_undated_event_with_labels_is_not_an_earlier_one_without(cli):
+    assert [cli.load(lines(row))[0] for row in (event(0), event(0, labels=["a:1"]))] == [0, 0]
+    assert len(cli.events()) == 2
