@@ -2,7 +2,8 @@
 
 The stop has three steps. `stop()` lets each job finish its work in progress. After the timeout, or at a
 second signal, the jobs are cancelled. If the process still runs `EXIT_S` later, because a handler blocks
-the event loop or a cleanup hangs, a thread ends it.
+the event loop or a cleanup hangs, a thread ends it. That bound also holds after `run_worker`
+has returned, while Python waits for the application's threads.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ from allsource.worker.targets import Job, load, start
 STOP_TIMEOUT_S = 20.0
 """With `EXIT_S`, less than the 30 seconds that Kubernetes allows by default."""
 EXIT_S = 5.0
+EXIT_MIN_S = 1.0
+"""The time that Python gets at least to exit by itself."""
 FAILED = 1
 
 
@@ -69,7 +72,7 @@ def run_worker(
             worker.run(targets)
         except InvalidRequest:
             raise
-        except Exception as error:
+        except (Exception, SystemExit) as error:  # asyncio lets a handler's SystemExit end the loop
             worker.fail("the worker failed", error)
         log.info("worker stopped", status=worker.status)
         return worker.status
@@ -88,6 +91,7 @@ class _Worker:
         self._relay, self._reclaim_log = relay, reclaim_log
         self._log, self._address, self._timeout_s = log, address, timeout_s
         self._jobs: list[Job] = []
+        self._exit_at: float | None = None
         self._loop = new_event_loop()
         self._stop, self._abort = asyncio.Event(), asyncio.Event()
         self._requests: SimpleQueue[str | None] = SimpleQueue()
@@ -205,6 +209,8 @@ class _Worker:
         finally:
             self._requests.put(None)
             watching.join()
+            if _holding_threads():
+                threading.Thread(target=self._bound_exit, name="worker-exit", daemon=True).start()
             for number, handler in before.items():
                 signal.signal(number, signal.SIG_DFL if handler is None else handler)
 
@@ -217,9 +223,22 @@ class _Worker:
         if self._ends_within(self._timeout_s, ("SIGTERM", "SIGINT") if reason.startswith("SIG") else ()):
             return
         self._set(self._abort)
+        self._exit_at = time.monotonic() + EXIT_S
         if not self._ends_within(EXIT_S, ()):
             self._log.critical("exiting, because cancelled work or a cleanup does not end")
             os._exit(FAILED)
+
+    def _bound_exit(self) -> None:
+        """End a process that is exiting, and waits for a thread. A program that goes on is left alone."""
+        left_s = EXIT_S if self._exit_at is None else self._exit_at - time.monotonic()
+        time.sleep(max(left_s, EXIT_MIN_S))
+        # While Python joins the threads of executors, the main thread still counts as alive.
+        is_exiting = getattr(threading, "_SHUTTING_DOWN", False) or not threading.main_thread().is_alive()
+        if is_exiting and (names := _holding_threads()):
+            try:
+                self._log.critical("exiting, because threads of the application do not end", threads=names)
+            finally:
+                os._exit(FAILED)
 
     def _ends_within(self, wait_s: float, unless: tuple[str, ...]) -> bool:
         """Whether the worker ends in this time, and before one of the signals `unless`."""
@@ -233,6 +252,13 @@ class _Worker:
     def _set(self, event: asyncio.Event) -> None:
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(event.set)
+
+
+def _holding_threads() -> list[str]:
+    """The threads that Python waits for before it exits."""
+    return [
+        each.name for each in threading.enumerate() if not each.daemon and each != threading.main_thread()
+    ]
 
 
 async def _call(method: Callable[[], object], *, in_loop: bool) -> None:

@@ -20,7 +20,7 @@ from allsource.client.consuming.tables import _CREATE
 from allsource.django import DjangoTable
 
 ON_SQLITE = ("sqlite3", "sqlalchemy-sqlite", "django-sqlite")
-ON_POSTGRES = ("asyncpg", "psycopg", "sqlalchemy-postgres", "django-postgres")
+ON_POSTGRES = ("asyncpg", "psycopg", "psycopg-function", "sqlalchemy-postgres", "django-postgres")
 EVERY_KIND = (*ON_SQLITE, *(pytest.param(kind, marks=pytest.mark.postgres) for kind in ON_POSTGRES))
 
 
@@ -103,7 +103,12 @@ async def projection(kind, path, server):
             yield Projection(await PostgresTable(pool).open(), pool.acquire, admin, clear)
         return
     make = {"sqlite3": _sqlite3, "psycopg": _psycopg, "sqlalchemy": _sqlalchemy, "django": _django}
-    with make[kind.partition("-")[0]](path, server if kind in ON_POSTGRES else None) as (table, begin, run):
+    make["psycopg-function"] = _psycopg_function
+    with make.get(kind, make[kind.partition("-")[0]])(path, server if kind in ON_POSTGRES else None) as (
+        table,
+        begin,
+        run,
+    ):
         yield Projection(table, begin, admin, lambda connection: run(connection, "DELETE FROM applied"))
 
 
@@ -161,6 +166,20 @@ def _psycopg(path, server):
                 yield connection.execute, partial(table.advance, connection)
 
         yield table, begin, _execute
+
+
+@contextmanager
+def _psycopg_function(path, server):
+    """A new connection each time, in pipeline mode for the handler."""
+    connect = partial(psycopg.connect, server.dsn)
+    table = PsycopgTable(connect)
+
+    @contextmanager
+    def begin():
+        with connect() as connection, connection.pipeline():
+            yield connection.execute, partial(table.advance, connection)
+
+    yield table, begin, _execute
 
 
 @contextmanager

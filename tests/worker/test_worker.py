@@ -271,3 +271,35 @@ def test_a_blocked_event_loop_does_not_keep_the_process(tmp_path):
         assert process.stdout.readline() == "blocking\n"
         process.send_signal(signal.SIGINT)
         assert process.wait(DEADLINE_S) == 1
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("start", ["ThreadPoolExecutor().submit(hang)", "Thread(target=hang).start()"])
+def test_a_thread_of_the_application_does_not_keep_the_process(tmp_path, start):
+    source = f"""
+        from concurrent.futures import ThreadPoolExecutor
+        from threading import Event, Thread
+        import allsource.worker.process
+        allsource.worker.process.EXIT_S = 0.05
+        hang = Event().wait
+        class Job:
+            async def run(self): {start}
+            def stop(self): ...
+    """
+    with started(tmp_path, dedent(source), "shop:Job") as process:
+        log = process.communicate(timeout=DEADLINE_S)[1]
+    assert process.returncode == 1
+    assert "exiting, because" in log
+
+
+def test_an_exit_in_a_handler_is_a_failure():
+    async def leave():
+        raise SystemExit(0)
+
+    class Job:
+        async def run(self):
+            await asyncio.create_task(leave())
+
+        def stop(self): ...
+
+    assert run_worker([Job()], stop_timeout_s=DEADLINE_S) == 1

@@ -10,24 +10,26 @@ from __future__ import annotations
 
 import asyncio
 import json
+from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
 
 from allsource.client.consuming.claim import Claim
-from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import BatchContext, Context, Handle, Options, ReplayContext
-from allsource.client.consuming.outages import Allowance
+from allsource.client.consuming.outages import Allowance, kind_of
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, Parking
-from allsource.client.consuming.retry import RetryAbandoned, pause
+from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.retry_reports import Report, RetryReports
+from allsource.client.consuming.retrying_table import RetryingTable
+from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.consuming.table_parking import TableParking
-from allsource.client.consuming.tables import RetryingTable
-from allsource.client.consuming.vitals import AdvanceCheck, named
+from allsource.client.consuming.vitals import Vitals, named
 from allsource.client.errors import HandlerFailed, PartitionLost
-from allsource.storage.model.errors import EventsDeleted
+from allsource.storage.model.errors import AccessDenied, EventsDeleted
 from allsource.storage.model.events import Event
+from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.stored_errors import CRASHED, HELD_UP
 
@@ -40,6 +42,8 @@ ALONE_S = 30.0
 from outside. Later ones are only recorded, so that the next member runs the right one alone."""
 POLL_S = 0.05
 """How often an event with a counted crash checks whether the other suspects are done."""
+LOSSES_MAX, LOSS_WAIT_S = 5, 10.0
+"""After this many losses of the partition at one event, each further call is reported, and waits."""
 
 Record = Callable[[int | None], Awaitable[None]]
 """Stores that the next event is attempted, and the crashes that count against it if the process ends now
@@ -88,16 +92,16 @@ class Attempts:
         claim: Claim,
         parking: Parking,
         table: TableParking | None,
-        isolation: Isolation,
+        access: Access,
         record: Record,
         given_up: asyncio.Event,
         member_slots: asyncio.Semaphore,
         *,
         reports: RetryReports,
         database: RetryingTable | None = None,
-        advances: AdvanceCheck,
+        vitals: Vitals,
     ) -> None:
-        self._advances = advances
+        self._vitals, self._store = vitals, access.store
         self._reports = reports
         self._database = database
         self._member_slots = member_slots
@@ -106,7 +110,7 @@ class Attempts:
         self._claim = claim
         self._parking = parking
         self._table = table
-        self._isolation = isolation
+        self._isolation = access.isolation
         self._record = record
         self._given_up = given_up
         self._places = asyncio.Semaphore(options.concurrency)
@@ -293,7 +297,15 @@ class Attempts:
         that crashed members. Raises `RetryAbandoned` instead of calling the handler once
         the partition is being released."""
         with self._reports.retrying() as report:
+            await self._report_losses(events[0], report)
             return await self._repeat(events, report, crashes, is_replay, parts)
+
+    async def _report_losses(self, event: Event, report: Report) -> None:
+        if (count := self._vitals.losses.at(event)) >= LOSSES_MAX:
+            why = f"the handler has raised PartitionLost {count} times in a row"
+            LOG.get().warning("group %s: %s at %s", self._options.group, why, named(event))
+            report(why, count, event)
+            await self._delay(LOSS_WAIT_S)
 
     async def _repeat(
         self,
@@ -303,7 +315,7 @@ class Attempts:
         is_replay: bool,
         parts: Sequence[Context],
     ) -> BaseException | None:
-        retry, claim = self._options.retry, self._claim
+        claim = self._claim
         position = events[-1].position
         kind = ReplayContext if is_replay else Context
         is_alone = crashes is not None or (is_replay and position in self._parking.crashed)
@@ -316,8 +328,7 @@ class Attempts:
             async with self._places, self._member_slots:
                 call = await self._isolation.acquire(self._given_up, is_alone=is_alone)
                 try:
-                    if self._given_up.is_set():
-                        raise RetryAbandoned
+                    self._check_held()
                     if is_replay and not await self._may_replay(events[0], attempt):
                         return _Discarded()
                     if crashes is not None:
@@ -328,23 +339,44 @@ class Attempts:
                 finally:
                     self._isolation.release(call)
             if error is None:
-                await self._advances.returned(events[-1], context)
+                await self._returned(events[-1], context)
                 return None
-            if self._database is not None and await self._database.excuses(
-                error, context, allowance, report
-            ):
+            if self._database is not None and await self._database.excuses(error, allowance, report):
                 if await self._database.has_committed(context):
                     return None
-                continue
-            failed = _failed_of(events, error)
-            what = named(failed[0]) if len(failed) == 1 else f"a batch of {len(failed)} events"
-            LOG.get().warning("group %s: attempt %d at %s failed: %r", context.group, attempt, what, error)
-            if attempt >= retry.attempts or self._given_up.is_set() or isinstance(error, LastAttempt):
+            elif await self._backs_off(events, error, context, report):
+                attempt += 1
+            else:
                 return error
-            report(_text_of(error), attempt, *failed)
-            wait_s = retry.wait_s(attempt)
-            await (pause(wait_s, self._given_up) if is_replay else self._delay(wait_s))
-            attempt += 1
+            if await persist(lambda: was_removed(self._store, events), self._given_up):
+                self._given_up.set()  # the next claim reads them again, with those that were prefetched
+
+    def _check_held(self) -> None:
+        """Raise `RetryAbandoned` unless a call may start."""
+        if self._database is not None:
+            self._database.release_if_doubtful()
+        if self._given_up.is_set():
+            raise RetryAbandoned
+
+    async def _returned(self, event: Event, context: Context) -> None:
+        if self._database is not None:
+            await self._database.returned(context)
+        await self._vitals.advances.returned(event, context)
+
+    async def _backs_off(
+        self, events: list[Event], error: BaseException, context: Context, report: Report
+    ) -> bool:
+        """Count a failed attempt, and wait for the next. Returns False if there is none."""
+        retry, attempt, failed = self._options.retry, context.attempt, _failed_of(events, error)
+        what = named(failed[0]) if len(failed) == 1 else f"a batch of {len(failed)} events"
+        LOG.get().warning("group %s: attempt %d at %s failed: %r", context.group, attempt, what, error)
+        if attempt >= retry.attempts or self._given_up.is_set() or isinstance(error, LastAttempt):
+            return False
+        # A stored error is removed with one event, and that of a batch may quote any of them.
+        report(_text_of(error) if len(failed) == 1 else kind_of(error), attempt, *failed)
+        wait_s = retry.wait_s(attempt)
+        await (pause(wait_s, self._given_up) if isinstance(context, ReplayContext) else self._delay(wait_s))
+        return True
 
     async def _may_replay(self, event: Event, attempt: int) -> bool:
         """Prepare an attempt at a parked event. Returns False if the event has been discarded."""
@@ -361,9 +393,21 @@ class Attempts:
 
     async def _call(self, events: list[Event], context: Context) -> BaseException | None:
         """Call the handler once, and return its error."""
+        error = await self._error_of(events, context)
+        try:
+            if self._database is not None:
+                await self._database.check_advance(context.group)
+            if isinstance(error, PartitionLost):
+                raise error
+        except PartitionLost:
+            self._vitals.losses.add(events[0])
+            raise
+        return error
+
+    async def _error_of(self, events: list[Event], context: Context) -> BaseException | None:
         try:
             await self._handle(events, context)
-        except (PartitionLost, RetryAbandoned):
+        except RetryAbandoned:
             raise
         except (Exception, asyncio.CancelledError) as error:
             if _is_cancelled():
@@ -407,6 +451,32 @@ class Attempts:
         failure.__cause__ = error
         self._given_up.set()  # other events in progress still finish
         return False
+
+
+async def was_removed(store: ConsumerStore, events: Sequence[Event]) -> bool:
+    """Whether one of the events has been erased or deleted since it was read."""
+    by_stream: dict[tuple[int, str], list[int]] = {}
+    for event in events:
+        if not (event.erased or event.stream.startswith(SYSTEM_PREFIX)):
+            by_stream.setdefault((event.partition, event.stream), []).append(event.position)
+    for (partition, stream), positions in by_stream.items():
+        with suppress(AccessDenied):
+            if await _is_any_removed(store, partition, stream, positions):
+                return True
+    return False
+
+
+async def _is_any_removed(store: ConsumerStore, partition: int, stream: str, positions: list[int]) -> bool:
+    while positions:
+        page = await store.read_partition(
+            partition, from_position=positions[0], limit=min(len(positions), 1000), prefix=stream
+        )
+        erased = {event.position: event.erased for event in page.events}
+        count = max(1, bisect_left(positions, page.next_from))
+        if any(erased.get(position, page.deleted) for position in positions[:count]):
+            return True
+        positions = positions[count:]
+    return False
 
 
 def _failed_of(events: list[Event], error: BaseException) -> list[Event]:

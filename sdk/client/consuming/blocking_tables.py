@@ -7,6 +7,7 @@ Their statements run in threads, so that they do not delay the member's heartbea
 from __future__ import annotations
 
 import asyncio
+import threading
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -53,6 +54,8 @@ class BlockingTable(SqlTable):
         self._release = release
         self._threads = Threads(release, THREADS_MAX)
         self._exists = False
+        self._writer = threading.RLock()
+        """Held by a handler on SQLite, which fails one of two transactions that read and then write."""
 
     @abstractmethod
     def _transaction(self) -> AbstractContextManager[Any]:
@@ -83,7 +86,8 @@ class BlockingTable(SqlTable):
 def send_to_cursor(cursor: Any, statement: Statement) -> Outcome:
     """Run a statement on a DB-API cursor whose placeholder is `%s`."""
     cursor.execute(*with_placeholders(statement, "%s"))
-    return Outcome(cursor.rowcount, cursor.fetchall() if cursor.description else [])
+    has_rows = cursor.description or "RETURNING" in statement[0]  # a pipeline has no description yet
+    return Outcome(cursor.rowcount, cursor.fetchall() if has_rows else [])
 
 
 class PsycopgTable(BlockingTable):
@@ -103,6 +107,9 @@ class PsycopgTable(BlockingTable):
 
     def advance(self, connection: Any, context: Context) -> None:
         """As `SqliteTable.advance`, within the transaction that `connection` is in."""
+        if getattr(getattr(connection, "info", None), "pipeline_status", 0):
+            with connection.pipeline():  # waits for the queued statements, which hide the transaction
+                pass
         self._advance(context, partial(self._send, connection), in_transaction=not commits_each(connection))
 
     @contextmanager
@@ -181,7 +188,9 @@ class TableThreads:
         self._guard: AbstractContextManager[object] = nullcontext()
         if isinstance(table, SqliteTable):
             self._guard = table._share_between_threads()
-        elif table is not None and not isinstance(table, BlockingTable):
+        elif isinstance(table, BlockingTable):
+            self._guard = table._writer if table._is_sqlite else self._guard
+        elif table is not None:
             claim = getattr(table, "claim", None)
             if isinstance(table, PostgresTable) or not callable(claim) or is_async(claim):
                 raise InvalidRequest(

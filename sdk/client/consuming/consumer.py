@@ -270,14 +270,16 @@ class Consumer(Generic[_H]):
         self.member = self.member or _new_name()
         self._vitals = Vitals(self._options)
         watching = asyncio.create_task(self._vitals.watch(self._troubles))
+        probing = asyncio.create_task(self._vitals.database.watch())
         try:
             await self._work()
         finally:
             watching.cancel()
+            probing.cancel()
             self._vitals.advances.report()
             for task in self._worker_tasks.values():
                 task.cancel()
-            await asyncio.gather(watching, *self._worker_tasks.values(), return_exceptions=True)
+            await asyncio.gather(watching, probing, *self._worker_tasks.values(), return_exceptions=True)
             self._worker_tasks.clear()
             self._held.clear()
             self._stop.clear()
@@ -335,7 +337,6 @@ class Consumer(Generic[_H]):
             )
             await pause(BEAT_S, self._wakeup)
             self._reap_workers()
-            self._notice_outage()
             try:
                 share = await self._beat(check)
             except ClientClosed:
@@ -445,12 +446,6 @@ class Consumer(Generic[_H]):
             if partition not in assigned:
                 worker.give_up()
 
-    def _notice_outage(self) -> None:
-        """An outage of the table's database concerns the idle partitions too."""
-        if any(worker.waits_for_database for worker in self._held.values()):
-            for worker in self._held.values():
-                worker.doubt_position()
-
     def _reap_workers(self) -> None:
         """Remove finished workers and raise their errors. After a handler failure, the other workers first
         finish their events in progress."""
@@ -508,7 +503,7 @@ def waits_for(consumer: Consumer[Any]) -> str:
     """What keeps a running member from its work, if anything. Any thread may ask."""
     if time.monotonic() - consumer._heard_at > SILENT_S:
         return "the cluster"
-    return "its database" if any(each.waits_for_database for each in list(consumer._held.values())) else ""
+    return "" if consumer._vitals.database.error is None else "its database"
 
 
 def release(consumer: Consumer[Any], partition: int) -> None:

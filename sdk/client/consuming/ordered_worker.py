@@ -19,6 +19,7 @@ from contextlib import aclosing, suppress
 from itertools import groupby
 from operator import attrgetter
 
+from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.late_events import LateEvents
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Context, Handle, Options
@@ -52,6 +53,8 @@ class OrderedWorker:
         self._given_up = asyncio.Event()
         self.ended = asyncio.Event()
         """Set when no more events go to the handler."""
+        self.last_commit = LastCommit()
+        """One for all partitions, so that no effect commits after its cause was lost."""
         one_call = asyncio.Semaphore()
         self._partitions = [
             _OrderedPartition(
@@ -81,16 +84,6 @@ class OrderedWorker:
     def is_releasing(self) -> bool:
         """Whether it starts no further events."""
         return self._given_up.is_set()
-
-    @property
-    def waits_for_database(self) -> bool:
-        """Whether its table's database has an outage."""
-        return any(partition.waits_for_database for partition in self._partitions)
-
-    def doubt_position(self) -> None:
-        """See `PartitionWorker.doubt_position`."""
-        for partition in self._partitions:
-            partition.doubt_position()
 
     def give_up(self) -> None:
         """Finish the events in progress and release the partitions."""
@@ -300,6 +293,7 @@ class _OrderedPartition(PartitionWorker):
     ) -> None:
         super().__init__(access, options, handle, partition, slots, fenced_by, vitals=vitals)
         self._owner, self._given_up = owner, given_up
+        self._last_commit = owner.last_commit
         self.is_claimed = asyncio.Event()
 
     @property

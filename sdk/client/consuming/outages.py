@@ -7,11 +7,15 @@ A probe that succeeds does not prove that the event is at fault. The database ma
 failure, which the probe's result shows. Or the handler got a connection that an earlier restart has left
 dead in a pool, which the exception shows. An event can cause both itself, so it gets a bounded number of
 such free attempts.
+
+A pool can hide an outage by blocking, and an idle member makes no calls. So a member also probes
+periodically. After a restart or an outage, the database may lack commits, and all positions are read again.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 
@@ -21,7 +25,7 @@ from allsource.client.consuming.retry_reports import Report
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import InvalidRequest
 
-PROBE_TIMEOUT_S = 30.0
+PROBE_EVERY_S, PROBE_TIMEOUT_S = 5.0, 5.0
 FIRST_S, MOST_S = 0.05, 2.0
 """The delays between probes."""
 REMIND_S = 60.0
@@ -29,10 +33,16 @@ REMIND_S = 60.0
 FREE_ATTEMPTS, FREE_S = 100, 30.0
 """The bounds on the free attempts of one call. Each uses up a dead connection, and PostgreSQL allows 100
 connections by default."""
+QUICK_ATTEMPTS, PACE_S = 10, 0.2
+"""Further free attempts wait, because the error may be that of another server."""
+SERVERS_MAX = 64
+"""How many results of probes a member remembers. A load balancer can alternate between servers."""
 
 _DRIVERS = ("asyncpg", "psycopg", "psycopg2")
 _LOST_STATES = ("08", "57P")
 """The SQLSTATE classes of a broken connection, and of a server that shuts down or starts."""
+_POOL_TIMEOUTS = (("psycopg_pool", "PoolTimeout"), ("sqlalchemy.exc", "TimeoutError"))
+_SQLITE_BUSY = 5
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:
@@ -66,10 +76,33 @@ def is_lost_connection(error: BaseException) -> bool:
     return False
 
 
+def is_pool_timeout(error: BaseException) -> bool:
+    """Whether a pool had no connection in time."""
+    return any((type(each).__module__, type(each).__name__) in _POOL_TIMEOUTS for each in _chain(error))
+
+
+def is_busy(error: BaseException) -> bool:
+    """Whether another connection holds the lock of a SQLite database."""
+    return any(getattr(each, "sqlite_errorcode", 0) & 0xFF == _SQLITE_BUSY for each in _chain(error))
+
+
+def kind_of(error: BaseException) -> str:
+    """An error as the cluster may store it for good. Its text can quote a password, or any event."""
+    state = sqlstate_of(error)
+    return f"{type(error).__name__} (SQLSTATE {state})" if state else type(error).__name__
+
+
+def waiting_for(error: BaseException) -> str:
+    """The error of a retry that waits for the database."""
+    return f"the member waits for its database: {kind_of(error)}"
+
+
 class Allowance:
     """The free attempts that one call has left."""
 
     def __init__(self) -> None:
+        self.busy = 0
+        """How often the database was busy, which has no bound."""
         self.renew()
 
     def renew(self) -> None:
@@ -84,74 +117,118 @@ class Allowance:
         self._left -= 1
         return self._left >= 0 and now < self._until
 
+    @property
+    def wait_s(self) -> float:
+        """The delay before the attempt that was taken last."""
+        return PACE_S if FREE_ATTEMPTS - self._left > QUICK_ATTEMPTS else 0.0
 
-class Outages:
-    """The database of a table, as one claim sees it. A table without `probe` has no outages."""
 
-    def __init__(self, table: object, given_up: asyncio.Event) -> None:
+class Database:
+    """The database of a table, as one run of a member sees it. A table without `probe` has no outages."""
+
+    def __init__(self, table: object, group: str) -> None:
         self._probe: Callable[[], Awaitable[object]] | None = getattr(table, "probe", None)
-        self._given_up = given_up
-        self.is_waiting = False
-        """Whether the last probe has failed."""
-        self._start: object = None
-        """The result of the last probe, which changes with a restart."""
+        self._is_sqlite = getattr(table, "_is_sqlite", False)
+        self._group = group
+        self._probing = asyncio.Lock()  # a probe that has timed out keeps its thread
+        self._servers: deque[object] = deque(maxlen=SERVERS_MAX)
+        self._has_failed = False
+        self._down_at = self._remind_at = 0.0
+        self.error: Exception | None = None
+        """The error of the last probe."""
+        self.failures = 0
+        """How many probes in a row have failed."""
+        self.epoch = 0
+        """Rises whenever the database may have lost commits."""
+        self.checks_left = 0
+        """For this many calls, a handler's return does not prove its commit (`last_commit`)."""
 
-    async def look(self, subject: str, report: Report) -> None:
-        """Note which start of the database this is. Waits and raises as `excuses` does."""
-        if self._probe is not None and not self._given_up.is_set():
+    async def watch(self) -> None:
+        """Probe periodically until cancelled."""
+        while self._probe is not None:
+            await asyncio.sleep(PROBE_EVERY_S if self.error is None else MOST_S)
             with suppress(InvalidRequest):
-                await self._wait(subject, report)
+                await self._look()
+
+    async def wait(self, report: Report, given_up: asyncio.Event) -> bool:
+        """Probe until that succeeds, and return whether a probe has failed. Raises `RetryAbandoned`, and
+        `InvalidRequest` if waiting cannot help."""
+        failures = 0
+        while self._probe is not None:
+            error = None if given_up.is_set() else await unless_given_up(self._look(), given_up)
+            if given_up.is_set():
+                raise RetryAbandoned
+            if error is None:
+                break
+            failures += 1
+            report(waiting_for(error), failures)
+            await pause(backoff_s(failures, FIRST_S, MOST_S), given_up)
+        return failures > 0
 
     async def excuses(
-        self, error: BaseException, allowance: Allowance, subject: str, report: Report
+        self, error: BaseException, allowance: Allowance, report: Report, given_up: asyncio.Event
     ) -> bool:
         """Whether a call has failed because of the database, and is to be repeated without counting. Waits
-        until the database is available. `subject` begins the log lines. Raises `RetryAbandoned`."""
-        if self._probe is None or (self._given_up.is_set() and not is_lost_connection(error)):
+        until the database is available. Raises `RetryAbandoned`."""
+        if self._is_sqlite and is_busy(error):
+            allowance.busy += 1
+            if allowance.busy.bit_count() == 1:
+                LOG.get().warning("group %s: the database is busy, trying again: %r", self._group, error)
+            report(waiting_for(error), allowance.busy)
+            await pause(backoff_s(allowance.busy, FIRST_S, MOST_S), given_up)
+            return True
+        lacks_connection = is_pool_timeout(error) or (not self._is_sqlite and is_lost_connection(error))
+        if self._probe is None or (given_up.is_set() and not lacks_connection):
             return False
-        start = self._start
+        epoch = self.epoch
         try:
-            if await self._wait(subject, report):
+            if await self.wait(report, given_up):
                 allowance.renew()
                 return True
         except InvalidRequest:  # the application has closed its pool, so waiting cannot help
             return False
-        if (self._start != start or is_lost_connection(error)) and allowance.take():
-            LOG.get().info("%s: the database connection was lost, trying again: %r", subject, error)
+        if (self.epoch != epoch or lacks_connection) and allowance.take():
+            LOG.get().info("group %s: no database connection, trying again: %r", self._group, error)
+            await pause(allowance.wait_s, given_up)
             return True
         return False
 
-    async def _wait(self, subject: str, report: Report) -> bool:
-        """Probe until that succeeds. Returns whether a probe has failed."""
-        now = asyncio.get_running_loop().time
-        began = remind_at = now()
-        failures = 0
-        while (error := await self._probe_error()) is not None:
-            failures += 1
-            if now() >= remind_at:
-                remind_at = now() + REMIND_S
-                LOG.get().warning("%s: waiting for the database, which is unavailable: %r", subject, error)
-            report(f"the member waits for its database: {error!r}", failures)
-            await pause(backoff_s(failures, FIRST_S, MOST_S), self._given_up)
-        if failures:
-            LOG.get().info("%s: the database is available again after %.1f s", subject, now() - began)
-        return failures > 0
-
-    async def _probe_error(self) -> Exception | None:
-        is_given_up = self._given_up.is_set
-        error = None if is_given_up() else await unless_given_up(self._try_probe(), self._given_up)
-        if is_given_up():
-            raise RetryAbandoned
-        if isinstance(error, InvalidRequest):
-            raise error
-        self.is_waiting = error is not None
-        return error
-
-    async def _try_probe(self) -> Exception | None:
+    async def _look(self) -> Exception | None:
+        """Probe once, and return the error."""
         assert self._probe is not None
-        try:
-            async with asyncio.timeout(PROBE_TIMEOUT_S):
-                self._start = await self._probe()
-        except Exception as error:  # whatever the database's library raises
-            return error
-        return None
+        async with self._probing:
+            try:
+                async with asyncio.timeout(PROBE_TIMEOUT_S):
+                    server = await self._probe()
+            except InvalidRequest:
+                self.error, self.failures = None, 0
+                raise
+            except Exception as error:  # whatever the database's library raises
+                self._note_failure(error)
+            else:
+                self._note_success(server)
+            return self.error
+
+    def _note_failure(self, error: Exception) -> None:
+        now = asyncio.get_running_loop().time()
+        if self.error is None:
+            self._down_at = self._remind_at = now
+        self.error, self.failures = error, self.failures + 1
+        # A timeout may only mean that slow handlers hold all connections, whose attempts must count.
+        self._has_failed |= not (isinstance(error, TimeoutError) or is_pool_timeout(error))
+        if now >= self._remind_at:
+            self._remind_at = now + REMIND_S
+            LOG.get().warning(
+                "group %s: waiting for the database, which is unavailable: %r", self._group, error
+            )
+
+    def _note_success(self, server: object) -> None:
+        if self.error is not None:
+            lasted_s = asyncio.get_running_loop().time() - self._down_at
+            LOG.get().info("group %s: the database is available again after %.1f s", self._group, lasted_s)
+        is_new = server not in self._servers
+        if is_new:
+            self._servers.append(server)
+        if is_new or self._has_failed:
+            self.epoch += 1
+        self.error, self.failures, self._has_failed = None, 0, False

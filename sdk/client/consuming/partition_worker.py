@@ -26,7 +26,7 @@ from functools import partial
 from typing import Any
 
 from allsource.client.consuming.attempts import AHEAD as AHEAD
-from allsource.client.consuming.attempts import Attempts, redact
+from allsource.client.consuming.attempts import Attempts, redact, was_removed
 from allsource.client.consuming.claim import (
     AlreadyStarted,
     Claim,
@@ -36,15 +36,17 @@ from allsource.client.consuming.claim import (
     crashes_at,
 )
 from allsource.client.consuming.failures import record_failure
+from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Handle, Options, ParkingTable
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.prefetch import BoundedFeed, size_of, stage_bytes
 from allsource.client.consuming.retry import FIRST_S, RetryAbandoned, pause, persist, unless_given_up
 from allsource.client.consuming.retry_reports import RetryReports
+from allsource.client.consuming.retrying_table import RetryingTable
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.table_parking import TableParking
-from allsource.client.consuming.tables import RetryingTable, ahead_of_store
+from allsource.client.consuming.tables import ahead_of_store
 from allsource.client.consuming.vitals import Vitals
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.model.entry import Mark
@@ -68,6 +70,7 @@ from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.notices import Notice
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.stored_errors import REMOVED
 from allsource.storage.model.subscriptions import EventSource, write_cursor
 from allsource.storage.subscriptions.group_records import discarded_event, newest_deletion, read_definition
 from allsource.storage.subscriptions.subscription import Subscription, first_of
@@ -133,7 +136,7 @@ class PartitionWorker:
         self._stage_bytes = stage_bytes(options.prefetch_bytes, access.feed.partition_count)
         self._queued = self._queued_bytes = 0
         self._dequeued = asyncio.Event()
-        self._store, self._feed = access.store, access.feed
+        self._access, self._store, self._feed = access, access.store, access.feed
         self._options = options
         self.source = EventSource("partition", partition)
         self._links = parked_stream(options.group, partition, access.feed.partition_count)
@@ -151,8 +154,9 @@ class PartitionWorker:
         self._isolation = access.isolation
         self._crash_updates = 0
         self._table: RetryingTable | None = None
+        self._last_commit = LastCommit()
         self._reports = RetryReports(
-            access.store, options.group, partition, access.feed.partition_count, redact
+            access.store, options.group, partition, access.feed.partition_count, self._retry_text
         )
 
     @property
@@ -169,17 +173,6 @@ class PartitionWorker:
     def is_delayed(self) -> bool:
         """Whether an event waits before its next attempt."""
         return hasattr(self, "attempts") and self.attempts.delayed > 0
-
-    @property
-    def waits_for_database(self) -> bool:
-        """Whether its table's database has an outage."""
-        return self._table is not None and self._table.is_waiting
-
-    def doubt_position(self) -> None:
-        """Release the partition if its position is from before an outage of the database, which may come
-        back without its last commits. The next claim waits for the database, and reads the position."""
-        if self._table is not None and self._table.has_position:
-            self.give_up()
 
     @property
     def trouble(self) -> AllsourceError | None:
@@ -276,13 +269,13 @@ class PartitionWorker:
             self._claim,
             self.parking,
             table_parking,
-            self._isolation,
+            self._access,
             self._record_attempt,
             self._given_up,
             self._member_slots,
             reports=self._reports,
             database=self._table,
-            advances=self._vitals.advances,
+            vitals=self._vitals,
         )
         self._vitals.advances.claimed(self._claim.position)
         self._update_unchecked()
@@ -295,6 +288,8 @@ class PartitionWorker:
                     work.create_task(self._keep_marking()),
                     work.create_task(self._replay_when_asked(links_read, work)),
                 ]
+                if self._table is not None:
+                    beside.append(work.create_task(self._table.watch()))
                 try:  # the events in progress still finish
                     await self._follow(work)
                 except RetryAbandoned:
@@ -311,6 +306,12 @@ class PartitionWorker:
             with suppress(TimeoutError):
                 async with asyncio.timeout(LAST_MARK_S):
                     await self._save_final_position()
+
+    async def _retry_text(self, text: str, *events: Event) -> str:
+        """A retry is stored some time after its failure, and its event may be gone by then."""
+        if len(events) == 1 and await persist(lambda: was_removed(self._store, events)):
+            return REMOVED
+        return await redact(text, *events)
 
     async def _table_parking(self) -> TableParking | None:
         if self._table is None or not isinstance(self._options.table, ParkingTable):
@@ -332,7 +333,13 @@ class PartitionWorker:
         table = options.table
         if table is not None:
             table = self._table = RetryingTable(
-                table, options.retry, self._given_up, self.lineage, self._reports
+                table,
+                options.retry,
+                self._given_up,
+                self.lineage,
+                self._reports,
+                database=self._vitals.database,
+                last=self._last_commit,
             )
 
         async def begin() -> int:

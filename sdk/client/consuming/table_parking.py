@@ -19,7 +19,7 @@ from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import replay_row
 from allsource.client.consuming.parking import Parking
-from allsource.client.consuming.tables import RetryingTable
+from allsource.client.consuming.retrying_table import RetryingTable
 from allsource.storage.model.events import Event
 
 _DISCARDED, _OWED, _REPLAYED, _VOID = 2, 1, 0, -1
@@ -116,7 +116,7 @@ class TableParking:
     async def move_past(self, event: Event) -> None:
         """Move the table's position past an event that is parked."""
         await self._put(event.position, event.stream, _OWED)
-        await self._table.begin(self._group, self._partition, self._generation, event.position)
+        await self._table.move_past(self._group, self._partition, self._generation, event.position)
 
     async def is_replayed(self, event: Event) -> bool:
         """As `is_handled`, for the replay in progress."""

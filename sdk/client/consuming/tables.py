@@ -22,33 +22,21 @@ has lost is refused instead of skipping their successors.
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, runtime_checkable
 from weakref import WeakValueDictionary
 
-from allsource.client.consuming.log import LOG
-from allsource.client.consuming.options import (
-    Backoff,
-    BatchContext,
-    Context,
-    ParkingTable,
-    Table,
-    replay_row,
-)
-from allsource.client.consuming.outages import Allowance, Outages, sqlstate_of
-from allsource.client.consuming.retry import RetryAbandoned, pause
-from allsource.client.consuming.retry_reports import Report, RetryReports
+from allsource.client.consuming.last_commit import LastCommit
+from allsource.client.consuming.options import BatchContext, Context, replay_row
+from allsource.client.consuming.outages import kind_of, sqlstate_of
 from allsource.client.consuming.threads import Threads
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.concurrency.threads import start_thread
-from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest, StorageFault
-from allsource.storage.model.history import Lineage, common_end, founding_of, lineage_of, pairs_of
+from allsource.storage.model.errors import InvalidRequest, StorageFault
 
 if TYPE_CHECKING:
     import sqlite3
@@ -56,7 +44,6 @@ if TYPE_CHECKING:
 TABLE = "allsource_marks"
 STATEMENT_TIMEOUT_S = 30.0
 """How long a `PostgresTable` waits for one of its own statements."""
-_T = TypeVar("_T")
 
 _LINEAGE_COLUMN = "lineage text"
 """JSON, or NULL if an earlier release wrote the row. An older table gets the column at its first claim."""
@@ -121,158 +108,6 @@ class ProbedTable(Protocol):
         ...
 
 
-class RetryingTable:
-    """Retries a table's calls with the handler's backoff, and waits out outages of its database. Raises
-    `HandlerFailed` after the last attempt, and `RetryAbandoned` if the partition is being released."""
-
-    def __init__(
-        self, table: Table, retry: Backoff, given_up: asyncio.Event, lineage: Lineage, reports: RetryReports
-    ) -> None:
-        """`lineage`: of the partition that will be claimed."""
-        self._table = table
-        self._lineage = lineage
-        self._reports = reports
-        self._retry = retry
-        self._given_up = given_up
-        self._outages = Outages(table, given_up)
-        self.has_position = False
-        """Whether `claim` has read the position."""
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether the database has an outage."""
-        return self._outages.is_waiting
-
-    async def claim(self, group: str, partition: int, generation: int) -> int | None:
-        """See `Table`. Raises `HandlerFailed` if the position is among events that were lost."""
-        table = self._table
-        self._reports.generation = generation
-        with self._reports.retrying() as report:
-            await self._outages.look(f"group {group}, partition {partition}", report)
-        position = await self.fence(group, partition, generation)
-        self.has_position = True
-        if isinstance(table, LineageTable):
-            await self._with_retries(
-                lambda: self._check_history(table, group, partition, generation, position), group, partition
-            )
-        return position
-
-    async def fence(self, name: str, partition: int, generation: int) -> int | None:
-        """Claim a row without checking its history."""
-        self._reports.generation = generation
-        return await self._with_retries(
-            lambda: self._table.claim(name, partition, generation), name, partition
-        )
-
-    async def position(self, name: str, partition: int) -> int:
-        """See `ParkingTable`."""
-        table = self._table
-        assert isinstance(table, ParkingTable)
-        return await self._with_retries(lambda: table.position(name, partition), name, partition)
-
-    async def rows(self, prefix: str, partition: int) -> dict[str, int]:
-        """See `RowsTable`. Any other table has none."""
-        table = self._table
-        if not isinstance(table, RowsTable):
-            return {}
-        return await self._with_retries(lambda: table.rows(prefix, partition), prefix, partition)
-
-    async def put_row(self, group: str, partition: int, generation: int, name: str, position: int) -> None:
-        """See `RowsTable`. Any other table stores nothing."""
-        table = self._table
-        if isinstance(table, RowsTable):
-            put = partial(table.put_row, group, partition, generation, name, position)
-            await self._with_retries(put, group, partition)
-
-    async def _check_history(
-        self, table: LineageTable, group: str, partition: int, generation: int, position: int | None
-    ) -> None:
-        """Check the row's position against the partition's lineage, which the row has from then on."""
-        stored, current = await table.lineage(group, partition), json.dumps(pairs_of(self._lineage))
-        if stored == current:
-            return
-        seen = lineage_of(json.loads(stored)) if stored else founding_of(self._lineage)
-        if position and (end := common_end(seen, position, self._lineage)) != position:
-            raise _history_changed(group, partition, position, end)
-        try:
-            await table.set_lineage(group, partition, generation, current)
-        except HandlerFailed:  # the role may not add the column
-            if self._lineage:
-                raise
-
-    async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
-        """See `Table`."""
-        await self._with_retries(
-            lambda: self._table.begin(group, partition, generation, position), group, partition
-        )
-
-    async def excuses(
-        self, error: BaseException, context: Context, allowance: Allowance, report: Report
-    ) -> bool:
-        """`Outages.excuses`, for the error of a handler."""
-        subject = f"group {context.group}, partition {context.partition}"
-        return await self._outages.excuses(error, allowance, subject, report)
-
-    async def has_committed(self, context: Context) -> bool:
-        """Whether a handler that has lost its connection is known to have committed. If the table cannot
-        tell, the `advance` of the next attempt does."""
-        if not isinstance(self._table, ParkingTable):
-            return False
-        return await self.position(context.row, context.partition) == context.position
-
-    async def _with_retries(self, call: Callable[[], Awaitable[_T]], group: str, partition: int) -> _T:
-        with self._reports.retrying() as report:
-            return await self._repeat(call, group, partition, report)
-
-    async def _repeat(
-        self, call: Callable[[], Awaitable[_T]], group: str, partition: int, report: Report
-    ) -> _T:
-        attempt, allowance = 1, Allowance()
-        while True:
-            try:
-                return await call()
-            except AllsourceError:
-                raise
-            except Exception as error:  # whatever the database's library raises
-                why = f"group {group!r}: the table failed in partition {partition}: {error!r}"
-                if self._given_up.is_set():
-                    raise RetryAbandoned from error
-                subject = f"group {group}, partition {partition}"
-                if await self._outages.excuses(error, allowance, subject, report):
-                    continue
-                if attempt >= self._retry.attempts:
-                    raise HandlerFailed(why, partition=partition) from error
-                LOG.get().warning("%s (attempt %d)", why, attempt)
-                report(f"the member waits for its database: {error!r}", attempt)
-            await pause(self._retry.wait_s(attempt), self._given_up)
-            attempt += 1
-
-
-class _Advances:
-    """Remembers each partition's last context, to detect a handler that calls `advance` twice. The database
-    would treat the second call as a redelivery, and the event would be retried forever."""
-
-    def __init__(self) -> None:
-        self._last: dict[tuple[str, int], Context] = {}
-
-    def check(self, context: Context, *, is_done: bool) -> None:
-        """`is_done`: whether the database accepted the update. If not, raises `PartitionLost`, or
-        `InvalidRequest` if the handler called `advance` twice."""
-        place = context.group, context.partition
-        if is_done:
-            self._last[place] = context
-        elif self._last.get(place) is context:
-            raise InvalidRequest(
-                f"group {context.group!r}: the handler has called `advance` before: call it once, in one "
-                "transaction with all effects"
-            )
-        else:
-            raise PartitionLost(
-                f"position {context.position} of partition {context.partition} is handled already, or "
-                f"another member of {context.group!r} has claimed it: roll this transaction back"
-            )
-
-
 class Outcome(NamedTuple):
     """The result of a statement."""
 
@@ -298,7 +133,11 @@ class SqlTable(ABC):
     """The statements and decisions of all tables. A subclass runs the statements with its library."""
 
     def __init__(self) -> None:
-        self._advances = _Advances()
+        self._last_parts: dict[tuple[str, int], Context] = {}
+        """Each partition's last context, to detect a handler that calls `advance` twice. The database would
+        treat the second call as a redelivery, and the event would be retried forever."""
+        self._last_commits: WeakValueDictionary[tuple[str, int, int], LastCommit] = WeakValueDictionary()
+        """By the group, partition and generation of a running claim."""
         self._is_sqlite = False
 
     @abstractmethod
@@ -416,16 +255,44 @@ class SqlTable(ABC):
         """The statements of `advance`, each with the context whose row it must change."""
         if not in_transaction:
             raise _outside(context)
-        return [
-            (part, (_ADVANCE, part.row, part.partition, part.generation, part.position))
-            for part in _parts_of(context)
-        ]
+        sql = _ADVANCE if self._is_sqlite else f"{_ADVANCE} RETURNING 1"  # a pipeline has no count yet
+        return [(part, (sql, *self._move_of(part))) for part in _parts_of(context)]
+
+    def _move_of(self, part: Context) -> tuple[Any, ...]:
+        """The arguments of `_MOVE` and `_ADVANCE`."""
+        last = self._last_commits.get((part.group, part.partition, part.generation))
+        place = (last and last.place) or (part.partition, _UNKNOWN)
+        return part.row, part.partition, part.generation, part.position, part.group, *place
+
+    async def _move_past(self, group: str, partition: int, generation: int, position: int) -> None:
+        """As `begin`, if the claim's last commit is there."""
+        move = self._move_of(Context(group, partition, position, generation, 1))
+        if (await self._execute(_MOVE, *move)).changed != 1:
+            raise _claimed_since(group, partition)
 
     def _advance(
         self, context: Context, send: Callable[[Statement], Outcome], *, in_transaction: bool
     ) -> None:
         for part, statement in self._advancing(context, in_transaction=in_transaction):
-            self._advances.check(part, is_done=send(statement).changed == 1)
+            self._check_advance(context, part, send(statement))
+
+    def _check_advance(self, context: Context, part: Context, outcome: Outcome) -> None:
+        """Raises `PartitionLost` if the row is unchanged, or `InvalidRequest` for a second `advance`."""
+        place, is_done = (part.group, part.partition), outcome.changed == 1 or len(outcome.rows) == 1
+        if not is_done and self._last_parts.get(place) is part:
+            raise InvalidRequest(
+                f"group {part.group!r}: the handler has called `advance` before: call it once, in one "
+                "transaction with all effects"
+            )
+        if (last := self._last_commits.get((*place, part.generation))) is not None:
+            last.note_advance(context, is_done=is_done)
+        if not is_done:
+            raise PartitionLost(
+                f"position {part.position} of partition {part.partition} is handled already, another member"
+                f" of {part.group!r} has claimed it, or an earlier commit is lost: roll this transaction"
+                " back"
+            )
+        self._last_parts[place] = part
 
 
 class SqliteTable(SqlTable):
@@ -511,7 +378,7 @@ class PostgresTable(SqlTable):
     async def advance(self, connection: Any, context: Context) -> None:
         """As `SqliteTable.advance`, within the transaction that `connection` is in."""
         for part, statement in self._advancing(context, in_transaction=connection.is_in_transaction()):
-            self._advances.check(part, is_done=(await self._send(connection, statement)).changed == 1)
+            self._check_advance(context, part, await self._send(connection, statement))
 
     async def probe(self) -> object:
         """See `ProbedTable`. A single connection in place of a pool cannot reconnect, so nothing waits for
@@ -566,7 +433,10 @@ WHERE known.generation < excluded.generation RETURNING position"""
 _SQLITE_ADD = f"INSERT OR IGNORE {_INTO} VALUES ($1, $2, $3, $4)"
 _SQLITE_FENCE = f"UPDATE {TABLE} SET generation = $3 WHERE {_IS_ROW} AND generation < $3"
 _BEGIN = f"UPDATE {TABLE} SET position = $4 WHERE {_IS_CLAIMED}"
-_ADVANCE = f"{_BEGIN} AND position < $4"
+_MOVE = f"""
+{_BEGIN} AND EXISTS (SELECT 1 FROM {TABLE} WHERE name = $5 AND partition = $6 AND position >= $7)"""
+"""The subquery looks for the claim's last commit (`last_commit`)."""
+_ADVANCE = f"{_MOVE} AND position < $4"
 _GET = f"SELECT {{}} FROM {TABLE} WHERE {_IS_ROW}"
 _ROWS = f"SELECT name, position FROM {TABLE} WHERE partition = $1 AND substr(name, 1, $2) = $3"
 _COPY = f"{_INTO} SELECT $4, partition, $5, generation FROM {TABLE} WHERE {_IS_CLAIMED}"
@@ -606,19 +476,6 @@ def _outside(context: Context) -> InvalidRequest:
     )
 
 
-def _history_changed(group: str, partition: int, position: int, end: int | None) -> HandlerFailed:
-    keep = f"; or, to keep the effects, set the row's position to {end}" if end is not None else ""
-    return HandlerFailed(
-        f"group {group!r}: its table has handled partition {partition} up to position {position}, and "
-        "that event belongs to another cluster, or a restore or a forced recovery has lost it. Call the "
-        f"consumer's `rebuild`, or delete the group's rows in {TABLE} and the effects of its handler, so "
-        f"that it starts again{keep}",
-        partition=partition,
-        reason=HistoryChanged.code,
-        last_position=end,
-    )
-
-
 def ahead_of_store(group: str, partition: int, position: int, newest: int) -> HandlerFailed:
     """The error for a table whose position is past the partition's end, and would skip new events."""
     return HandlerFailed(
@@ -654,7 +511,7 @@ async def create_in_postgres(run: Run, table: str, create: str) -> None:
         sql = f"{' '.join(create.split())}; GRANT SELECT, INSERT, UPDATE ON {table} TO {role};"
         raise StorageFault(
             f"the table {table} is not in the search path of role {role}, which may not create it"
-            f" ({error}). Have an administrator run, in a schema that the role can use: {sql}",
+            f" ({kind_of(error)}). Have an administrator run, in a schema that the role can use: {sql}",
             sql=sql,
         ) from error
 
@@ -669,8 +526,8 @@ async def add_column_in_postgres(run: Run, table: str, column: str) -> None:
         if sqlstate_of(error) not in _NOT_PERMITTED:
             raise
         raise HandlerFailed(
-            f"the table {table} needs a new column, which this role may not add ({error}). Have the table's"
-            f" owner run: {sql}",
+            f"the table {table} needs a new column, which this role may not add ({kind_of(error)}). Have"
+            f" the table's owner run: {sql}",
             sql=sql,
         ) from error
 

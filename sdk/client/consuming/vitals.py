@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Context, Options, ParkingTable
+from allsource.client.consuming.outages import Database
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import Event
 from allsource.storage.model.printable import pluralize
@@ -141,6 +142,22 @@ class OutageLog:
         self._outage_ticks += 1
 
 
+class Losses:
+    """Counts how often in a row a handler has lost its partition at the same event."""
+
+    def __init__(self) -> None:
+        self._last: dict[int, tuple[int, int]] = {}
+
+    def at(self, event: Event) -> int:
+        """The count for the first event of a call."""
+        position, count = self._last.get(event.partition, (0, 0))
+        return count if position == event.position else 0
+
+    def add(self, event: Event) -> None:
+        """Count a loss."""
+        self._last[event.partition] = event.position, self.at(event) + 1
+
+
 class Vitals:
     """The shared state of one run of a member."""
 
@@ -148,6 +165,8 @@ class Vitals:
         self.early_saves = SaveBudget()
         self.advances = AdvanceCheck(options)
         self.outages = OutageLog(options.group)
+        self.database = Database(options.table, options.group)
+        self.losses = Losses()
 
     async def watch(self, troubles: Callable[[], Awaitable[dict[int, AllsourceError]]]) -> None:
         """Run the checks until cancelled. For `troubles`, see `OutageLog.tick`."""

@@ -108,7 +108,7 @@ async def test_a_member_that_waits_for_its_database_says_so(client):
         async with running(handle):
             retry, _ = (await until_state(client, lambda state: len(state.retries) == 2)).retries
             assert (retry.stream, retry.position, retry.events) == ("", 0, 0)
-            assert "database is locked" in retry.error
+            assert "OperationalError" in retry.error
             is_back.set()
             await until_state(client, lambda state: not state.retries)
 
@@ -185,3 +185,31 @@ async def test_in_an_ordered_group_every_stream_waits_behind_a_retry_or_a_failur
     with pytest.raises(HandlerFailed):
         await client.consumer("g", ordered=True, retry=Backoff(1))(handle).run()
     await check("failed")
+
+
+async def test_the_retry_of_a_batch_stores_only_the_class_of_its_error(client):
+    await place(client, "order-1", "Placed", "Paid")
+
+    @client.consumer("g", batch=10, retry=ONE_LONG_WAIT)
+    async def handle(events, context):
+        raise ValueError(events[-1].json()["email"].upper())
+
+    async with running(handle):
+        state = await until_state(client, lambda state: state.retries)
+    assert state.retries[0].error == "ValueError"
+
+
+@pytest.mark.parametrize("options", [{}, {"batch": 10}, {"batch": 10, "ordered": True}], ids=str)
+@pytest.mark.parametrize("removal", ["erase", "delete"])
+async def test_a_retry_does_not_keep_a_removed_event(client, options, removal):
+    await place(client, "order-1", "Placed", "Paid")
+
+    @client.consumer("g", retry=FOREVER, **options)
+    async def handle(events, context):
+        if any(each.type == "Paid" and not each.erased for each in (events if options else [events])):
+            raise ValueError
+
+    async with running(handle):
+        await until_state(client, lambda state: state.retries)
+        await (client.erase("order-1", [2]) if removal == "erase" else client.delete("order-1"))
+        await until_state(client, lambda state: not state.retries and not state.lag)

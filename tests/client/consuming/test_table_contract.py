@@ -3,8 +3,7 @@
 import asyncio
 import sqlite3
 import threading
-from contextlib import asynccontextmanager, closing
-from operator import gt
+from contextlib import asynccontextmanager, closing, suppress
 
 import psycopg
 import pytest
@@ -22,13 +21,14 @@ from allsource.client import (
     SqlAlchemyTable,
     SqliteTable,
 )
-from allsource.client.consuming import consumer, outages, retry_reports
+from allsource.client.consuming import attempts, consumer, outages, retry_reports, retrying_table
+from allsource.client.consuming.blocking_tables import TableThreads
 from allsource.client.consuming.tables import _CREATE
-from allsource.storage.model.groups import mark_of_group
 from allsource.testing.node import MemoryNode
+from tests.client.consuming.members import until_state
 from tests.storage.postgres_server import PostgresServer
 from tests.support.consumers import until_parked
-from tests.support.databases import EVERY_KIND, ON_POSTGRES, projection
+from tests.support.databases import EVERY_KIND, ON_POSTGRES, ON_SQLITE, InThread, projection
 from tests.waiting import DEADLINE_S, until
 
 on_postgres = pytest.mark.parametrize(
@@ -54,6 +54,7 @@ async def view(request, tmp_path):
 async def clients(monkeypatch):
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
     monkeypatch.setattr(outages, "MOST_S", 0.05)
+    monkeypatch.setattr(retrying_table, "WATCH_S", 0.05)
     monkeypatch.setattr(retry_reports, "QUIET_S", 0.05)
     with MemoryNode(partitions=2) as node, node.blocking_client(timeout_s=60) as blocking:
         async with node.client(timeout_s=60) as client:
@@ -178,29 +179,173 @@ async def test_a_member_starts_and_stops_during_an_outage(view, clients, server,
     await task
 
 
-@pytest.mark.parametrize("view", ["sqlite3"], indirect=True)
-@pytest.mark.parametrize("ordered", [False, True])
-async def test_commits_that_an_outage_has_lost_are_repeated(view, clients, ordered):
+def lose_commits(view):
+    view.query("DELETE FROM applied")
+    view.query("UPDATE allsource_marks SET position = 0 WHERE name = 'g'")
+
+
+async def handled(clients, number, stream=None):
+    result = await clients[0].append(stream or f"s-{number}", NewEvent.json("T", number))
+    await clients[0].group("g").wait_for(result, timeout_s=DEADLINE_S)
+
+
+on_sqlite3 = pytest.mark.parametrize("view", ["sqlite3"], indirect=True)
+
+
+@on_every_kind
+@pytest.mark.parametrize("options", [{}, {"ordered": True, "batch": 10}], ids=["single", "ordered"])
+async def test_commits_that_were_lost_without_an_error_are_repeated(view, clients, options, caplog):
+    await append(clients, range(6))
+    async with running(view.member(*clients, **options)) as task:
+        await until_applied(view, task, range(6))
+        await handled(clients, 6, "s-0")
+        lose_commits(view)
+        await append(clients, [7], "s-0")
+        await until_applied(view, task, range(8))
+    assert "has lost commits" in caplog.text
+
+
+@on_sqlite3
+@pytest.mark.parametrize("step", ["park", "replay", "swallow"])
+async def test_nothing_hides_lost_commits(view, clients, step):
+    @clients[1].consumer("g", table=view.table, poison="park", retry=Backoff(1))
+    def handle(event, context):
+        with suppress(PartitionLost if step == "swallow" else ()):
+            view.handle(event, context)
+
+    view.before = failing_at(1)
+    async with running(InThread(handle)) as task:
+        await handled(clients, 0, "s")
+        if step == "swallow":
+            view.before = does_nothing
+        if step != "replay":
+            lose_commits(view)
+        position = (await clients[0].append("s", NewEvent.json("T", 1))).last_position
+        if step == "replay":
+            passed = f"SELECT 1 FROM allsource_marks WHERE name = 'g' AND position = {position}"
+            await until(lambda: view.query(passed))
+            lose_commits(view)
+            view.before = does_nothing
+            await clients[0].group("g").replay()
+        await until_applied(view, task, [0] if step == "park" else [0, 1])
+
+
+@on_sqlite3
+async def test_a_handler_may_swallow_its_rollback(view, clients, caplog):
+    @clients[1].consumer("g", table=view.table)
+    def handle(event, context):
+        with suppress(ConnectionError):
+            view.inside = failing_at(event.json()) if event.json() % 2 else does_nothing
+            view.handle(event, context)
+
+    await append(clients, range(9), "s")
+    async with running(InThread(handle)) as task:
+        await until_applied(view, task, range(0, 9, 2))
+    assert caplog.text.count("has lost commits") == 1
+
+
+@on_sqlite3
+@pytest.mark.parametrize("sign", ["outage", "restart"])
+async def test_an_idle_member_repeats_lost_commits(view, clients, monkeypatch, caplog, sign):
+    async def probe():
+        if server is None:
+            raise OSError("down")
+        return server
+
+    monkeypatch.setattr(outages, "PROBE_EVERY_S", 0.02)
+    server, view.table.probe = "first", probe
+    await append(clients, range(6))
+    async with running(view.member(*clients)) as task:
+        await until_applied(view, task, range(6))
+        lose_commits(view)
+        if sign == "outage":
+            server = None
+            await until(lambda: "waiting for the database" in caplog.text)
+        server = "first" if sign == "outage" else "second"
+        await until_applied(view, task, range(6))
+
+
+@on_sqlite3
+async def test_a_pool_that_blocks_hides_no_outage_and_delays_no_stop(view, clients, monkeypatch):
     async def probe():
         if is_down:
-            raise OSError("down")
+            await asyncio.Event().wait()
 
-    async def generations():
-        return [(await clients[0].read_mark(each, mark_of_group("g"))).generation for each in (0, 1)]
+    @clients[0].consumer("g", table=view.table)
+    async def member(event, context):
+        nonlocal is_down
+        is_down = True
+        await probe()
 
+    for name in ("PROBE_EVERY_S", "PROBE_TIMEOUT_S"):
+        monkeypatch.setattr(outages, name, 0.05)
     is_down, view.table.probe = False, probe
-    await append(clients, range(6))
-    async with running(view.member(*clients, ordered=ordered)) as task:
-        await until_applied(view, task, range(6))
-        before, is_down, view.before = await generations(), True, failing_at(6)
-        await append(clients, [6])
-        async with asyncio.timeout(DEADLINE_S):
-            while not all(map(gt, await generations(), before)):  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-        view.query("DELETE FROM applied")
-        view.query("UPDATE allsource_marks SET position = 0")
-        is_down, view.before = False, does_nothing
-        await until_applied(view, task, range(7))
+    await append(clients, [0])
+    async with asyncio.timeout(DEADLINE_S), running(member):
+        await until_state(clients[0], lambda state: state.retries)
+        await until(lambda: consumer.waits_for(member) == "its database")
+
+
+def pool_timeout():
+    raise sqlalchemy.exc.TimeoutError("QueuePool limit reached")
+
+
+def busy():
+    error = sqlite3.OperationalError("database is locked")
+    error.sqlite_errorcode = sqlite3.SQLITE_BUSY
+    raise RuntimeError("wrapped") from error
+
+
+def other_server():
+    raise psycopg.OperationalError("connection failed")
+
+
+@on_sqlite3
+@pytest.mark.parametrize(("fail", "counts"), [(pool_timeout, False), (busy, False), (other_server, True)])
+async def test_only_errors_of_the_tables_database_are_free(view, clients, fail, counts):
+    view.before = lambda *_: len(view.attempts) > 1 or fail()
+    await append(clients, [0])
+    async with running(view.member(*clients, retry=Backoff(2, 0.01))) as task:
+        await until_applied(view, task, [0])
+    assert view.attempts == [1, 1 + counts]
+
+
+@pytest.mark.parametrize("view", ON_SQLITE, indirect=True)
+async def test_handlers_on_sqlite_run_one_at_a_time(view):
+    threads, together = TableThreads(view.table), threading.Barrier(2)
+    calls = [threads.call_handler(lambda: together.wait(0.1)) for _ in range(2)]
+    errors = await asyncio.gather(*calls, return_exceptions=True)
+    threads.close()
+    assert [type(error) for error in errors] == [threading.BrokenBarrierError] * 2
+
+
+@on_sqlite3
+@pytest.mark.parametrize("method", ["probe", "claim"])
+async def test_the_cluster_stores_no_text_of_a_tables_error(view, clients, caplog, method):
+    async def fail(*arguments):
+        raise psycopg.ProgrammingError("invalid URL postgres://shop:made-up-password@db")
+
+    setattr(view.table, method, fail)
+    with suppress(HandlerFailed):
+        async with running(view.member(*clients)):
+            state = await until_state(clients[0], lambda state: state.retries or state.failures)
+    error = (state.retries or state.failures)[0].error
+    assert "ProgrammingError" in error
+    assert "made-up" not in error
+    assert "made-up" in caplog.text
+
+
+@on_sqlite3
+async def test_losing_the_partition_again_and_again_is_reported(view, clients, monkeypatch):
+    def lose(numbers, execute):
+        raise PartitionLost("always")
+
+    monkeypatch.setattr(attempts, "LOSSES_MAX", 2)
+    view.before = lose
+    await append(clients, [0])
+    async with running(view.member(*clients)):
+        state = await until_state(clients[0], lambda state: state.retries)
+    assert (state.retries[0].stream, "PartitionLost" in state.retries[0].error) == ("s-0", True)
 
 
 @on_postgres
@@ -272,6 +417,9 @@ def test_advance_needs_a_transaction(server):
     context = Context("g", 0, 1, 1, 1)
     with psycopg.connect(server.dsn, autocommit=True) as connection:
         with pytest.raises(InvalidRequest, match="transaction"):
+            PsycopgTable(lambda: connection).advance(connection, context)
+        with connection.pipeline(), pytest.raises(InvalidRequest, match="transaction"):  # noqa: PT012
+            connection.execute("SELECT 1")
             PsycopgTable(lambda: connection).advance(connection, context)
         with pytest.raises(InvalidRequest, match="ConnectionPool"):
             PsycopgTable(connection)

@@ -26,8 +26,10 @@ from allsource.client import (
 )
 from allsource.client.consuming.attempts import redact
 from allsource.client.consuming.claim import claim
+from allsource.client.consuming.last_commit import LastCommit
+from allsource.client.consuming.outages import Database
 from allsource.client.consuming.retry_reports import RetryReports
-from allsource.client.consuming.tables import RetryingTable
+from allsource.client.consuming.retrying_table import RetryingTable
 from allsource.storage.model.groups import mark_of_group
 from allsource.storage.model.history import Fork
 from allsource.testing.node import MemoryNode
@@ -329,11 +331,14 @@ async def test_a_role_that_may_not_add_the_lineage_column_needs_it_only_for_a_lo
     with closing(sqlite3.connect(":memory:")) as connection:
         table = Unalterable(connection)
         reports = RetryReports(None, "totals", 0, 1, redact)
+        shared = {"database": Database(table, "totals"), "last": LastCommit()}
         assert (
-            await RetryingTable(table, Backoff(), asyncio.Event(), (), reports).claim("totals", 0, 1)
+            await RetryingTable(table, Backoff(), asyncio.Event(), (), reports, **shared).claim(
+                "totals", 0, 1
+            )
             is None
         )
         with pytest.raises(HandlerFailed):
-            await RetryingTable(table, Backoff(), asyncio.Event(), (Fork(4, 7),), reports).claim(
+            await RetryingTable(table, Backoff(), asyncio.Event(), (Fork(4, 7),), reports, **shared).claim(
                 "totals", 0, 2
             )

@@ -1,0 +1,256 @@
+"""A table as one claim uses it: with retries, through outages, and checked for lost commits."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from allsource.client.consuming.last_commit import LastCommit
+from allsource.client.consuming.log import LOG
+from allsource.client.consuming.options import Backoff, Context, ParkingTable, Table
+from allsource.client.consuming.outages import Allowance, Database, kind_of, waiting_for
+from allsource.client.consuming.retry import RetryAbandoned, pause
+from allsource.client.consuming.retry_reports import Report, RetryReports
+from allsource.client.consuming.tables import TABLE, LineageTable, RowsTable, SqlTable
+from allsource.client.errors import HandlerFailed, PartitionLost
+from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest
+from allsource.storage.model.history import Lineage, common_end, founding_of, lineage_of, pairs_of
+
+WATCH_S = 1.0
+"""How often a claim looks at what its member knows of the database."""
+CHECKED_CALLS = 1000
+"""See `Database.checks_left`."""
+_T = TypeVar("_T")
+
+
+class RetryingTable:
+    """Retries a table's calls with the handler's backoff, and waits out outages of its database. Raises
+    `HandlerFailed` after the last attempt, and `RetryAbandoned` if the partition is being released."""
+
+    def __init__(
+        self,
+        table: Table,
+        retry: Backoff,
+        given_up: asyncio.Event,
+        lineage: Lineage,
+        reports: RetryReports,
+        *,
+        database: Database,
+        last: LastCommit,
+    ) -> None:
+        """`lineage`: of the partition that will be claimed."""
+        self._table = table
+        self._lineage = lineage
+        self._reports = reports
+        self._retry = retry
+        self._given_up = given_up
+        self._database, self._last = database, last
+        self._epoch: int | None = None
+        """The database's epoch before the position was read."""
+
+    async def claim(self, group: str, partition: int, generation: int) -> int | None:
+        """See `Table`. Raises `HandlerFailed` if the position is among events that were lost."""
+        table = self._table
+        self._reports.generation = generation
+        if not self._given_up.is_set():
+            with self._reports.retrying() as report, suppress(InvalidRequest):
+                await self._database.wait(report, self._given_up)
+        if self._epoch is None:
+            self._epoch = self._database.epoch
+        position = await self.fence(group, partition, generation)
+        if isinstance(table, SqlTable):
+            table._last_commits[group, partition, generation] = self._last
+        if isinstance(table, LineageTable):
+            await self._with_retries(
+                lambda: self._check_history(table, group, partition, generation, position), group, partition
+            )
+        return position
+
+    async def fence(self, name: str, partition: int, generation: int) -> int | None:
+        """Claim a row without checking its history."""
+        self._reports.generation = generation
+        return await self._with_retries(
+            lambda: self._table.claim(name, partition, generation), name, partition
+        )
+
+    async def position(self, name: str, partition: int) -> int:
+        """See `ParkingTable`."""
+        table = self._table
+        assert isinstance(table, ParkingTable)
+        position = await self._with_retries(lambda: table.position(name, partition), name, partition)
+        self._last.note_position(name, partition, position)
+        return position
+
+    async def rows(self, prefix: str, partition: int) -> dict[str, int]:
+        """See `RowsTable`. Any other table has none."""
+        table = self._table
+        if not isinstance(table, RowsTable):
+            return {}
+        return await self._with_retries(lambda: table.rows(prefix, partition), prefix, partition)
+
+    async def put_row(self, group: str, partition: int, generation: int, name: str, position: int) -> None:
+        """See `RowsTable`. Any other table stores nothing."""
+        table = self._table
+        if isinstance(table, RowsTable):
+            put = partial(table.put_row, group, partition, generation, name, position)
+            await self._with_retries(put, group, partition)
+
+    async def _check_history(
+        self, table: LineageTable, group: str, partition: int, generation: int, position: int | None
+    ) -> None:
+        """Check the row's position against the partition's lineage, which the row has from then on."""
+        stored, current = await table.lineage(group, partition), json.dumps(pairs_of(self._lineage))
+        if stored == current:
+            return
+        seen = lineage_of(json.loads(stored)) if stored else founding_of(self._lineage)
+        if position and (end := common_end(seen, position, self._lineage)) != position:
+            raise _history_changed(group, partition, position, end)
+        try:
+            await table.set_lineage(group, partition, generation, current)
+        except HandlerFailed:  # the role may not add the column
+            if self._lineage:
+                raise
+
+    async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
+        """See `Table`."""
+        await self._with_retries(
+            lambda: self._table.begin(group, partition, generation, position), group, partition
+        )
+
+    async def move_past(self, group: str, partition: int, generation: int, position: int) -> None:
+        """As `begin`, unless that would hide lost commits."""
+        table = self._table
+
+        async def move() -> None:
+            if self.release_if_doubtful():
+                raise RetryAbandoned
+            if isinstance(table, SqlTable):
+                await table._move_past(group, partition, generation, position)
+            else:
+                await table.begin(group, partition, generation, position)
+
+        try:
+            await self._with_retries(move, group, partition)
+        except PartitionLost:
+            await self._check_last_commit(group)
+            raise
+        self._last.place = partition, position
+
+    def release_if_doubtful(self) -> bool:
+        """Release the partition if the database may have lost commits. The next claim finds out."""
+        is_doubtful = self._epoch != self._database.epoch
+        if is_doubtful:
+            self._given_up.set()
+        return is_doubtful
+
+    async def watch(self) -> None:
+        """Report outages, also while a handler waits for its pool, until cancelled. Raises `PartitionLost`
+        if such a handler delays a release."""
+        database, was_releasing = self._database, False
+        while True:
+            with self._reports.retrying() as report:
+                while (error := database.error) is not None:
+                    if was_releasing:
+                        raise PartitionLost("the database is unavailable, so the handler is cancelled")
+                    was_releasing = self._given_up.is_set()
+                    report(waiting_for(error), database.failures)
+                    await asyncio.sleep(WATCH_S)
+            self.release_if_doubtful()
+            await asyncio.sleep(WATCH_S)
+
+    async def check_advance(self, group: str) -> None:
+        """After a call, raise `PartitionLost` or `RetryAbandoned` if the table has refused an `advance`."""
+        if self._last.is_refused:
+            await self._check_last_commit(group)
+            raise PartitionLost("the table has refused an `advance`")
+
+    async def _check_last_commit(self, group: str) -> None:
+        """If the last commit is missing, release the partition and raise `RetryAbandoned`."""
+        if self._last.place is None:
+            return
+        partition, position = self._last.place
+        if (stored := await self.position(group, partition)) < position:
+            LOG.get().warning(
+                "group %s: the table has position %d in partition %d, and the handler had moved it to %d."
+                " The database has lost commits, or the handler has rolled back and returned, or the group"
+                " is being rebuilt. The member continues from the table's position",
+                *(group, stored, partition, position),
+            )
+            self._database.checks_left = CHECKED_CALLS
+            self._database.epoch += 1
+            self._given_up.set()
+            raise RetryAbandoned
+
+    async def returned(self, context: Context) -> None:
+        """Note a successful call of the handler. Raises `RetryAbandoned`."""
+        database = self._database
+        if self._last.advanced != context:
+            return
+        if database.checks_left <= 0:
+            self._last.note_position(context.row, context.partition, context.position)
+        elif await self.has_committed(context):
+            database.checks_left -= 1
+        else:  # the handler has rolled back, unless a probe finds another server
+            database.checks_left = CHECKED_CALLS
+            with self._reports.retrying() as report, suppress(InvalidRequest):
+                await database.wait(report, self._given_up)
+
+    async def excuses(self, error: BaseException, allowance: Allowance, report: Report) -> bool:
+        """`Database.excuses`, for the error of a handler. Its next attempt needs a position that is not in
+        doubt."""
+        is_excused = await self._database.excuses(error, allowance, report, self._given_up)
+        if self.release_if_doubtful():
+            raise RetryAbandoned
+        return is_excused
+
+    async def has_committed(self, context: Context) -> bool:
+        """Whether a handler that has lost its connection is known to have committed. If the table cannot
+        tell, the `advance` of the next attempt does."""
+        if not isinstance(self._table, ParkingTable):
+            return False
+        return await self.position(context.row, context.partition) == context.position
+
+    async def _with_retries(self, call: Callable[[], Awaitable[_T]], group: str, partition: int) -> _T:
+        with self._reports.retrying() as report:
+            return await self._repeat(call, group, partition, report)
+
+    async def _repeat(
+        self, call: Callable[[], Awaitable[_T]], group: str, partition: int, report: Report
+    ) -> _T:
+        attempt, allowance = 1, Allowance()
+        while True:
+            try:
+                return await call()
+            except (AllsourceError, RetryAbandoned):
+                raise
+            except Exception as error:  # whatever the database's library raises
+                what = f"group {group!r}: the table failed in partition {partition}"
+                if self._given_up.is_set():
+                    raise RetryAbandoned from error
+                if await self._database.excuses(error, allowance, report, self._given_up):
+                    continue
+                if attempt >= self._retry.attempts:
+                    failure = HandlerFailed(f"{what}: {error!r}", partition=partition)
+                    failure.stored_message = f"{what}: {kind_of(error)}"
+                    raise failure from error
+                LOG.get().warning("%s: %r (attempt %d)", what, error, attempt)
+                report(waiting_for(error), attempt)
+            await pause(self._retry.wait_s(attempt), self._given_up)
+            attempt += 1
+
+
+def _history_changed(group: str, partition: int, position: int, end: int | None) -> HandlerFailed:
+    keep = f"; or, to keep the effects, set the row's position to {end}" if end is not None else ""
+    return HandlerFailed(
+        f"group {group!r}: its table has handled partition {partition} up to position {position}, and "
+        "that event belongs to another cluster, or a restore or a forced recovery has lost it. Call the "
+        f"consumer's `rebuild`, or delete the group's rows in {TABLE} and the effects of its handler, so "
+        f"that it starts again{keep}",
+        partition=partition,
+        reason=HistoryChanged.code,
+        last_position=end,
+    )
