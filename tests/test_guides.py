@@ -178,7 +178,7 @@ async def consume(consumer: Any, client: Client, group: str) -> None:
 
 async def test_consumer_groups(names: dict[str, Any], tmp_path: Path) -> None:
     billing, ordered = snippets("consumer-groups")
-    totals, rebuild = snippets("read-models")[:2]
+    totals, _, rebuild = snippets("read-models")[:3]
     client = names["client"]
     await client.append("order-1", [NewEvent.json("OrderPaid", {"amount": 21}) for _ in range(2)])
     await run(replaced(billing, {"await bill.run()": ""}), names)
@@ -206,7 +206,7 @@ async def test_a_blocking_read_model(names: dict[str, Any], tmp_path: Path) -> N
     with names["node"].blocking_client() as client, closing(sqlite3.connect(path, timeout=60)) as db:
         db.execute("create table totals as select 0 as paid")
         names.update(client=client, sqlalchemy=sqlalchemy)
-        await run(replaced(snippets("read-models")[2], {"totals.db": str(path)}), names)
+        await run(replaced(snippets("read-models")[3], {"totals.db": str(path)}), names)
         running = asyncio.create_task(asyncio.to_thread(names["total"].run))
         await until(lambda: running.done() or db.execute("select paid from totals").fetchall() == [(42,)])
         names["total"].stop()
