@@ -44,7 +44,13 @@ from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
 from allsource.node.requests.internal import within
 from allsource.storage.model import deletions, queries
 from allsource.storage.model.append import deletion_request
-from allsource.storage.model.errors import AllsourceError, EventIdConflict, OutcomeUnknown, UpgradeRequired
+from allsource.storage.model.errors import (
+    AllsourceError,
+    EventIdConflict,
+    OutcomeUnknown,
+    TooLarge,
+    UpgradeRequired,
+)
 from allsource.storage.model.events import Event, new_event_id
 from allsource.storage.model.finding import (
     CURSOR,
@@ -107,7 +113,7 @@ class LabelRoutes(ServiceRoutes):
         "GET /v1/events",
         "findEvents",
         {200: Returns("The page.", FoundEvents, is_page=True)},
-        errors=(*NEEDS_LEADER, UpgradeRequired),
+        errors=(*NEEDS_LEADER, UpgradeRequired, TooLarge),
         parameters=(
             Parameter(
                 "label",

@@ -11,11 +11,15 @@ from typing import Any
 import jsonschema
 import pytest
 
-from allsource.node.http.openapi.document import ON_REQUEST
+from allsource.config.schema import Limits
+from allsource.node.http.openapi.document import ON_REQUEST, document
 from allsource.node.http.schemas import EXPECTED_IN_URL, ONLY_TRUE
-from tests.node.http.test_openapi import described
+from tests.support.http_app import http_app
 
-DOCUMENT = described()
+OPERATIONS = {
+    route.handler.operation.route: route.handler.operation for route in http_app().router.routes()
+}
+DOCUMENT = document(list(OPERATIONS.values()), Limits(), 32)
 
 
 def objects(part: Any, path: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
