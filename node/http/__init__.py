@@ -21,7 +21,7 @@ Requests::
     proxies              the client's host, scheme and path prefix, as a trusted proxy reports them
     negotiation          `Accept` and `Accept-Encoding`
     callers              authentication, and audit records of administrative requests
-    idempotency, identity, repeats    make a second copy of a request harmless
+    idempotency, identity, receipts, repeats    make a second copy of a request harmless
     queries              path and query parameters
     bodies               reads a body: JSON or msgpack, uncompressed, of bounded size
     rawjson, json_bodies, msgpack_bodies    decode bodies by shape; large ones in a thread

@@ -4,7 +4,8 @@ Proxies and HTTP libraries resend requests unasked, perhaps to another node. The
 writes therefore get ids that derive from its key, and the store recognizes them as it does any retry. A
 request that reads before it writes first looks for its last event, its *receipt* (`stored_event`).
 
-What writes no event, such as a checkpoint, a join or a rejection, only its node can remember (`repeats`).
+A removal that writes no such event stores its outcome in marks (`receipts`). Anything else, such as a
+checkpoint or a join, only its node can remember (`repeats`).
 """
 
 from __future__ import annotations

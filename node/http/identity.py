@@ -18,3 +18,7 @@ class Identity(NamedTuple):
         )
         raw[6], raw[8] = raw[6] & 0x0F | 0x80, raw[8] & 0x3F | 0x80
         return bytes(raw)
+
+    def number(self, purpose: str) -> int:
+        """A number of 56 bits, which fits a mark's position."""
+        return int.from_bytes(blake2b(purpose.encode(), key=self.digest, digest_size=7).digest())

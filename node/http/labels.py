@@ -6,9 +6,7 @@ audit log apply to them in the same way.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
 from functools import partial
 from typing import Annotated, NotRequired, TypedDict
 
@@ -20,7 +18,7 @@ from allsource.cluster.protocol.requests import AppendResult, ReadTimers, Timers
 from allsource.node.http import responses, schemas, shapes
 from allsource.node.http.bodies import read_object
 from allsource.node.http.connection_context import connection_context_of
-from allsource.node.http.idempotency import RECEIPT, identity_of, stored_event
+from allsource.node.http.idempotency import identity_of
 from allsource.node.http.operations import (
     NEEDS_LEADER,
     ORDERED_APPENDS,
@@ -40,8 +38,8 @@ from allsource.node.http.queries import (
     Query,
     parameters_of,
 )
+from allsource.node.http.receipts import Outcome, Receipt, ReceiptSlot
 from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
-from allsource.node.requests.internal import within
 from allsource.storage.model import deletions, queries
 from allsource.storage.model.append import deletion_request
 from allsource.storage.model.errors import (
@@ -63,6 +61,7 @@ from allsource.storage.model.finding import (
 )
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.subscriptions import searches
+from allsource.storage.subscriptions.searches import LabelErasure
 
 ROUNDS_MAX = 32
 """The most rounds of requests for one page. A page that needs more ends early."""
@@ -104,6 +103,18 @@ class ErasedByLabel(TypedDict):
     streams: Annotated[dict[str, int], Meta(description="The number of events for each stream.")]
     timers: NotRequired[Annotated[int, Meta(ge=1, description="The number of cancelled timers.")]]
     restricted: NotRequired[_Restricted]
+
+
+async def _store_receipt(slot: ReceiptSlot, erased: LabelErasure) -> None:
+    """Make a late copy leave newer events alone. Until then, a copy completes the erasure."""
+    try:
+        await slot.store(Receipt(Outcome.COMPLETE))
+    except AllsourceError as error:
+        if not erased.events and not erased.timers:
+            raise
+        raise OutcomeUnknown(
+            f"the events are erased, but the request's key may not be stored: {error.message}"
+        ) from error
 
 
 class LabelRoutes(ServiceRoutes):
@@ -162,7 +173,7 @@ class LabelRoutes(ServiceRoutes):
         merge = MergedFind(
             first, self.partitions, first.limit, None if start is None else FindCursor.parse(start)
         )
-        fetch = partial(self._fetch, request, self._timer(request))
+        fetch = partial(self._fetch, request, self.timer(request))
         events: list[Event] = []
         size = 0
         for _ in range(ROUNDS_MAX):
@@ -182,7 +193,7 @@ class LabelRoutes(ServiceRoutes):
         "POST /v1/erasures",
         "eraseByLabel",
         {200: Returns("The erasures are committed, unless this was a dry run.", ErasedByLabel)},
-        errors=(*ORDERED_APPENDS, *WITH_BODY, UpgradeRequired, OutcomeUnknown),
+        errors=(*ORDERED_APPENDS, *WITH_BODY, EventIdConflict, UpgradeRequired, OutcomeUnknown),
         parameters=TIMEOUTS,
         body=EraseByLabel,
         example={"labels": ["customer:7"], "dry_run": True},
@@ -194,35 +205,14 @@ class LabelRoutes(ServiceRoutes):
         The streams are changed one at a time. After `outcome_unknown`, repeat the request.
         """
         body = await read_object(request, EraseByLabel, BODY_BYTES_MAX)
-        left_ms, identity = self._timer(request), None if body.dry_run else identity_of(request)
-        search = queries.find_read(body.labels)
-        receipt_id = identity and identity.event_id(f"{RECEIPT} {sorted(search.labels)!a}")
-        submit = within(self.service.submit, left_ms())
-        if receipt_id and await stored_event(submit, range(self.partitions), receipt_id):
-            return responses.respond(request, ErasedByLabel(dry_run=False, events=0, streams={}))
-        last: list[deletions.Deletion] = []
-
-        async def timers() -> AsyncIterator[PendingTimer]:
-            reads = [ReadTimers(partition) for partition in range(self.partitions)]
-            while reads:
-                page = await self.call(request, read := reads.pop(), TimersPage, left_ms())
-                reads += [read._replace(after=page.next_after)] if page.next_after else []
-                for timer in page.timers():
-                    yield timer
-
-        async def remove(command: deletions.Deletion) -> None:
-            asked = deletion_request(command, new_event_id(), self.partitions)
-            await self.call(request, asked, AppendResult, left_ms())
-            last[:] = [command]
-
-        async def fetch(read: Search) -> Found:
-            return await self._fetch(request, left_ms, read, is_kept=False)
-
-        erased = await searches.erase_by_label(
-            search, self.partitions, fetch, timers(), remove, dry_run=body.dry_run
-        )
-        if receipt_id and last:
-            await self._store_receipt(request, last[0], receipt_id, left_ms())
+        left_ms, identity = self.timer(request), None if body.dry_run else identity_of(request)
+        search, slot = queries.find_read(body.labels), None
+        if identity is not None:
+            partition, labels = identity.number("partition") % self.partitions, sorted(search.labels)
+            slot = ReceiptSlot(self.own_submit(left_ms), partition, identity, ascii(labels).encode())
+        erased = await self._erase(request, search, left_ms, slot, dry_run=body.dry_run)
+        if slot is not None:
+            await _store_receipt(slot, erased)
         result: ErasedByLabel = {
             "dry_run": body.dry_run,
             "events": erased.events,
@@ -234,20 +224,45 @@ class LabelRoutes(ServiceRoutes):
             result["restricted"] = True
         return responses.respond(request, result)
 
-    async def _store_receipt(
-        self, request: web.Request, last: deletions.Deletion, receipt_id: bytes, left_ms: int
-    ) -> None:
-        """Repeat an erasure's last command, so that a late copy leaves newer events alone. Until then, a
-        copy completes the erasure."""
-        try:
-            with suppress(EventIdConflict):  # a concurrent copy has stored its own
-                await self.call(
-                    request, deletion_request(last, receipt_id, self.partitions), AppendResult, left_ms
-                )
-        except AllsourceError as error:
-            raise OutcomeUnknown(
-                f"the events are erased, but the request's key may not be stored: {error.message}"
-            ) from error
+    async def _erase(
+        self,
+        request: web.Request,
+        search: FindEvents,
+        left_ms: Callable[[], int],
+        slot: ReceiptSlot | None,
+        *,
+        dry_run: bool,
+    ) -> LabelErasure:
+        """Erase what the search finds, unless a copy of the request is complete. The receipt is read again
+        after each page, so that a page that is newer than the receipt is never used."""
+
+        async def is_complete() -> bool:
+            return slot is not None and await slot.read() is not None
+
+        async def timers() -> AsyncIterator[PendingTimer]:
+            reads = [ReadTimers(partition) for partition in range(self.partitions)]
+            while reads:
+                page = await self.call(request, read := reads.pop(), TimersPage, left_ms())
+                reads += [read._replace(after=page.next_after)] if page.next_after else []
+                pending = list(page.timers())
+                if pending and await is_complete():
+                    return
+                for timer in pending:
+                    yield timer
+
+        async def remove(command: deletions.Deletion) -> None:
+            asked = deletion_request(command, new_event_id(), self.partitions)
+            await self.call(request, asked, AppendResult, left_ms())
+
+        async def fetch(read: Search) -> Found:
+            found = await self._fetch(request, left_ms, read, is_kept=False)
+            return found._replace(events=[]) if found.events and await is_complete() else found
+
+        if await is_complete():
+            return LabelErasure({})
+        return await searches.erase_by_label(
+            search, self.partitions, fetch, timers(), remove, dry_run=dry_run
+        )
 
     async def _fetch(
         self, request: web.Request, left_ms: Callable[[], int], read: Search, *, is_kept: bool = True
@@ -260,9 +275,3 @@ class LabelRoutes(ServiceRoutes):
         if not is_kept:
             context.hold_ahead(-size_of(page))
         return Found.of(read, page, events)
-
-    def _timer(self, request: web.Request) -> Callable[[], int]:
-        """A function that returns what is left of the request's timeout, in milliseconds."""
-        clock = asyncio.get_running_loop().time
-        ends = clock() + Query(request).timeout_ms(self.limits) / 1000
-        return lambda: max(1, int(1000 * (ends - clock())))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -27,7 +29,7 @@ from allsource.node.http.callers import caller_of
 from allsource.node.http.clock import advance_clock, clock_in
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.queries import Query
-from allsource.node.requests.internal import PendingResult
+from allsource.node.requests.internal import PendingResult, SubmitSystem, within
 from allsource.storage.model.clock import newest_timestamp, with_after
 from allsource.storage.model.errors import AllsourceError, Overloaded
 
@@ -84,6 +86,16 @@ class ServiceRoutes:
         result = await pending.result(kind)
         advance_clock(request, max(seen_us, newest_timestamp(result)))
         return result
+
+    def timer(self, request: web.Request) -> Callable[[], int]:
+        """A function that returns what is left of the request's timeout, in milliseconds."""
+        clock = asyncio.get_running_loop().time
+        ends = clock() + Query(request).timeout_ms(self.limits) / 1000
+        return lambda: max(1, int(1000 * (ends - clock())))
+
+    def own_submit(self, left_ms: Callable[[], int]) -> SubmitSystem:
+        """Submits the node's own requests, each within the time that is then left."""
+        return lambda request, **options: within(self.service.submit, left_ms())(request, **options)
 
 
 def effort_of(page: Page) -> int:

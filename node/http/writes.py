@@ -16,6 +16,7 @@ from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, PartitionPage, ReadPartition
+from allsource.node.admission.authorization import refusal
 from allsource.node.http import json_bodies, msgpack_bodies, responses, schemas, shapes
 from allsource.node.http.appends import AppendDraft, as_format_1_stored, request_of
 from allsource.node.http.bodies import (
@@ -27,6 +28,7 @@ from allsource.node.http.bodies import (
     read_bytes,
     read_object,
 )
+from allsource.node.http.callers import caller_of
 from allsource.node.http.cloudevents.incoming import (
     EFFORT,
     append_in,
@@ -39,6 +41,7 @@ from allsource.node.http.idempotency import identity_of, receipt_id
 from allsource.node.http.listener import INLINE_BYTES
 from allsource.node.http.operations import ORDERED_APPENDS, WITH_BODY, Operation, Parameter, Returns
 from allsource.node.http.queries import ID, STREAM, TIMEOUTS, Query, stream_of
+from allsource.node.http.receipts import Receipt, ReceiptSlot, foreseen_rejection
 from allsource.node.http.repeats import Repeats
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
@@ -61,6 +64,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.labels import labels_of
+from allsource.storage.model.partition import partition_of
 
 REMOVAL_BYTES_MAX = 128 << 10
 """Enough for a list of 10,000 versions."""
@@ -315,11 +319,7 @@ class WriteRoutes(ServiceRoutes):
         return await self._remove(request, command)
 
     async def _remove(self, request: web.Request, command: deletions.Deletion) -> web.Response:
-        result = await self.call(
-            request,
-            deletion_request(command, receipt_id(identity_of(request)), self.partitions),
-            AppendResult,
-        )
+        result = await self._remove_once(request, command)
         removed: shapes.Removed = {
             "stream": command.stream,
             "partition": result.partition,
@@ -327,6 +327,30 @@ class WriteRoutes(ServiceRoutes):
             "token": result.token,
         }
         return respond(request, removed)
+
+    async def _remove_once(self, request: web.Request, command: deletions.Deletion) -> AppendResult:
+        """The store recognizes the copy of a committed removal by its id. A rejected one needs a receipt,
+        or its copy could remove newer events."""
+        identity, caller = identity_of(request), caller_of(request)
+        asked = deletion_request(command, receipt_id(identity), self.partitions)
+        if identity is None or refusal(caller.user, asked):
+            return await self.call(request, asked, AppendResult)
+        left_ms = self.timer(request)
+        partition = partition_of(command.stream, self.partitions)
+        slot = ReceiptSlot(self.own_submit(left_ms), partition, identity, command.encode())
+        foreseen = await foreseen_rejection(slot, command)
+        receipt = await slot.read()
+        caller.check_again()
+        if receipt is not None:
+            raise receipt.rejection(command)
+        try:
+            if foreseen is None:
+                return await self.call(request, asked, AppendResult, left_ms())
+            self.admission.audited(caller.user, request.remote or "", asked, lambda _: None)(foreseen)
+            raise foreseen
+        except (NotFound, WrongExpectedVersion, InvalidRequest) as error:
+            await slot.store(Receipt.of(error))
+            raise
 
     async def _append(self, request: web.Request, asked: AppendRequest) -> AppendResult:
         try:

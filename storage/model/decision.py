@@ -51,6 +51,7 @@ from allsource.storage.model.deletions import (
     DeletionState,
     applied,
     command_in,
+    nothing_to_remove,
     record_marks,
 )
 from allsource.storage.model.entry import (
@@ -66,7 +67,6 @@ from allsource.storage.model.errors import (
     ConditionFailed,
     InvalidRequest,
     MarkRefused,
-    NotFound,
     Rejected,
     StreamDeleted,
     WrongExpectedTag,
@@ -279,9 +279,7 @@ def _decide_deletion(
     if command.skip_to > abs(version) and log.deletion(stream).forever:
         return ExpectationFailed(StreamDeleted(stream), index)
     if version == 0 and (not command.skip_to or stream[:1] == SYSTEM_PREFIX or stream in DOT_SEGMENTS):
-        return ExpectationFailed(
-            NotFound(f"no stream {stream!r}: nothing was removed", stream=stream), index
-        )
+        return ExpectationFailed(nothing_to_remove(stream), index)
     state = applied(command, log.deletion(stream), abs(version))
     if isinstance(state, InvalidRequest):
         return ExpectationFailed(state, index)

@@ -372,6 +372,11 @@ def _from_version(ranges: Ranges, first: int) -> Ranges:
     return tuple((max(low, first), high) for low, high in ranges if high >= first)
 
 
+def nothing_to_remove(stream: str) -> NotFound:
+    """The error for a command whose stream never existed."""
+    return NotFound(f"no stream {stream!r}: nothing was removed", stream=stream)
+
+
 def _beyond_the_end(stream: str, action: str, version: int) -> InvalidRequest:
     return InvalidRequest(
         f"cannot {action} of stream {stream!r}, which ends at version {version}; nothing was removed",

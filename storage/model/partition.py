@@ -40,6 +40,8 @@ DELETION_MARKS = "$deleted/"
 """The prefix of the marks that point to deletion records."""
 TIMER_MARKS = "$timers/"
 """The prefix of the marks that index timers (`model.timer_records`)."""
+RECEIPT_MARKS = "allsource:receipts/"
+"""The prefix of the marks that hold the outcomes of removals over HTTP (`node.http.receipts`)."""
 POLICY_STREAM = "$retention"
 """The stream of the retention policies (`model.retention`). It is hashed like an application's stream."""
 _CONTROL_STREAMS = (CONTROL_STREAM, AUDIT_STREAM)

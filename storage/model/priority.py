@@ -10,7 +10,14 @@ from __future__ import annotations
 from enum import IntEnum
 
 from allsource.storage.model.append import AppendRequest
-from allsource.storage.model.partition import AUDIT_STREAM, CONTROL_STREAM, DELETIONS, GROUPS, POLICY_STREAM
+from allsource.storage.model.partition import (
+    AUDIT_STREAM,
+    CONTROL_STREAM,
+    DELETIONS,
+    GROUPS,
+    POLICY_STREAM,
+    RECEIPT_MARKS,
+)
 
 
 class Priority(IntEnum):
@@ -21,13 +28,16 @@ class Priority(IntEnum):
     BOOKKEEPING = 1
     """Marks and cancellations without events, the streams of consumer groups, and audit records."""
     MEMBERSHIP = 2
-    """Versions of the cluster map, deletions and retention policies. Each can end the shortage."""
+    """Versions of the cluster map, deletions with their receipts, and retention policies. Each can end the
+    shortage."""
 
 
 def priority_of(request: AppendRequest) -> Priority:
     """The priority of an append: the lowest of its streams."""
     if request.timers:
         return Priority.EVENTS
+    if not request.parts and request.marks and request.marks[0].name.startswith(RECEIPT_MARKS):
+        return Priority.MEMBERSHIP
     return min((_of_stream(part.stream) for part in request.parts), default=Priority.BOOKKEEPING)
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Awaitable, Callable
 from itertools import count
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import aiohttp
@@ -14,10 +16,13 @@ from aiohttp.test_utils import TestServer
 from allsource.client import NewEvent
 from allsource.config.admin_key import signed_headers
 from allsource.node.consumer_groups import coordinator
-from allsource.node.http import repeats
+from allsource.node.http import receipts, repeats, writes
 from allsource.node.http.guards import preflight_response
 from allsource.storage.model import groups
-from allsource.storage.model.partition import partition_of
+from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.partition import RECEIPT_MARKS, partition_of
+from allsource.storage.model.priority import Priority, priority_of
 from allsource.testing.node import MemoryNode
 from tests.support import cluster_routes, http_app
 from tests.support.doubling_proxy import doubling_proxy
@@ -296,11 +301,111 @@ async def test_a_late_erasure_by_label_spares_newer_events_at_any_node(scene, wi
     assert await scene.data() == [None, 1, 1]
 
 
-async def test_a_rejected_deletion_stays_rejected(scene):
-    async with scene.http.delete(scene.proxy.url + scene.stream, headers={"Allsource-Request-Key": "k"}):
+async def _keyed(scene, method, path, body=None, **headers):
+    """The status and the body of the response to a request with the scene's own key."""
+    headers["Allsource-Request-Key"] = scene.name
+    async with scene.http.request(method, scene.node.http + path, json=body, headers=headers) as response:
+        return response.status, await response.json()
+
+
+REJECTED = [
+    (0, 404, "DELETE", "", None),
+    (0, 404, "POST", "/erase", {}),
+    (1, 409, "DELETE", "?expected_version=2", None),
+    (1, 400, "POST", "/truncate", {"before": 3}),
+    (1, 400, "POST", "/erase", {"versions": [2]}),
+]
+
+
+@pytest.mark.parametrize("is_foreseen", [True, False])
+@pytest.mark.parametrize(("events", "status", "method", "path", "body"), REJECTED)
+async def test_a_rejected_removal_stays_rejected_at_any_node(
+    scene, without_memory, monkeypatch, *, is_foreseen, events, status, method, path, body
+):
+    if not is_foreseen:  # as if the stream had changed after it was read
+        monkeypatch.setattr(writes, "foreseen_rejection", AsyncMock(return_value=None))
+    if events:
         await scene.append()
-    assert (await scene.proxy.deliver(scene.proxy.requests[-1], scene.node.http))[0] == 404
+    before = await scene.ends()
+    first = await _keyed(scene, method, scene.stream + path, body)
+    assert (first[0], await scene.ends()) == (status, before)
+    await scene.append()
+    again = await _keyed(scene, method, scene.stream + path, body, Accept="application/json")
+    assert again == first if status != 400 else again[1]["error"] == first[1]["error"]
+    assert await scene.data() == [1] * (events + 1)
+
+
+@pytest.mark.parametrize("by_label", [False, True])
+async def test_a_copy_that_stalls_after_reading_the_receipt_spares_newer_events(
+    scene, without_memory, monkeypatch, by_label
+):
+    read = receipts.ReceiptSlot.read
+    asked = ("POST", "/v1/erasures", {"labels": [scene.name]}) if by_label else ("DELETE", scene.stream)
+
+    loop = asyncio.get_running_loop()
+
+    async def overtake():
+        await _keyed(scene, *asked)
+        await scene.append(labels=[scene.name])
+
+    async def overtaken(slot):  # on the node's loop
+        monkeypatch.setattr(receipts.ReceiptSlot, "read", read)
+        receipt = await read(slot)
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(overtake(), loop))
+        return receipt
+
+    monkeypatch.setattr(receipts.ReceiptSlot, "read", overtaken)
+    assert (await _keyed(scene, *asked))[0] == (200 if by_label else 404)
     assert await scene.data() == [1]
+
+
+@pytest.mark.parametrize("events", [0, 1])
+async def test_an_erasure_by_label_has_a_receipt_that_is_no_event(scene, without_memory, events):
+    body = {"labels": [scene.name]}
+    if events:
+        await scene.append(labels=[scene.name])
+    before = sum(await scene.ends())
+    assert (await _keyed(scene, "POST", "/v1/erasures", body))[1]["events"] == events
+    assert sum(await scene.ends()) == before + events
+    await scene.append(labels=[scene.name])
+    assert (await _keyed(scene, "POST", "/v1/erasures", body))[1]["events"] == 0
+    assert (await _keyed(scene, "POST", "/v1/erasures", {"labels": ["x"]}))[1][
+        "error"
+    ] == "event_id_conflict"
+    assert (await scene.data())[-1] == 1
+
+
+async def test_a_ring_keeps_its_newest_receipts_under_concurrent_writers(
+    scene, without_memory, monkeypatch
+):
+    monkeypatch.setattr(receipts, "RINGS", 1)
+
+    async def delete(key):
+        headers = {"Allsource-Request-Key": str(key)}
+        async with scene.http.delete(scene.node.http + scene.stream, headers=headers) as response:
+            return response.status
+
+    assert await delete("oldest") == 404
+    assert set(await asyncio.gather(*map(delete, range(receipts.SLOTS)))) == {404}
+    await scene.append()
+    assert set(await asyncio.gather(*map(delete, range(receipts.SLOTS)))) == {404}
+    assert await delete("oldest") == 200
+
+
+async def test_a_keyed_removal_is_judged_as_any_other(scene):
+    await scene.append()
+    await scene.ask("DELETE", scene.stream)
+    for query, status in (
+        ("expected_version=exists", 409),
+        ("expected_version=no_stream&forever=true", 200),
+    ):
+        assert (await _keyed(scene, "DELETE", f"{scene.stream}?{query}"))[0] == status
+    assert (await _keyed(scene, "DELETE", scene.stream))[0] == 200
+
+
+def test_a_receipt_may_use_the_disk_space_of_deletions():
+    append = AppendRequest((), marks=(Mark(f"{RECEIPT_MARKS}1", 0, 1),), partition=0)
+    assert priority_of(append) is Priority.MEMBERSHIP
 
 
 async def test_a_key_with_other_events_is_a_conflict(scene):
