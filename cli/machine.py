@@ -22,7 +22,7 @@ from allsource.cli.control.processes import NodeProcess, node_command
 from allsource.cli.launch.supervisor import Child, Supervisor
 from allsource.cli.output import note
 from allsource.cli.preflight import read_pipes
-from allsource.config.listening import listen_address
+from allsource.config.listening import http_listen_address, listen_address
 from allsource.config.schema import NodeSettings, Settings
 from allsource.node.observe.logging import node_log
 from allsource.node.replica.exit import EXIT_LEFT, EXIT_STORAGE, EXIT_SYNC_FAILED
@@ -93,8 +93,8 @@ async def _announce(
     """
 
     def listens(node: NodeSettings, child: Child) -> bool:
-        host, port = listen_address(settings, node)
-        return child.is_up and listener(port, host) == child.node.pid
+        addresses = (listen_address(settings, node), http_listen_address(settings, node))
+        return child.is_up and all(listener(port, host) == child.node.pid for host, port in addresses)
 
     while True:
         up = [child.id for node, child in zip(nodes, children, strict=True) if listens(node, child)]

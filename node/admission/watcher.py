@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -18,6 +19,7 @@ from allsource.node.admission.file import read_users
 from allsource.node.admission.users import User, Users, changes
 from allsource.node.observe.audit import Audit
 from allsource.storage.concurrency.event_loop import keep_running
+from allsource.storage.concurrency.threads import start_thread
 
 POLL_S = 1.0
 """How often the node checks the file for changes."""
@@ -97,7 +99,7 @@ class UsersWatcher:
                 self._reload_requested.clear()
                 self._seen = _UNREAD
             try:
-                after = await asyncio.to_thread(self._read_if_changed)  # parsing many users is slow
+                after = await self._read_in_thread()
             except (ConfigFault, RuntimeError) as fault:  # or no thread could be started; keep polling
                 self._audit.acted(
                     "", "", "reload users", "faulty: they stay as they were", fault=str(fault)
@@ -105,6 +107,23 @@ class UsersWatcher:
             else:
                 if after is not None:
                     self._apply(after)
+
+    async def _read_in_thread(self) -> Users | None:
+        """Parsing many users is slow. The thread is not an executor's, because the process would wait for
+        that at its exit, and a named pipe blocks until it has a writer."""
+        if await asyncio.to_thread(_Stamp.of, self._path) == self._seen:
+            return None
+        outcome: Future[Users | None] = Future()
+        outcome.set_running_or_notify_cancel()
+
+        def read() -> None:
+            try:
+                outcome.set_result(self._read_if_changed())
+            except Exception as error:
+                outcome.set_exception(error)
+
+        start_thread(read, "users")
+        return await asyncio.wrap_future(outcome)
 
     def _read_if_changed(self) -> Users | None:
         """The users if the file has changed since the last read, else None. Raises `ConfigFault`."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -82,3 +84,21 @@ def test_no_directory_is_created_beside_a_mount_point(tmp_path, started, monkeyp
     assert (run(command), started) == (EXIT_STORAGE, {})
     (tmp_path / "n1-2").mkdir()
     assert run(command) == 0
+
+
+async def test_a_machine_is_ready_when_its_http_ports_are_open(tmp_path, monkeypatch):
+    settings = load_settings(Path(config(tmp_path, 2)))
+    closed, ready = {node.http_port for node in settings.nodes}, Mock()
+    children = [
+        Mock(id=node.id, is_up=True, has_left=False, starts=1, exit_status=None) for node in settings.nodes
+    ]
+    for child in children:
+        child.node.pid = 7
+    monkeypatch.setattr(machine, "listener", lambda port, host: None if port in closed else 7)
+    monkeypatch.setattr(machine, "notify_ready", ready)
+    announcing = asyncio.create_task(machine._announce(settings, settings.nodes, children, Mock()))
+    await asyncio.sleep(0)
+    assert not ready.called
+    closed.clear()
+    await announcing
+    assert ready.called

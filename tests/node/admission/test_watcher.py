@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -157,3 +158,23 @@ async def test_the_watcher_survives_an_unexpected_error(watcher, file, monkeypat
     watcher.reload_now()
     await until(lambda: names(watcher) == ["billing"])
     assert isinstance(reported[0]["exception"], ZeroDivisionError)
+
+
+async def test_a_read_of_a_named_pipe_does_not_delay_the_exit(watcher: UsersWatcher, file: Path) -> None:
+    os.unlink(file)
+    os.mkfifo(file, 0o600)
+    watcher.reload_now()
+    writers: list[int] = []
+
+    def has_reader() -> bool:
+        with suppress(OSError):
+            writers.append(os.open(file, os.O_WRONLY | os.O_NONBLOCK))
+        return bool(writers)
+
+    await until(has_reader)
+    try:
+        await watcher.stop()
+        ending = asyncio.create_task(asyncio.get_running_loop().shutdown_default_executor())
+        assert (await asyncio.wait([ending], timeout=30))[0]
+    finally:
+        os.close(writers[0])
