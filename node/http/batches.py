@@ -13,8 +13,9 @@ import asyncio
 import json
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
+from hashlib import sha256
 from typing import Annotated, Any, NotRequired, TypedDict
 
 import msgspec
@@ -35,6 +36,7 @@ from allsource.node.http.idempotency import identity_of
 from allsource.node.http.identity import Identity
 from allsource.node.http.operations import Operation, Parameter, Returns
 from allsource.node.http.queries import TIMEOUTS, Query
+from allsource.node.http.repeats import Repeats
 from allsource.node.http.submission import ServiceRoutes
 from allsource.storage.model.clock import with_after
 from allsource.storage.model.errors import (
@@ -116,6 +118,8 @@ class BatchRoutes(ServiceRoutes):
     """The handler. `answered` is called with the status of each append."""
 
     answered: Callable[[int], None]
+    rejected: Repeats = field(default_factory=Repeats)
+    """The responses with a rejected append, which a copy could store after the later ones."""
 
     @Operation(
         "POST /v1/append/batch",
@@ -127,7 +131,7 @@ class BatchRoutes(ServiceRoutes):
         takes_clock=True,
         is_remembered=False,
     )
-    async def append_batch(self, request: web.Request) -> web.Response:
+    async def append_batch(self, request: web.Request) -> web.StreamResponse:
         """Make many independent appends, each to one stream.
 
         The batch is not atomic. Each append gets the outcome that `appendToStream` would have given it.
@@ -139,16 +143,27 @@ class BatchRoutes(ServiceRoutes):
         body = await read_body(request, body_bytes_max(self.limits))
         context = connection_context_of(request)
         appends = await context.work(len(body.data) // 2, partial(_appends_in, body))
-        if (identity := identity_of(request)) is not None:
-            for number, append in enumerate(appends):
-                append.identity = Identity(b"%b%d" % (identity.digest, number))
-        await _Batch(self, request, body, timeout_ms).run(_first_in_line(appends, is_ordered=is_ordered))
-        await context.turn(len(appends) * _APPEND_EFFORT // 2)
-        outcomes = [append.outcome for append in appends if append.outcome is not None]
-        assert len(outcomes) == len(appends)
-        for outcome in outcomes:
-            self.answered(outcome["status"])
-        return responses.respond(request, AppendOutcomes(outcomes=outcomes))
+        statuses: list[int] = []
+
+        async def run(request: web.Request) -> web.Response:
+            await _Batch(self, request, body, timeout_ms).run(
+                _first_in_line(appends, is_ordered=is_ordered)
+            )
+            await context.turn(len(appends) * _APPEND_EFFORT // 2)
+            outcomes = [append.outcome for append in appends if append.outcome is not None]
+            assert len(outcomes) == len(appends)
+            for outcome in outcomes:
+                self.answered(outcome["status"])
+                statuses.append(outcome["status"])
+            return responses.respond(request, AppendOutcomes(outcomes=outcomes))
+
+        if (identity := identity_of(request)) is None:
+            return await run(request)
+        for number, append in enumerate(appends):
+            append.identity = Identity(b"%b%d" % (identity.digest, number))
+        digest = await context.work(len(body.data) // 16, lambda: sha256(body.data).digest())
+        # After a 5xx outcome, the caller needs a new attempt.
+        return await self.rejected.once(request, run, digest, lambda: 400 <= max(statuses) < 500)
 
 
 @dataclass(slots=True)

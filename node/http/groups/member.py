@@ -17,6 +17,7 @@ from functools import partial
 from allsource.client.consuming.consumer import (
     Consumer,
     handled_position,
+    has_group,
     has_start,
     is_delayed,
     is_releasing,
@@ -111,17 +112,23 @@ class HostedMember:
         self._store.observe(timestamp_us)
 
     async def until_started(self, wait_s: float, is_connected: Callable[[], bool]) -> None:
-        """Wait until the group's start is stored. Otherwise leave, and raise as `fetch` does, or
+        """Wait until the group and its start are stored. Otherwise leave, and raise as `fetch` does, or
         `Unavailable`."""
         end = self._now() + wait_s
-        while self.is_ending or not has_start(self._consumer):
+        while self.is_ending or not self._has_started():
             if not self.is_ending:
                 self._check_running()
             self.renew()
             if self.is_ending or self._now() >= end or not is_connected():
                 self.leave()
-                raise Unavailable("the end of some partitions was not stored in time; join the group again")
+                raise Unavailable(
+                    "the group or the end of some partitions was not stored in time; join the group again"
+                )
             await asyncio.sleep(POLL_S / 10)
+
+    def _has_started(self) -> bool:
+        """A member that the group has rejected reports that to its first fetch."""
+        return has_start(self._consumer) and (has_group(self._consumer) or self._work.done())
 
     async def fetch(self, wait_s: float, is_connected: Callable[[], bool]) -> Batch | None:
         """Wait for a batch or a warning, as long as the worker is connected. Raises the error that has

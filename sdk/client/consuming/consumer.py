@@ -223,7 +223,7 @@ class Consumer(Generic[_H]):
         self._fenced_by: dict[int, int] = {}
         self._failure: HandlerFailed | EventsDeleted | None = None
         self._is_running = False
-        self._has_start = False
+        self._has_start = self._has_group = False
         self._vitals = Vitals(options)
         self._partition_count = 0
         self._heard_at = -inf
@@ -330,6 +330,7 @@ class Consumer(Generic[_H]):
                 with suppress(RetryAbandoned):
                     if await check.update(share):  # it also creates a deleted group that has members
                         self._wakeup.set()
+                    self._has_group = True
             if self._stop.is_set() and not self._worker_tasks:
                 return
             self._take_up(
@@ -497,6 +498,11 @@ class Consumer(Generic[_H]):
 def has_start(consumer: Consumer[Any]) -> bool:
     """Whether the member's `start` no longer depends on when it gets its partitions."""
     return consumer._has_start or consumer._options.start != "end"
+
+
+def has_group(consumer: Consumer[Any]) -> bool:
+    """Whether the member has found its group, or created it."""
+    return consumer._has_group
 
 
 def waits_for(consumer: Consumer[Any]) -> str:

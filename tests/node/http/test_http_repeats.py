@@ -11,13 +11,19 @@ from uuid import uuid4
 
 import aiohttp
 import pytest
-from aiohttp.test_utils import TestServer
+from aiohttp import web
+from aiohttp.test_utils import TestServer, make_mocked_request
 
 from allsource.client import NewEvent
+from allsource.client.consuming import consumer
 from allsource.config.admin_key import signed_headers
+from allsource.node.admission.grants import Grant
+from allsource.node.admission.users import User
 from allsource.node.consumer_groups import coordinator
 from allsource.node.http import receipts, repeats, writes
+from allsource.node.http.callers import Caller
 from allsource.node.http.guards import preflight_response
+from allsource.node.http.identity import Identity
 from allsource.storage.model import groups
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.entry import Mark
@@ -47,9 +53,9 @@ class Scene:
             assert response.ok, await response.text()
             return await response.json()
 
-    async def twice(self, method, path, body=None):
+    async def twice(self, method, path, body=None, headers=None):
         """Both copies succeed with one response, which this returns."""
-        headers = {"Allsource-Request-Key": str(uuid4())}
+        headers = {"Allsource-Request-Key": str(uuid4()), **(headers or {})}
         async with self.http.request(method, self.proxy.url + path, json=body, headers=headers):
             pass
         first, second = (_said(*response) for response in self.proxy.responses)
@@ -117,6 +123,30 @@ async def appends_without_ids(scene):
     await scene.append()
     await scene.late()
     assert len(await scene.data()) == 11
+
+
+@covers(ON_ANY_NODE, "appendToStream", "append")
+async def cloud_events(scene):
+    attributes = {"specversion": "1.0", "source": "/shop", "type": "T", "subject": scene.name}
+    for path in (f"{scene.stream}/events", "/v1/append"):
+        one, other, binary = ({**attributes, "id": str(uuid4())} for _ in range(3))
+        for body, headers in [
+            ({**one, "data": 1}, {"Content-Type": "application/cloudevents+json"}),
+            ([{**other, "data": 1}], {"Content-Type": "application/cloudevents-batch+json"}),
+            (1, {f"ce-{name}": value for name, value in binary.items()}),
+        ]:
+            await scene.twice("POST", path, body, headers)
+            await scene.late()
+    assert await scene.data() == [1] * 6
+
+
+@covers(ON_ONE_NODE, "appendBatch")
+async def batch_with_a_rejection(scene):
+    parts = [{"events": [EVENT], "expected_version": 1}, {"events": [EVENT]}]
+    body = {"appends": [{"stream": scene.name, "append": part} for part in parts]}
+    assert (await scene.twice("POST", "/v1/append/batch", body))["outcomes"][0]["status"] == 409
+    await scene.late()
+    assert await scene.data() == [1]
 
 
 @covers(ON_ANY_NODE, "appendToStream")
@@ -274,7 +304,7 @@ async def scene(node):
 @pytest.fixture
 def without_memory(monkeypatch):
     """Each copy is treated as at another node."""
-    monkeypatch.setattr(repeats.Repeats, "once", lambda self, request, handler, content: handler(request))
+    monkeypatch.setattr(repeats.Repeats, "once", lambda self, request, handler, *_: handler(request))
 
 
 @pytest.mark.parametrize("at_once", [False, True])
@@ -401,6 +431,34 @@ async def test_a_keyed_removal_is_judged_as_any_other(scene):
     ):
         assert (await _keyed(scene, "DELETE", f"{scene.stream}?{query}"))[0] == status
     assert (await _keyed(scene, "DELETE", scene.stream))[0] == 200
+
+
+async def test_a_group_exists_when_its_join_returns(scene, monkeypatch):
+    define = consumer.FilterCheck._define
+
+    async def slowly(*arguments):
+        await asyncio.sleep(0.2)
+        return await define(*arguments)
+
+    monkeypatch.setattr(consumer.FilterCheck, "_define", slowly)
+    joined = await scene.ask("POST", f"{scene.group}/members", {"prefixes": [scene.name]})
+    await scene.ask("POST", f"{scene.group}/pause")
+    await scene.ask("DELETE", f"{scene.group}/members/{joined['member']}")
+
+
+async def test_a_response_is_not_repeated_to_a_user_who_has_lost_a_grant(monkeypatch):
+    memory, calls = repeats.Repeats(), []
+
+    async def handler(request):
+        calls.append(request)
+        return web.Response(body=b"")
+
+    monkeypatch.setattr(repeats, "identity_of", lambda request: Identity(b"k"))
+    for roles, expected in ((["read"], 1), (["read", "ops"], 1), (["ops"], 2)):
+        caller = Caller(User("u", grants=(Grant(frozenset(roles)),)))
+        monkeypatch.setattr(repeats, "caller_of", lambda request, caller=caller: caller)
+        await memory.once(make_mocked_request("POST", "/"), handler, b"")
+        assert len(calls) == expected
 
 
 def test_a_receipt_may_use_the_disk_space_of_deletions():
