@@ -27,7 +27,7 @@ export interface PendingTimer {
   name: string;
   due: string;
   labels: string[];
-  event: EventType & { id: string; metadata: unknown; schemaVersion: number | null };
+  event: EventType & { id: string; metadata: unknown; schemaVersion?: number | undefined };
 }
 
 export type Mark = Schemas["MarkFacts"];
@@ -180,7 +180,7 @@ export class Client {
         name,
         due,
         labels,
-        event: { id: event.id, type: event.type, data, metadata, schemaVersion: schemaVersionIn(metadata) },
+        event: { id: event.id, type: event.type, data, metadata, ...schemaVersionIn(metadata) },
       };
     });
   }

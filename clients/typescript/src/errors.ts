@@ -1,5 +1,6 @@
 /** The errors of the client. Each says whether the call may have had an effect. */
 
+import { recognizeCopies } from "./copies.js";
 import type { Schemas } from "./routes.js";
 
 type NodeErrorCode = Schemas[Extract<keyof Schemas, `Error${number}`>]["error"];
@@ -108,8 +109,9 @@ export class HandlerFailedError extends AllsourceError {
 }
 
 /** A minifier renames classes, but not the keys of an object. */
-const NAMES = new Map<unknown, string>(
+const NAMES = new Map<{ prototype: object }, string>(
   Object.entries({
+    AllsourceError,
     RejectedError,
     OutcomeUnknownError,
     UnavailableError,
@@ -131,6 +133,7 @@ const NAMES = new Map<unknown, string>(
     HandlerFailedError,
   }).map(([name, kind]) => [kind, name]),
 );
+for (const [kind, name] of NAMES) recognizeCopies(kind, name);
 
 const CLASSES = new Map<ErrorCode, typeof RejectedError | typeof HandlerFailedError>([
   ["access_denied", AccessDeniedError],

@@ -35,8 +35,8 @@ interface Envelope {
   timestamp: string;
   /** `null` if the event has none. */
   metadata: unknown;
-  /** From the metadata. It is 1 if that has none, and `null` if the stored one is invalid. */
-  schemaVersion: number | null;
+  /** From the metadata. It is absent if that has no valid one. */
+  schemaVersion?: number | undefined;
   labels: string[];
 }
 
@@ -91,7 +91,7 @@ export function decodeEvent<E extends EventType>(event: Schemas["StoredEvent"]):
     timestamp: event.timestamp,
     data: decodeContent(event.data, event.encoding),
     metadata: decodeContent(event.metadata, event.metadata_encoding),
-    schemaVersion: schemaVersionIn(event.metadata),
+    ...schemaVersionIn(event.metadata),
     labels: event.labels ?? [],
     erased: event.erased ?? false,
   };

@@ -15,6 +15,8 @@ export interface Failure {
   remedy: "none" | "failover" | "wait";
   /** How long to leave this node alone. `Infinity` if it will never serve the call. */
   waitMs: number;
+  /** The HTTP status, if the attempt had a response of its own. */
+  status?: number;
 }
 
 /** The codes of a node that cannot serve this client, such as an older one, while others may. */
@@ -62,6 +64,12 @@ export function asOutage(failure: Failure): Failure {
   const { code, message, details } = failure.error;
   if (code !== "http_error" || ABOUT_REQUEST.has(details.status)) return failure;
   return { ...failure, error: new UnavailableError(code, message, details), remedy: "failover" };
+}
+
+/** Before any node has responded, such a status may mean a wrong address. The others are still tried. */
+export function asWrongAddress(failure: Failure): Failure {
+  const isAboutAddress = failure.remedy === "none" && asOutage(failure) !== failure;
+  return isAboutAddress ? { ...failure, remedy: "failover", waitMs: Infinity } : failure;
 }
 
 /** The failure for a request without a complete response. A browser never says whether it was sent. */

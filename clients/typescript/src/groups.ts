@@ -1,5 +1,6 @@
 /** A worker of a consumer group. A node runs its member, and the worker fetches and settles its batches. */
 
+import { recognizeCopies } from "./copies.js";
 import {
   AllsourceError,
   type CallOptions,
@@ -22,6 +23,7 @@ import {
 } from "./events.js";
 import { handleInLanes, type Progress } from "./lanes.js";
 import { noticeOf } from "./notices.js";
+import { Overtakers } from "./overtakers.js";
 import type { Input, Schemas } from "./routes.js";
 import type { Transport } from "./transport.js";
 import { backoffMs, within } from "./waiting.js";
@@ -79,12 +81,14 @@ export type Handler<E extends EventType> =
 export class Park extends Error {
   override readonly name = "Park";
 }
+recognizeCopies(Park, "Park");
 
 type Batch = Schemas["FetchedBatch"] & { batch: number };
 type Member = { path: { name: string; member: string }; leaseMs: number };
 
 /** Shorter than a node's default, because a node that hangs is noticed only after this time. */
 const WAIT_MS = 5000;
+const LEASE_MS = 10_000;
 const HEARTBEAT_MAX_MS = 2000;
 const ERROR_LENGTH_MAX = 1000;
 
@@ -94,8 +98,8 @@ export class Worker<E extends EventType> {
   readonly #handler: Handler<E>;
   readonly #options: ConsumeOptions;
   #lastFailure: unknown;
-  /** The handled events that no node has recorded. One that has overtaken a failure is delivered again. */
-  readonly #handled = new Map<string, { partition: number; generation: number }>();
+  #stopsAt: number | undefined;
+  readonly #overtakers = new Overtakers();
 
   constructor(transport: Transport, group: string, handler: Handler<E>, options: ConsumeOptions) {
     this.#transport = transport;
@@ -112,25 +116,28 @@ export class Worker<E extends EventType> {
     let member: Member | undefined;
     try {
       member = await this.#join(); // only this request gives up during an outage
-      for (let rejoins = 0; !signal?.aborted; ) {
+      for (let rejoins = 0; !this.#isStopped(); ) {
         const current: Member = member;
         try {
           await this.#next(current);
           rejoins = 0;
         } catch (error) {
-          this.#handled.clear();
           if (hasCode(error, "member_gone")) {
             this.#warn(error);
             await within(backoffMs(rejoins++), signal);
             member = await this.#persist(() => this.#join(current.path.member));
           } else if (error instanceof UnavailableError || hasCode(error, "batch_lost")) this.#warn(error);
           else throw error;
+          this.#overtakers.clear();
         }
       }
     } catch (error) {
       if (error instanceof HandlerFailedError) error.cause = this.#lastFailure;
       if (!signal?.aborted || error !== signal.reason) throw error;
     } finally {
+      const { count } = this.#overtakers;
+      if (count > 0)
+        this.#warn(`group ${this.#group}: the next worker may repeat ${count} of the handled events`);
       if (member) {
         await this.#transport
           .request(
@@ -156,41 +163,60 @@ export class Worker<E extends EventType> {
 
   /** Fetches, handles and settles one batch. */
   async #next(member: Member): Promise<void> {
-    const { signal, timeoutMs } = this.#options;
+    const { timeoutMs } = this.#options;
     const { path } = member;
-    const fetched = await this.#persist(() =>
-      this.#transport.request(
+    const fetched = await this.#persist(() => {
+      const signal = this.#overtakers.areAwaited ? undefined : this.#options.signal;
+      return this.#transport.request(
         "POST /v1/groups/{name}/members/{member}/fetch",
         { path, query: { wait: `${WAIT_MS}ms` } },
         { signal, timeoutMs, holdMs: WAIT_MS },
-      ),
-    );
+      );
+    });
     for (const warning of fetched.warnings) this.#warn(warning);
-    const { batch } = fetched;
-    if (batch === null) return;
+    const { batch, events } = fetched;
+    if (batch === null) {
+      if (fetched.warnings.length === 0) this.#overtakers.giveUp();
+      return;
+    }
     const lease = new Lease(this.#transport, member, batch);
-    const isStopped = () => signal?.aborted ?? false;
     try {
-      let progress = await this.#handle(lease, { ...fetched, batch }, isStopped);
-      if (
-        isStopped() &&
-        progress.failure &&
-        !(progress.failure.error instanceof Park) &&
-        progress.count > 0
-      ) {
-        // The stop may have caused the failure. After a `retry`, the successor would repeat the earlier events.
-        this.#warn(progress.failure.error);
-        if (await this.#acknowledgePart(member, batch, progress.count)) return;
-      } else if (!progress.failure && progress.count < fetched.events.length) {
-        if (progress.count === 0 || (await this.#acknowledgePart(member, batch, progress.count))) return;
-        progress = await this.#handle(lease, { ...fetched, batch }, () => false);
+      this.#overtakers.expect(events, member.leaseMs);
+      const { count, failure } = await this.#complete(member, lease, { ...fetched, batch });
+      this.#overtakers.recorded(events.slice(0, count));
+      this.#overtakers.expect(events, member.leaseMs);
+      if (failure && !(failure.error instanceof Park)) {
+        this.#overtakers.giveUp(this.#options.signal?.aborted ? undefined : events[count]?.partition);
       }
-      lease.end();
-      await this.#persist(() => this.#settle(member, batch, progress));
-      for (const event of fetched.events.slice(0, progress.count)) this.#handled.delete(keyOf(event));
     } finally {
       lease.end();
     }
+  }
+
+  /** Handles a batch, or its start if the worker is stopped, and settles that. */
+  async #complete(member: Member, lease: Lease, fetched: Batch): Promise<Progress> {
+    const { batch, events } = fetched;
+    let progress = await this.#handle(lease, fetched, () => this.#isStopped());
+    const { count, failure } = progress;
+    if (this.#options.signal?.aborted && failure && !(failure.error instanceof Park) && count > 0) {
+      // The stop may have caused the failure, so it uses up no attempt.
+      this.#warn(failure.error);
+      if (await this.#acknowledgePart(member, batch, count)) return progress;
+    } else if (!failure && count < events.length) {
+      if (count === 0 || (await this.#acknowledgePart(member, batch, count))) return progress;
+      progress = await this.#handle(lease, fetched, () => false);
+    }
+    lease.end();
+    await this.#persist(() => this.#settle(member, batch, progress));
+    return progress;
+  }
+
+  /** After the signal, the worker goes on for at most a lease, while it can acknowledge overtakers. */
+  #isStopped(): boolean {
+    const { signal, leaseMs = LEASE_MS } = this.#options;
+    if (!signal?.aborted) return false;
+    this.#stopsAt ??= performance.now() + leaseMs;
+    return !this.#overtakers.areAwaited || performance.now() > this.#stopsAt;
   }
 
   /** Returns false if the node is older than 0.5.0, and takes only whole batches. */
@@ -233,7 +259,7 @@ export class Worker<E extends EventType> {
     const handler = this.#handler;
     const events = batch.events.map((event) => decodeEvent<E>(event));
     const generations = new Map(claims.map((claim) => [claim.partition, claim.generation]));
-    this.#forgetEarlierClaims(generations);
+    this.#overtakers.forgetEarlierClaims(generations);
     let progress: Progress = { count: events.length };
     if ("perBatch" in handler) {
       try {
@@ -245,24 +271,16 @@ export class Worker<E extends EventType> {
       const streams = events.map((event) => noticeOf(event)?.stream ?? event.stream);
       progress = await handleInLanes(streams, this.#options.concurrency ?? 1, isStopped, async (index) => {
         const event = events[index] as RecordedEvent<E>;
-        const [key, { partition }] = [keyOf(event), event];
-        const generation = generations.get(partition) ?? 0;
-        if (this.#handled.has(key)) return;
+        const generation = generations.get(event.partition) ?? 0;
+        if (this.#overtakers.pass(event)) return;
         await lease.renewIfOverdue();
         signal.throwIfAborted();
         await handler.perEvent(event, { signal, attempt, generation });
-        this.#handled.set(key, { partition, generation });
+        this.#overtakers.add(event, generation);
       });
     }
     if (progress.failure) signal.throwIfAborted();
     return progress;
-  }
-
-  /** After a new claim, such as that of a reset, every event must be handled again. */
-  #forgetEarlierClaims(generations: Map<number, number>): void {
-    for (const [key, { partition, generation }] of this.#handled) {
-      if ((generations.get(partition) ?? generation) !== generation) this.#handled.delete(key);
-    }
   }
 
   /** Repeats a request for as long as the cluster is unavailable, and the worker is not stopped. */
@@ -371,10 +389,6 @@ function checkConcurrency({ concurrency = 1, ordered }: ConsumeOptions, takesBat
   if (concurrency > 1 && (ordered || takesBatches)) {
     throw invalid("an ordered group and consumeBatches make one call at a time; omit concurrency");
   }
-}
-
-function keyOf({ id, partition, position }: Pick<RecordedEvent, "id" | "partition" | "position">): string {
-  return `${partition} ${position} ${id}`;
 }
 
 function hasCode(error: unknown, code: ErrorCode): boolean {

@@ -6,8 +6,11 @@ export interface Progress {
   failure?: { error: unknown } | undefined;
 }
 
-/** The most waiting events of one stream that later events overtake. A stopped worker must still handle them. */
-const OVERTAKEN_MAX = 8;
+/**
+ * An event starts at most this many times `concurrency` places after the first unfinished one. That bounds what
+ * a stopped worker must still handle, and what its successor repeats after a failure.
+ */
+const AHEAD = 2;
 
 /**
  * Calls `handle` for each index of `streams`, and returns when no call is in progress. A node records only a
@@ -21,6 +24,7 @@ export async function handleInLanes(
 ): Promise<Progress> {
   const progress: Progress = { count: streams.length };
   const waiting = new Map(streams.entries());
+  const unfinished = new Set(streams.keys());
   const busy = new Set<string>();
   let started = 0;
   let wake = () => {};
@@ -33,17 +37,16 @@ export async function handleInLanes(
       if (index < progress.count) Object.assign(progress, { count: index, failure: { error } });
     });
     busy.delete(stream);
+    unfinished.delete(index);
     wake();
   }
 
   for (;;) {
-    const overtaken = new Map<string, number>();
+    const [first = 0] = unfinished;
     for (const [index, stream] of waiting) {
       if (isStopped()) progress.count = Math.min(progress.count, started);
-      if (index >= progress.count || busy.size >= concurrency) break;
+      if (index >= progress.count || busy.size >= concurrency || index > first + AHEAD * concurrency) break;
       if (!busy.has(stream)) void run(index, stream);
-      else if (overtaken.get(stream) === OVERTAKEN_MAX) break;
-      else overtaken.set(stream, (overtaken.get(stream) ?? 0) + 1);
     }
     if (busy.size === 0) return progress;
     await new Promise<void>((resolve) => {

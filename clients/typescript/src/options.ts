@@ -1,6 +1,6 @@
 /**
  * Reports the keys of an options object that a read does not know. Programs share such objects between
- * calls, and add keys of their own, so only a key that asks for other events is an error.
+ * calls, and add keys of their own, so only a wrong name for an option that selects events is an error.
  */
 
 import { type CallOptions, invalid } from "./errors.js";
@@ -10,23 +10,48 @@ export type Keys<T> = Readonly<Record<keyof T, true>>;
 
 export const CALL: Keys<CallOptions> = { signal: true, timeoutMs: true };
 
-/** The names with which this client, the HTTP API and Python select events, as `stem` gives them. */
-const SELECTING = new Set(
-  `stream streamid tag partition prefix type nottype eventtype label query filter from fromversion fromnumber
-  fromposition start after cursor before since until asof direction backward reverse limit maxcount follow
-  notice`.split(/\s+/),
+const START = ["after", "from"];
+/** Names that no call takes, as the HTTP API and other clients have them, and the options that they mean. */
+const MEANT = new Map<string, readonly string[]>(
+  Object.entries({
+    prefixes: ["prefix"],
+    streamid: ["stream"],
+    type: ["types"],
+    eventtype: ["types"],
+    eventtypes: ["types"],
+    nottype: ["notTypes"],
+    nottypes: ["notTypes"],
+    asof: ["asOf"],
+    cursor: START,
+    start: START,
+    fromversion: START,
+    fromnumber: START,
+    fromposition: START,
+    backward: ["direction"],
+    backwards: ["direction"],
+    reverse: ["direction"],
+    maxcount: ["limit"],
+  }),
 );
 
 const warned = new Set<string>();
 
-/** Throws for an unknown key that selects events, unless the call's arguments already say `implied`. */
-export function checkSelection(call: string, options: object, known: object, implied: string[] = []): void {
+/** Throws for a wrong name of one of the call's options, unless that is set too, or the value selects nothing. */
+export function checkSelection(call: string, options: object, known: object): void {
+  const given = options as Record<string, unknown>;
   for (const [key, value] of unknownIn(options, known)) {
-    if (value !== false && SELECTING.has(stem(key)) && !implied.includes(stem(key))) {
+    if (selectsAll(key, value)) continue;
+    const meant = MEANT.get(key.toLowerCase().replaceAll("_", ""))?.filter((name) => name in known) ?? [];
+    if (meant.length > 0 && meant.every((name) => given[name] === undefined)) {
       throw invalid(describe(call, key, known));
     }
   }
   warnOfUnknown(call, options, known);
+}
+
+function selectsAll(key: string, value: unknown): boolean {
+  if (Array.isArray(value)) return value.length === 0;
+  return !value || value === Infinity || value === "start" || (value === 1 && /^(from|start)/.test(key));
 }
 
 /** Warns once for each call and key. */
@@ -46,8 +71,4 @@ function unknownIn(options: object, known: object): [string, unknown][] {
 
 function describe(call: string, key: string, known: object): string {
   return `${call} has no option ${JSON.stringify(key)}; it takes ${Object.keys(known).join(", ")}`;
-}
-
-function stem(key: string): string {
-  return key.toLowerCase().replace(/_|(?<=x)es$|s$/g, "");
 }

@@ -161,7 +161,7 @@ export function readStream<E extends EventType>(
   stream: string,
   options: ReadStreamOptions,
 ) {
-  checkSelection("readStream", options, READ_STREAM, ["stream", "streamid", "tag", "partition", "prefix"]);
+  checkSelection("readStream", options, READ_STREAM);
   const { consistency, token, asOf } = options;
   const step = options.direction === "backward" ? -1 : 1;
   const overtaken = () => {
@@ -192,7 +192,7 @@ export function readStream<E extends EventType>(
 }
 
 export function readTag<E extends EventType>(transport: Transport, tag: string, options: ReadTagOptions) {
-  checkSelection("readTag", options, READ_TAG, ["tag", "partition"]);
+  checkSelection("readTag", options, READ_TAG);
   const { consistency, token } = options;
   const step = options.direction === "backward" ? -1 : 1;
   const query = options.query && stringifyJson(options.query);
@@ -229,7 +229,7 @@ export function readAll<E extends EventType>(transport: Transport, options: Read
 }
 
 export function find<E extends EventType>(transport: Transport, label: string[], options: FindOptions) {
-  checkSelection("find", options, FIND, ["label"]);
+  checkSelection("find", options, FIND);
   const { tag, consistency } = options;
   const [since, until] = [encodeTime(options.since), encodeTime(options.until)];
   return new Reader<E, string>(options, (from, limit) =>

@@ -1,11 +1,13 @@
 /** Sends requests to the node in use, and retries them on the others until the deadline. */
 
+import { answerOf, type JsonRoute } from "./answers.js";
 import { type Attempt, Batcher, type BatchRequest, type BatchResponse } from "./batches.js";
 import { Clock, isTooFarAhead } from "./clock.js";
 import { type CallOptions, invalid, OutcomeUnknownError, RejectedError, UnavailableError } from "./errors.js";
 import { rejectUnknown } from "./events.js";
 import {
   asOutage,
+  asWrongAddress,
   type Failure,
   failureOfNetwork,
   failureOfResponse,
@@ -13,7 +15,7 @@ import {
   settlesAppend,
 } from "./failures.js";
 import { newEventId } from "./ids.js";
-import { parseJson, stringifyJson } from "./json.js";
+import { stringifyJson } from "./json.js";
 import { CALL, warnOfUnknown } from "./options.js";
 import { type AnyParams, type Params, type QueryOf, type Result, type Route, targetOf } from "./routes.js";
 import { HIDES_SENDING, IS_WORKERD, RESENDS_DELETE } from "./runtime.js";
@@ -97,6 +99,10 @@ const CLOCK_HEADER = "x-allsource-clock";
 const SETTLES_BATCH = /\/members\/[^/]+\/(ack|retry|park)\?/;
 /** Nodes and proxies reject a request line of 8 KiB, so a longer query goes into the body. */
 const TARGET_MAX = 8000;
+/** A node of 0.4 has no `QUERY`, and takes a URL up to this length. */
+const OLD_TARGET_MAX = 8190;
+/** How nodes and proxies reject a method that they do not know. */
+const LACKS_METHOD = new Set([405, 501]);
 const NODE_TIMEOUT_MAX_MS = 60_000;
 /** The node gets this share of an attempt's time, so that its reason arrives before the client gives up. */
 const NODE_SHARE = 0.8;
@@ -154,8 +160,8 @@ export class Transport {
   }
 
   /** Sends a request that can be repeated freely. */
-  async request<R extends Route>(route: R, params: Params<R>, options: SendOptions): Promise<Result<R>> {
-    return (await this.#send(prepare(route, params), options, readJson<Result<R>>)).value;
+  async request<R extends JsonRoute>(route: R, params: Params<R>, options: SendOptions): Promise<Result<R>> {
+    return (await this.#send(prepare(route, params), options, reader(route))).value;
   }
 
   /** Opens an event stream, and returns it with the address of its node. */
@@ -167,7 +173,7 @@ export class Transport {
   }
 
   /** Sends a write. `convert` learns whether an earlier call had already committed it. */
-  write<R extends Route, T>(
+  write<R extends JsonRoute, T>(
     route: R,
     params: Params<R>,
     write: Write,
@@ -178,7 +184,7 @@ export class Transport {
     if (write.hasEvents) request.key = undefined; // their ids identify it
     const send = async (options: CallOptions): Promise<T> => {
       try {
-        const { value, status } = await this.#send(request, options, readJson<Result<R>>);
+        const { value, status } = await this.#send(request, options, reader(route));
         return convert(value, status === 200 && !request.mayHaveArrived);
       } catch (error) {
         const isSettled = write.hasEvents && error instanceof RejectedError && settlesAppend(error);
@@ -209,7 +215,9 @@ export class Transport {
 
   #probe(url: string, limitMs: number, signal: AbortSignal | undefined): Promise<Success<unknown> | Failure> {
     const params: Params<"GET /health/ready"> = { query: { partial: true } };
-    return this.#attempt(url, prepare("GET /health/ready", params), limitMs, signal, readJson);
+    return this.#attempt(url, prepare("GET /health/ready", params), limitMs, signal, (response) =>
+      response.text(),
+    );
   }
 
   /** All addresses, beginning with the one in use. */
@@ -247,7 +255,7 @@ export class Transport {
       this.#hasReachedNode ||= "value" in outcome || isFromNode(outcome);
       if ("value" in outcome) return outcome;
 
-      const failure = this.#hasReachedNode ? asOutage(outcome) : outcome;
+      const failure = this.#hasReachedNode ? asOutage(outcome) : asWrongAddress(outcome);
       const { error, definite, remedy, waitMs } = this.#learnTime(request, failure, asked);
       request.mayHaveArrived ||= !definite;
       signal?.throwIfAborted();
@@ -292,7 +300,11 @@ export class Transport {
     const isDated = request.write !== undefined || SETTLES_BATCH.test(request.target);
     const after = isDated ? this.clock.seen : 0;
     const authorization = await this.#authorization(limitMs, signal);
-    const alone = () => this.#exchange(url, request, { authorization, after, limitMs, end, signal }, read);
+    const terms = { authorization, after, limitMs, end, signal };
+    const alone = () =>
+      request.method === "QUERY"
+        ? this.#query(url, request, terms, read)
+        : this.#exchange(url, request, terms, read);
     const { body, write: { stream } = {} } = request;
     // A signal may hide a deadline, which another append of a batch could make this one miss.
     if (!mayShare || signal || !this.#batcher || stream === undefined || body === null) return alone();
@@ -300,7 +312,30 @@ export class Transport {
     return this.#batcher.send(attempt, alone) as Promise<Success<T> | Failure>;
   }
 
-  async #exchange<T>(url: string, request: Request, terms: Terms, read: Read<T>) {
+  /** If `QUERY` is rejected, the query may still fit into a URL, or another node may be newer. */
+  async #query<T>(url: string, request: Request, terms: Terms, read: Read<T>): Promise<Success<T> | Failure> {
+    const outcome = await this.#exchange(url, request, terms, read);
+    if ("value" in outcome) return outcome;
+    const lacksMethod = LACKS_METHOD.has(outcome.status ?? 0);
+    const target = `${request.target}${request.body}&`;
+    if ((lacksMethod || outcome.error.code === "http_error") && target.length <= OLD_TARGET_MAX) {
+      const second = await this.#exchange(
+        url,
+        { ...request, method: "GET", target, body: null },
+        terms,
+        read,
+      );
+      if ("value" in second || second.error.code !== "http_error") return second;
+    }
+    return lacksMethod ? { ...outcome, remedy: "failover", waitMs: Infinity } : outcome;
+  }
+
+  async #exchange<T>(
+    url: string,
+    request: Request,
+    terms: Terms,
+    read: Read<T>,
+  ): Promise<Success<T> | Failure> {
     const { authorization, after, limitMs, end, signal } = terms;
     const { method, target, body } = request;
     const headers = this.#headers(body, authorization, after);
@@ -311,12 +346,11 @@ export class Transport {
       const init = { method, headers, body, signal: controller.signal, redirect: "manual" } as const;
       const response = await this.#fetch(url, target, end - performance.now(), init);
       if (isSuccess(response)) return { value: await read(response), status: response.status, url };
-      return failureOfResponse(
-        url,
-        response.status,
-        response.headers.get("retry-after"),
-        await response.text(),
-      );
+      const { status } = response;
+      return {
+        ...failureOfResponse(url, status, response.headers.get("retry-after"), await response.text()),
+        status,
+      };
     };
     try {
       const outcome = await within(end - performance.now(), signal, exchange());
@@ -386,8 +420,8 @@ function isSuccess({ status }: FetchResponse): boolean {
 
 type Read<T> = (response: FetchResponse) => Promise<T>;
 
-async function readJson<T>(response: FetchResponse): Promise<T> {
-  return parseJson(await response.text()) as T;
+function reader<R extends JsonRoute>(route: R): Read<Result<R>> {
+  return async (response) => answerOf(route, await response.text());
 }
 
 /** Serializes the request once, so that every attempt sends the same bytes. */

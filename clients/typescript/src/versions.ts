@@ -19,10 +19,9 @@ export function withSchemaVersion(metadata: unknown, version: number | undefined
   return Object.assign({ [KEY]: version }, fields, { [KEY]: version }); // the first key, as in Python
 }
 
-/** The version in stored metadata, or `null` if it is invalid. */
-export function schemaVersionIn(metadata: unknown): number | null {
-  if (!hasKey(metadata)) return 1;
-  return isVersion(metadata[KEY]) ? metadata[KEY] : null;
+/** The field for the version in stored metadata. Without a valid one there is none, so a copy gains none. */
+export function schemaVersionIn(metadata: unknown): { schemaVersion?: number } {
+  return hasKey(metadata) && isVersion(metadata[KEY]) ? { schemaVersion: metadata[KEY] } : {};
 }
 
 function hasKey(metadata: unknown): metadata is { [KEY]: unknown } {

@@ -56,6 +56,7 @@ export const APPENDED = {
   last_position: 1,
   token: "0:1",
 };
+export const removed = ok({ stream: "s", partition: 0, position: 1, token: "0:1" });
 export const appended = ok(APPENDED, 201);
 export const refused = networkError({ code: "ECONNREFUSED", syscall: "connect" });
 export const reset = networkError({ code: "ECONNRESET", syscall: "read" });

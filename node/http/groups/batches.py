@@ -45,6 +45,8 @@ class _Reports:
     events: dict[int, Event]
     """By position. A repeated call has the same objects, and a new claim reads new ones. Its generation
     does not identify a claim, because a forced recovery can set it back."""
+    is_divisible: bool = False
+    """Whether the call had several events, so that the member cannot tell how far the worker has come."""
     handled: int = 0
     """The position up to which events are not delivered again."""
     failures: dict[int, int] = field(default_factory=dict)
@@ -89,10 +91,13 @@ class Batch(NamedTuple):
 
 class Batches:
     """The calls of one member. A batch has at most `size` events, and an event `attempts` attempts.
-    `arrived` is called for each new call."""
+    `arrived` is called for each new call, and `advanced` with a partition and the position up to which a
+    call has handled it."""
 
-    def __init__(self, size: int, attempts: int, arrived: Callable[[], None]) -> None:
-        self._size, self._attempts, self._arrived = size, attempts, arrived
+    def __init__(
+        self, size: int, attempts: int, arrived: Callable[[], None], advanced: Callable[[int, int], None]
+    ) -> None:
+        self._size, self._attempts, self._arrived, self._advanced = size, attempts, arrived, advanced
         self._waiting: deque[_Call] = deque()
         self._reports: dict[int, _Reports] = {}
         self._current: Batch | None = None
@@ -129,7 +134,7 @@ class Batches:
         own = {event.position: event for event in events if event.partition == context.partition}
         reports = self._reports.get(context.partition)
         if reports is None or reports.events.get(context.position) is not own[context.position]:
-            reports = self._reports[context.partition] = _Reports(context.generation, own)
+            reports = self._reports[context.partition] = _Reports(context.generation, own, len(events) > 1)
         return reports
 
     def fetch(self) -> Batch | None:
@@ -189,7 +194,7 @@ class Batches:
             handled, call.events = call.events[:count], call.events[count:]
             count -= len(handled)
             for event in handled:
-                call.reports[event.partition].handled = event.position
+                self._record_handled(call, event)
             if not call.events:
                 call.result.set_result(None)
         self.take_back()
@@ -211,7 +216,7 @@ class Batches:
         else:
             handled, failed = [], events if outcome == "park" or len(events) == 1 else []
         for call, event in handled:
-            call.reports[event.partition].handled = event.position
+            self._record_handled(call, event)
             if event is call.events[-1]:
                 call.result.set_result(None)
         for call, event in failed:
@@ -223,6 +228,12 @@ class Batches:
             self._fail_whole(calls, reason)
         self.take_back()
         self._settled.append((number, outcome))
+
+    def _record_handled(self, call: _Call, event: Event) -> None:
+        reports = call.reports[event.partition]
+        reports.handled = event.position
+        if reports.is_divisible:
+            self._advanced(event.partition, event.position)
 
     def _count_failure(self, call: _Call, event: Event, reason: str, *, parks: bool) -> ReportedError:
         reports = call.reports[event.partition]
@@ -243,5 +254,4 @@ class Batches:
         """Leave to the next member the waiting calls of the partitions that are being released."""
         for call in self._waiting:
             if not call.result.done() and any(map(is_releasing, call.reports)):
-                handled = {number: each.handled for number, each in call.reports.items() if each.handled}
-                call.result.set_exception(RetryAbandoned(handled))
+                call.result.set_exception(RetryAbandoned())

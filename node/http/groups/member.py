@@ -22,6 +22,7 @@ from allsource.client.consuming.consumer import (
     is_delayed,
     is_releasing,
     release,
+    report_handled,
 )
 from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.log import LOG
@@ -85,7 +86,7 @@ class HostedMember:
         self._selection = options.selection
         self._changed = asyncio.Event()
         self._ending = asyncio.Event()
-        self.batches = Batches(options.batch, options.retry.attempts, self._changed.set)
+        self.batches = Batches(options.batch, options.retry.attempts, self._changed.set, self._advanced)
         self.warnings = _Warnings(self._changed.set)
         access = Access(store, store.feed, store.beat, store.count_lag, Isolation())
         self._consumer = Consumer(access, options, self.batches.handle)
@@ -209,6 +210,9 @@ class HostedMember:
         log.addHandler(self.warnings)
         LOG.set(log)
         await self._consumer.run()
+
+    def _advanced(self, partition: int, position: int) -> None:
+        report_handled(self._consumer, partition, position)
 
     def _abandon_released(self) -> None:
         self.batches.abandon(partial(is_releasing, self._consumer))

@@ -526,6 +526,15 @@ def handled_position(consumer: Consumer[Any], partition: int) -> int | None:
     return None if worker is None else worker.progress.position
 
 
+def report_handled(consumer: Consumer[Any], partition: int, position: int) -> None:
+    """Record that the handler's call in progress has handled a partition up to this position."""
+    worker = consumer._held.get(0 if consumer._options.ordered else partition)
+    if isinstance(worker, OrderedWorker):
+        worker.report_handled(partition, position)
+    elif worker is not None:
+        worker.progress.report(position)
+
+
 def is_delayed(consumer: Consumer[Any], partition: int) -> bool:
     """Whether an event of this partition waits before its next attempt, in a group that is not ordered."""
     worker = consumer._held.get(partition)

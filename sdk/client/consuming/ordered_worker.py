@@ -76,6 +76,10 @@ class OrderedWorker:
         """The positions that were read and are not handled."""
         return sum(partition.behind for partition in self._partitions)
 
+    def report_handled(self, partition: int, position: int) -> None:
+        """See `HandledPositions.report`."""
+        self._partitions[partition].progress.report(position)
+
     def handled_position(self, partition: int) -> int:
         """The position up to which a partition is handled."""
         return self._partitions[partition].progress.position
@@ -223,13 +227,8 @@ class OrderedWorker:
             partition = self._partitions[number]
             await partition.attempts.record_first()
             parts.append(Context(self._options.group, number, position, partition.generation, 1))
-        try:
-            if not await self._partitions[events[-1].partition].attempts.handle_together(events, parts):
-                return False
-        except RetryAbandoned as abandoned:
-            for number, position in abandoned.handled.items():
-                self._partitions[number].progress.reach(position)
-            raise
+        if not await self._partitions[events[-1].partition].attempts.handle_together(events, parts):
+            return False
         for number, position in last_positions.items():
             self._partitions[number].progress.reach(position)
         return True

@@ -88,11 +88,12 @@ class HandledPositions:
         self._reached = position
         self._open: dict[int, None] = {}
         """The positions in progress, in order."""
+        self._reported = position
 
     @property
     def position(self) -> int:
         """The position after which a successor may resume."""
-        return next(iter(self._open)) - 1 if self._open else self._reached
+        return max(self._reported, next(iter(self._open)) - 1 if self._open else self._reached)
 
     @property
     def is_idle(self) -> bool:
@@ -107,6 +108,10 @@ class HandledPositions:
     def done(self, position: int) -> None:
         """Record that an event is handled."""
         del self._open[position]
+
+    def report(self, position: int) -> None:
+        """Record that a call in progress has handled everything up to this position, however it ends."""
+        self._reported = max(self._reported, position)
 
     def reach(self, position: int) -> None:
         """Record that there are no other events to handle up to this position."""
@@ -437,14 +442,8 @@ class PartitionWorker:
             for event in some:
                 self.progress.begin(event.position)
             await self.attempts.record_first()
-            try:
-                if self._given_up.is_set() or not await self.attempts.handle(some):
-                    return False
-            except RetryAbandoned as abandoned:
-                for event in some:
-                    if event.position <= abandoned.handled.get(event.partition, 0):
-                        self.progress.done(event.position)
-                raise
+            if self._given_up.is_set() or not await self.attempts.handle(some):
+                return False
             for event in some:
                 self.progress.done(event.position)
             self._update_unchecked()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TypeVar
 
@@ -18,12 +18,7 @@ FIRST_S, MOST_S = 0.05, 2.0
 
 class RetryAbandoned(Exception):
     """The cluster or a table's database is unreachable while the partition is being released. The remaining
-    work is left to the next member. `handled` has, by partition, the position up to which a handler has
-    handled the events of the call that it gives up."""
-
-    def __init__(self, handled: Mapping[int, int] | None = None) -> None:
-        super().__init__()
-        self.handled = handled or {}
+    work is left to the next member."""
 
 
 async def persist(call: Callable[[], Awaitable[_T]], given_up: asyncio.Event | None = None) -> _T:

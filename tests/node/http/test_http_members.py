@@ -189,6 +189,24 @@ async def test_a_part_of_a_batch_is_acknowledged_and_the_successor_gets_the_rest
     assert await (await join(http, ordered=ordered)).take(3) == [3, 4, 5]
 
 
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("options", [{"backoff_ms": 600_000, "backoff_max_ms": 600_000}, {"attempts": 1}])
+async def test_the_successor_gets_no_event_from_before_a_failure(client, http, ordered, options):
+    streams = STREAMS if ordered else STREAMS[:1] * 3
+    for number in range(3):
+        await fill(client, streams[number], 2 * number, 2 * number + 1)
+    member = await join(http, ordered=ordered, **options)
+    while 3 not in data_of(fetched := await member.next()):
+        await member.send("ack", fetched)
+    await member.send("retry", fetched, index=data_of(fetched).index(3))
+    if "attempts" in options:
+        with pytest.raises(HandlerFailed):
+            await member.next()
+    else:
+        await member.leave()
+    assert await (await join(http, ordered=ordered)).take(3) == [3, 4, 5]
+
+
 async def test_a_worker_gets_the_events_of_its_filter_and_the_group_keeps_its_position(client, http):
     await fill(client, "s-1", 1, 2**64, 3)
     await fill(client, "s-1", "other", kind="Other")
@@ -459,7 +477,7 @@ async def test_a_node_serves_while_it_removes_a_large_event_from_its_error(clien
 
 async def test_a_new_claim_gets_all_its_events_even_with_the_same_generation():
     """A forced recovery can lose a claim, and put other events at the positions that were handled."""
-    batches = Batches(100, 5, lambda: None)
+    batches = Batches(100, 5, lambda: None, lambda partition, position: None)
     for data in (b"lost", b"new"):
         event = Event("s", 1, 0, 1, 0, bytes(16), "T", data, b"", 0)
         call = asyncio.create_task(batches.handle([event], Context("g", 0, 1, 2, 1)))

@@ -11,7 +11,7 @@ import {
 import { busy, failure, hang, ok, type Reply, refusal, reset, scripted, stored } from "../fake.js";
 
 const joined = (member: string, lease_ms = 60_000) => ok({ member, lease_ms }, 201);
-const done = ok({});
+const done = ok({ member: "m1", lease_ms: 60_000 });
 const claims = [{ partition: 0, generation: 9 }];
 const batch = (number: number, ...versions: number[]) =>
   ok({ batch: number, attempt: 1, claims, warnings: [], events: versions.map((version) => stored(version)) });
@@ -132,6 +132,46 @@ test("an event that has overtaken a failure is handled again only under a new cl
     log.filter((line) => /^(ack|retry)/.test(line)),
     ["retry m1 1 0 Error: no", "retry m1 2 0 Error: no", "ack m1 3"],
   );
+});
+
+const OF_STREAMS = [..."abcd"].map((stream, at) => ({ ...stored(at + 1), stream }));
+const part = (batch: number, from: number, to: number) =>
+  ok({ batch, attempt: 1, claims, warnings: [], events: OF_STREAMS.slice(from, to) });
+
+/** The first event stops the worker and fails, after the next two have overtaken it. */
+async function stopBehindOvertakers(error: Error, fetch: Reply[]) {
+  const { client, log, stop, options, warnings } = cluster({ fetch });
+  let seen = "";
+  await client.consume(
+    "g",
+    async ({ stream }) => {
+      seen += stream;
+      if (stream !== "a") return;
+      await new Promise(setImmediate);
+      stop.abort();
+      throw error;
+    },
+    { ...options, concurrency: 2 },
+  );
+  return { seen, warnings, settled: log.filter((line) => !/^(fetch|join)/.test(line)) };
+}
+
+test("a stopped worker acknowledges the events that have overtaken a parked one", async () => {
+  const parked = ok({ batch: null, warnings: ["parked"] });
+  assert.deepEqual(
+    await stopBehindOvertakers(new Park("no"), [part(1, 0, 3), parked, part(2, 1, 2), part(3, 2, 4)]),
+    {
+      seen: "abc",
+      warnings: ["parked"],
+      settled: ["park m1 1 0 no", "ack m1 2", "ack m1 3 1", "leave m1"],
+    },
+  );
+});
+
+test("a stopped worker says how many events have overtaken a failed one", async () => {
+  const { warnings, settled } = await stopBehindOvertakers(new Error("no"), [part(1, 0, 3)]);
+  assert.deepEqual(settled, ["retry m1 1 0 Error: no", "leave m1"]);
+  assert.deepEqual(warnings, ["group g: the next worker may repeat 2 of the handled events"]);
 });
 
 test("a notice waits for the events of the stream that it is about", async () => {

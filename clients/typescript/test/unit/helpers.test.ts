@@ -5,6 +5,7 @@ import {
   InvalidRequestError,
   newEventId,
   OutcomeUnknownError,
+  type RecordedEvent,
   retryOnConflict,
   WrongExpectedVersionError,
 } from "../../src/index.js";
@@ -54,8 +55,52 @@ test("a schema version is never lost or contradicted", async () => {
     .toArray();
   assert.deepEqual(
     read.map((event) => event.schemaVersion),
-    [1, 1, 3, null],
+    [undefined, undefined, 3, undefined],
   );
+});
+
+test("a pending timer is set again with the same metadata", async () => {
+  const all = [null, { a: 1 }, "trace", { schema_version: "1.0" }, { a: 1, schema_version: 2 }];
+  const timers = all.map((metadata) => ({
+    name: "t",
+    due: "2026",
+    labels: [],
+    event: { ...stored(1), metadata },
+  }));
+  const { client, sent } = scripted([ok({ timers }), appended]);
+  for (const timer of await client.timers("s"))
+    await client.append("s", [], { timers: [{ ...timer, due: new Date() }] });
+  assert.equal(
+    JSON.stringify(sent.slice(1).map(({ json }) => json.timers[0].event.metadata)),
+    JSON.stringify(all),
+  );
+});
+
+test("an event without a schema version has the fields of 0.4", async () => {
+  const { client } = scripted([ok({ events: [stored(1)], next_from: null })]);
+  const literal: RecordedEvent = {
+    ...stored(1),
+    tag: undefined,
+    tagNumber: undefined,
+    labels: [],
+    erased: false,
+  };
+  assert.deepEqual(await client.readAll().toArray(), [literal]);
+});
+
+test("a second copy of the package recognizes the errors of the first", async () => {
+  const copy = await import(new URL("../../src/errors.js?copy", import.meta.url).href);
+  const error = new copy.InvalidRequestError("invalid", "no");
+  class Own extends InvalidRequestError {}
+  assert.notEqual(copy.InvalidRequestError, InvalidRequestError);
+  assert(new Own("invalid", "no") instanceof Own);
+  const kinds = [InvalidRequestError, copy.RejectedError, copy.NotFoundError, Own];
+  assert.deepEqual(
+    kinds.map((kind) => error instanceof kind),
+    [true, true, false, false],
+  );
+  const { Park } = await import(new URL("../../src/groups.js?copy", import.meta.url).href);
+  assert(new Park() instanceof (await import("../../src/groups.js")).Park);
 });
 
 test("an erasure by label that has begun is repeated, and never reported as without effect", async () => {

@@ -28,6 +28,7 @@ test("streams stay in order, and the reported prefix is handled, whatever fails 
       },
     );
     const message = `seed ${seed}`;
+    assert(done.size - count <= 2 * concurrency, message);
     assert(running.size === 0 && streams.slice(0, count).every((_, index) => done.has(index)), message);
     if (failure) assert.deepEqual([failure.error, count], [count, Math.min(...failed)], message);
     else assert(failed.size === 0 && done.size === count && count >= Math.min(stopAt, 40), message);
@@ -49,4 +50,19 @@ test("other streams overtake a busy one, but by so little that a stop stays quic
   }
   assert.deepEqual(await startedAtOnce("aabbc"), [0, 2, 4]);
   assert.deepEqual(await startedAtOnce(`${"a".repeat(50)}b`), [0]);
+});
+
+test("a slow event that fails is overtaken by at most twice the concurrency", async () => {
+  let handled = 0;
+  await handleInLanes(
+    [..."abcdefghijklmnop"],
+    3,
+    () => false,
+    async (index) => {
+      if (index > 0) return void handled++;
+      await new Promise(setImmediate);
+      throw new Error("no");
+    },
+  );
+  assert.equal(handled, 6);
 });

@@ -21,6 +21,7 @@ import {
   type Reply,
   refusal,
   refused,
+  removed,
   reset,
   scripted,
 } from "../fake.js";
@@ -48,6 +49,7 @@ const MAY_HAVE_ARRIVED: Record<string, Reply> = {
   "a proxy's 408": proxy(408),
   "a redirect": proxy(301),
   "a 200 that is not JSON": proxy(200),
+  "a proxy's 200 with JSON": ok({ status: "maintenance" }),
   outcome_unknown: refusal(504, "outcome_unknown"),
   internal: refusal(500, "internal"),
 };
@@ -128,7 +130,7 @@ test("a removal without an upper bound is not repeated after a lost response", a
     [(client) => client.truncate("s", 2), true],
   ];
   for (const [remove, isRepeated] of cases) {
-    const { client, nodes } = scripted([refused, reset, ok({})]);
+    const { client, nodes } = scripted([refused, reset, removed]);
     await (isRepeated ? remove(client) : failure(remove(client), OutcomeUnknownError));
     assert.equal(nodes(), isRepeated ? "abc" : "ab");
   }
@@ -237,7 +239,7 @@ test("an observed timestamp that is too far ahead fails one append", async () =>
 test("a deletion is not held up by a timestamp that is too far ahead", async () => {
   const { client, sent } = scripted([
     refusal(409, "timestamp_ahead", { after_us: 9e9, now_us: 1000 }),
-    ok({}),
+    removed,
   ]);
   client.observe(9e9);
   await client.delete("s");
@@ -269,7 +271,7 @@ test("bad arguments are rejected before anything is sent", async () => {
 });
 
 test("all attempts of a removal have one key, and the next call has another", async () => {
-  const { client, sent } = scripted([reset, ok({})]);
+  const { client, sent } = scripted([reset, removed]);
   await client.truncate("s", 2);
   await client.truncate("s", 2);
   const [first, second, third] = sent.map(({ headers }) => headers["allsource-request-key"]);
@@ -282,4 +284,57 @@ test("a query that is too long for a URL goes into the body", async () => {
   await client.readTag("t", { types }).toArray();
   assert.deepEqual([sent[0]?.method, sent[0]?.path], ["QUERY", "/v1/tags/t/events"]);
   assert.deepEqual(new URLSearchParams(sent[0]?.body ?? "").getAll("type"), types);
+});
+
+test("a long query reaches a node of 0.4 by GET if it fits, and otherwise goes to another node", async () => {
+  const [old, page] = [refusal(405, "method_not_allowed"), ok({ events: [], next_from: null })];
+  const fits = scripted([old, page]);
+  await fits.client.readAll({ prefix: "p".repeat(8050) }).toArray();
+  assert.deepEqual(
+    [fits.nodes(), fits.sent[1]?.method, fits.sent[1]?.query.get("prefix")?.length],
+    ["aa", "GET", 8050],
+  );
+  const longer = scripted([old, page]);
+  await longer.client.readAll({ prefix: "p".repeat(9000) }).toArray();
+  assert.equal(longer.nodes(), "ab");
+  await failure(
+    scripted([old])
+      .client.readAll({ prefix: "p".repeat(9000) })
+      .toArray(),
+    RejectedError,
+  );
+});
+
+test("no call takes a proxy's JSON for a node's response", async () => {
+  const { client } = scripted([ok({ status: "maintenance" })], { urls: "http://a", timeoutMs: 30 });
+  const place = { partition: 0, firstPosition: 1, lastPosition: 1, token: "0:1" };
+  const writes = [
+    client.appendMany([{ stream: "s", events: [EVENT] }]),
+    client.erase("s", [1]),
+    client.truncate("s", 2),
+    client.delete("s"),
+    client.eraseByLabel("l"),
+  ];
+  const others = [
+    client.waitFor("g", place, { waitMs: 1 }),
+    client.groupState("g"),
+    client.readStream("s").toArray(),
+    client.streamInfo("s"),
+    client.timers("s"),
+    client.mark(0, "m"),
+    client.consume("g", () => {}),
+  ];
+  await Promise.all([
+    ...writes.map((call) => failure(call, OutcomeUnknownError)),
+    ...others.map((call) => failure(call, UnavailableError)),
+  ]);
+});
+
+test("a new client tries the other addresses after a proxy's 404", async () => {
+  const { client, nodes } = scripted([proxy(404), appended]);
+  await client.append("s", EVENT);
+  assert.equal(nodes(), "ab");
+  const wrong = scripted([proxy(404)]);
+  const error = await failure(wrong.client.append("s", EVENT), RejectedError);
+  assert.deepEqual([error.name, wrong.nodes()], ["RejectedError", "abc"]);
 });
