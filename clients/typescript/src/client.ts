@@ -10,7 +10,7 @@ import * as reads from "./reads.js";
 import type { Schemas } from "./routes.js";
 import { type SubscribeOptions, Subscription } from "./subscription.js";
 import { type ClientOptions, Transport } from "./transport.js";
-import { schemaVersionIn } from "./versions.js";
+import { showingSchemaVersion } from "./versions.js";
 import * as writes from "./writes.js";
 
 export interface StreamInfo {
@@ -180,7 +180,7 @@ export class Client {
         name,
         due,
         labels,
-        event: { id: event.id, type: event.type, data, metadata, ...schemaVersionIn(metadata) },
+        event: showingSchemaVersion({ id: event.id, type: event.type, data, metadata }),
       };
     });
   }

@@ -3,7 +3,7 @@
 import { invalid } from "./errors.js";
 import { newEventId } from "./ids.js";
 import type { Schemas } from "./routes.js";
-import { schemaVersionIn, withSchemaVersion } from "./versions.js";
+import { showingSchemaVersion, withSchemaVersion } from "./versions.js";
 
 /** The shape of an application's events. Pass a union of such types to a read, and `type` narrows `data`. */
 export interface EventType {
@@ -91,11 +91,10 @@ export function decodeEvent<E extends EventType>(event: Schemas["StoredEvent"]):
     timestamp: event.timestamp,
     data: decodeContent(event.data, event.encoding),
     metadata: decodeContent(event.metadata, event.metadata_encoding),
-    ...schemaVersionIn(event.metadata),
     labels: event.labels ?? [],
     erased: event.erased ?? false,
   };
-  return recorded as RecordedEvent<E>;
+  return showingSchemaVersion(recorded) as RecordedEvent<E>;
 }
 
 export function decodeContent(value: unknown, encoding: string | undefined): unknown {

@@ -19,9 +19,15 @@ export function withSchemaVersion(metadata: unknown, version: number | undefined
   return Object.assign({ [KEY]: version }, fields, { [KEY]: version }); // the first key, as in Python
 }
 
-/** The field for the version in stored metadata. Without a valid one there is none, so a copy gains none. */
-export function schemaVersionIn(metadata: unknown): { schemaVersion?: number } {
-  return hasKey(metadata) && isVersion(metadata[KEY]) ? { schemaVersion: metadata[KEY] } : {};
+/** Give a stored event the version in its metadata. It is not enumerable, so a copy has only its own metadata's. */
+export function showingSchemaVersion<Event extends { metadata: unknown }>(event: Event): Event {
+  const { metadata } = event;
+  if (!hasKey(metadata) || !isVersion(metadata[KEY])) return event;
+  return Object.defineProperty(event, "schemaVersion", {
+    value: metadata[KEY],
+    configurable: true,
+    writable: true,
+  });
 }
 
 function hasKey(metadata: unknown): metadata is { [KEY]: unknown } {

@@ -57,6 +57,7 @@ test("a schema version is never lost or contradicted", async () => {
     read.map((event) => event.schemaVersion),
     [undefined, undefined, 3, undefined],
   );
+  assert.ok(read[2] && !("schemaVersion" in { ...read[2] }), "a copy has the version of its own metadata");
 });
 
 test("a pending timer is set again with the same metadata", async () => {
