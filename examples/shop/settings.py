@@ -20,7 +20,11 @@ else:
         "default": {
             "ENGINE": "django.db.backends.sqlite3",
             "NAME": "shop.db",
-            "OPTIONS": {"transaction_mode": "IMMEDIATE", "timeout": 30},  # the relay is a second writer
+            "OPTIONS": {  # the relay is a second writer
+                "init_command": "PRAGMA journal_mode = WAL; PRAGMA secure_delete = ON",
+                "transaction_mode": "IMMEDIATE",
+                "timeout": 30,
+            },
             "TEST": {"NAME": "test_shop.db"},  # a relay cannot reach a database in memory
         }
     }

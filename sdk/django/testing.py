@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Protocol
@@ -15,6 +15,7 @@ from django.test import override_settings
 
 from allsource.client import InvalidRequest
 from allsource.client.blocking import BlockingConsumer
+from allsource.client.consuming.consumer import has_start
 from allsource.django.clients import get_client
 from allsource.django.conf import database_url
 from allsource.outbox import Relay
@@ -22,6 +23,8 @@ from allsource.storage.model.arguments import describe_value
 
 _OF_THE_CLUSTER = ("TLS", "CLUSTER_ID", "FOUNDING_ID")
 _TABLES = ("allsource_outbox", "allsource_outbox_relay", "allsource_marks")
+_last_nodes: dict[str, str] = {}
+"""By database alias, the secret of the node to which its tables belong."""
 
 
 class _Node(Protocol):
@@ -40,9 +43,10 @@ def working(
     relay and copies of the consumers in threads. It yields the copies by the names of their groups. At the
     end it stops them, and raises the error with which one has failed.
 
-    It first empties allsource's tables in the database `using`, which Django's `flush` does not know. So it
-    raises `ImproperlyConfigured` unless that is a test database. The test must commit its transactions, as
-    with `TransactionTestCase` or pytest-django's `transactional_db`.
+    For each new node, it first empties allsource's tables in the database `using`, which Django's `flush`
+    does not know. So it raises `ImproperlyConfigured` unless that is a test database. The test must commit
+    its transactions, as with `TransactionTestCase` or pytest-django's `transactional_db`. Handlers must
+    reach the store with `get_client()`, because the client that declared them stays closed.
     """
     for consumer in consumers:
         if not isinstance(consumer, BlockingConsumer):
@@ -50,7 +54,12 @@ def working(
                 f"working takes consumers of a BlockingClient, not {describe_value(consumer)}"
             )
     url = database_url(using)
-    _empty_tables(connections[using])
+    _check_database(connections[using])
+    if _last_nodes.get(using) != node.secret:
+        with connections[using].cursor() as cursor:
+            for table in _TABLES:
+                cursor.execute(f"DELETE FROM {table}")
+        _last_nodes[using] = node.secret
     kept = {k: v for k, v in getattr(settings, "ALLSOURCE", {}).items() if k not in _OF_THE_CLUSTER}
     with (
         override_settings(ALLSOURCE={**kept, "ADDRESSES": [node.address], "SECRET": node.secret}),
@@ -66,12 +75,15 @@ def working(
         stack.callback(threads.submit(client._thread.wait, relay.run()).result)
         stack.callback(lambda: client._thread.wait(stop_relay()))
         for copy in copies:
-            stack.callback(threads.submit(copy.run).result)
+            running = threads.submit(copy.run)
+            stack.callback(running.result)
             stack.callback(copy.stop)
+            while not (has_start(copy._consumer) or running.done()):
+                wait([running], timeout=0.005)
         yield {copy._consumer._options.group: copy for copy in copies}
 
 
-def _empty_tables(connection: Any) -> None:
+def _check_database(connection: Any) -> None:
     name = str(connection.settings_dict["NAME"])
     if not Path(name).name.startswith("test_") and name != str(connection.settings_dict["TEST"]["NAME"]):
         raise ImproperlyConfigured(
@@ -83,6 +95,3 @@ def _empty_tables(connection: Any) -> None:
             "a relay sees only committed rows, and this test runs in a transaction; use TransactionTestCase"
             " or the fixture transactional_db"
         )
-    with connection.cursor() as cursor:
-        for table in _TABLES:
-            cursor.execute(f"DELETE FROM {table}")

@@ -185,7 +185,7 @@ def test_working_needs_a_test_database_and_reports_a_failed_consumer(
         import pytest
         from django.core.exceptions import ImproperlyConfigured
         from allsource import Backoff, HandlerFailed, InvalidRequest
-        from allsource.django import new_client, working
+        from allsource.django import DjangoTable, new_client, working
 
         node = types.SimpleNamespace(address={node.address!r}, secret={node.secret!r})
         call_command("migrate")
@@ -208,6 +208,20 @@ def test_working_needs_a_test_database_and_reports_a_failed_consumer(
             append("order-1", NewEvent.json("Placed"))
             while not get_client().group("broken").state().failures:
                 threading.Event().wait(0.02)
+
+        table, counted = DjangoTable(), []
+
+        @new_client().consumer("new", types=["Paid"], start="end", table=table)
+        @transaction.atomic
+        def count(event, context):
+            table.advance(context)
+            counted.append(event.version)
+
+        for _ in range(2):
+            with working(node, count):
+                paid = get_client().append("order-1", NewEvent.json("Paid"))
+                get_client().group("new").wait_for(paid, timeout_s=60)
+        assert counted == [2, 3]
         """
     )
-    assert stored(node) == ["Placed"]
+    assert stored(node) == ["Placed", "Paid", "Paid"]
