@@ -122,6 +122,11 @@ def time_at(named: Fields, time_format: str | None) -> bytes:
         for key, option in (("date", "--date"), ("timestamp", "--time")):
             if named[key] == b"null" or not text_of_value(named[key]).strip():
                 raise InvalidRequest(f"the field of {option} is empty: fill it in, or remove this event")
+        if time_format is None and ":" in text_of_value(named["date"]):  # the next would be an offset
+            raise InvalidRequest(
+                f"the date {shown_json(named['date'])} has a time of day. Remove it, or spell it out in a"
+                " --time-format such as '%Y-%m-%d 00:00:00 %H:%M'"
+            )
         raw = joined_time(named["date"], raw)
     return raw if time_format is None else _in_iso_format(raw, time_format)
 

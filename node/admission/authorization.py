@@ -45,6 +45,7 @@ from allsource.storage.model.partition import (
     DELETIONS,
     GROUPS,
     POLICY_STREAM,
+    RECEIPT_MARKS,
     STREAM_ID_BYTES_MAX,
     SYSTEM_PREFIX,
     tag_of,
@@ -118,6 +119,8 @@ def _append_to(rights: Rights, stream: str) -> MissingGrant | None:
 
 
 def _move_mark(rights: Rights, name: str) -> MissingGrant | None:
+    if name.startswith(RECEIPT_MARKS) and "admin" not in rights.roles:
+        return MissingGrant("admin")
     owner = owner_of_mark(name)
     return None if rights.consume.covers(owner) else MissingGrant("consume", "mark or group", owner)
 

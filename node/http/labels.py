@@ -17,6 +17,7 @@ from msgspec import Meta
 from allsource.cluster.protocol.requests import AppendResult, ReadTimers, TimersPage, until_of
 from allsource.node.http import responses, schemas, shapes
 from allsource.node.http.bodies import read_object
+from allsource.node.http.callers import caller_of
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.idempotency import identity_of
 from allsource.node.http.operations import (
@@ -207,7 +208,8 @@ class LabelRoutes(ServiceRoutes):
         body = await read_object(request, EraseByLabel, BODY_BYTES_MAX)
         left_ms, identity = self.timer(request), None if body.dry_run else identity_of(request)
         search, slot = queries.find_read(body.labels), None
-        if identity is not None:
+        user = caller_of(request).user
+        if identity is not None and (user.is_superuser or user.has("delete")):  # others erase nothing
             partition, labels = identity.number("partition") % self.partitions, sorted(search.labels)
             slot = ReceiptSlot(self.own_submit(left_ms), partition, identity, ascii(labels).encode())
         erased = await self._erase(request, search, left_ms, slot, dry_run=body.dry_run)

@@ -5,11 +5,14 @@ removes their old values. A partition has `RINGS` rings of `SLOTS` receipts, and
 one. The ring's own mark counts its receipts in its generation. It moves in the same append, so of two
 concurrent writers one is rejected.
 
-The names are not reserved, because a leader of release 0.4 accepts no reserved mark.
+The names are not reserved, because a leader of release 0.4 accepts no reserved mark. Only an administrator
+may move them.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
 from hashlib import blake2b
@@ -33,6 +36,7 @@ from allsource.storage.model.errors import (
     InvalidRequest,
     MarkRefused,
     NotFound,
+    Overloaded,
     Rejected,
     StreamDeleted,
     WrongExpectedVersion,
@@ -42,6 +46,7 @@ from allsource.storage.model.partition import RECEIPT_MARKS
 
 RINGS = 1024
 SLOTS = 8
+_ATTEMPTS = 32
 _FIELDS = ("key", "content", "outcome", "version")
 
 
@@ -93,33 +98,36 @@ class ReceiptSlot:
 
     async def read(self) -> Receipt | None:
         """The receipt of an earlier copy. Raises `EventIdConflict` if that had other content."""
-        return await self._find((await self._mark(self._ring)).generation)
+        return await self._find(await self._keys())
 
     async def store(self, receipt: Receipt) -> None:
-        """Store the receipt, unless a concurrent copy has stored its own."""
+        """Store the receipt, unless a concurrent copy has stored its own. Raises `Overloaded`."""
         values = (self._key, self._check, int(receipt.outcome), receipt.version)
-        while True:
+        for _ in range(_ATTEMPTS):
             count = (await self._mark(self._ring)).generation
-            if await self._find(count) is not None:
+            keys = await self._keys()
+            if await self._find(keys) is not None:
                 return
-            names = self._names(count % SLOTS)
-            marks = [Mark(name, value, count + 1) for name, value in zip(names, values, strict=True)]
-            append = AppendRequest(
-                (), marks=(Mark(self._ring, 0, count + 1), *marks), partition=self.partition
-            )
-            try:
+            if (await self._mark(self._ring)).generation != count:
+                continue
+            # A restore into scavenged history can lack the ring's mark, and any of its slots.
+            generations = [key.generation for key in keys]
+            count, names = 1 + max(count, *generations), self._names(generations.index(min(generations)))
+            marks = [Mark(name, value, count) for name, value in zip(names, values, strict=True)]
+            append = AppendRequest((), marks=(Mark(self._ring, 0, count), *marks), partition=self.partition)
+            with suppress(MarkRefused):
                 await call(self.submit, append, AppendResult)
-            except MarkRefused:
-                continue
-            return
+                return
+        raise Overloaded("too many removals store their outcomes at once; repeat the request")
 
-    async def _find(self, count: int) -> Receipt | None:
-        slots = [self._names(slot) for slot in range(min(count, SLOTS))]
-        keys = await gather_all(self._mark(names[0]) for names in slots)
-        for key, names in zip(keys, slots, strict=True):
-            if key.position != self._key:
+    async def _keys(self) -> Sequence[MarkState]:
+        return await gather_all(self._mark(self._names(slot)[0]) for slot in range(SLOTS))
+
+    async def _find(self, keys: Sequence[MarkState]) -> Receipt | None:
+        for slot, key in enumerate(keys):
+            if not key.generation or key.position != self._key:
                 continue
-            check, outcome, version = await gather_all(map(self._mark, names[1:]))
+            check, outcome, version = await gather_all(map(self._mark, self._names(slot)[1:]))
             if {check.generation, outcome.generation, version.generation} != {key.generation}:
                 return None  # it has just been overwritten
             if check.position != self._check:

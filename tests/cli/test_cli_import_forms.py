@@ -215,3 +215,13 @@ def test_the_key_is_suggested_if_the_first_page_is_empty(cli):
 def test_a_numeric_index_is_offered_as_the_stream(cli):
     status, printed = cli.load(b",type,x\n1001,T,a\n1002,T,b\n")
     assert (status, "--stream 'Unnamed: 0'" in printed) == (1, True)
+
+
+def test_a_date_with_a_time_of_day_needs_a_format(cli):
+    text, both = (
+        b"stream,type,data,Day,Clock\ns,T,a,2020-03-01 00:00:00,10:30\n",
+        ["--date", "Day", "--time", "Clock"],
+    )
+    assert "'%Y-%m-%d 00:00:00 %H:%M'" in cli.load(text, *both)[1]
+    assert cli.load(text, *both, "--time-format", "%Y-%m-%d 00:00:00 %H:%M")[0] == 0
+    assert [f"{one.timestamp:%F %R}" for one in cli.events()] == ["2020-03-01 10:30"]

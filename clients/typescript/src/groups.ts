@@ -88,6 +88,8 @@ type Member = { path: { name: string; member: string }; leaseMs: number };
 
 /** Shorter than a node's default, because a node that hangs is noticed only after this time. */
 const WAIT_MS = 5000;
+const ATTEMPTS = 5;
+const JOIN_GRACE_MS = 2000;
 const LEASE_MS = 10_000;
 const HEARTBEAT_MAX_MS = 2000;
 const ERROR_LENGTH_MAX = 1000;
@@ -153,12 +155,27 @@ export class Worker<E extends EventType> {
   async #join(replaces?: string): Promise<Member> {
     const { signal, timeoutMs } = this.#options;
     const [name, body] = [this.#group, joinBody(this.#options, replaces)];
-    const { member, lease_ms } = await this.#transport.request(
-      "POST /v1/groups/{name}/members",
-      { path: { name }, body },
-      { signal, timeoutMs, holdMs: 0 },
-    );
-    return { path: { name, member }, leaseMs: lease_ms };
+    signal?.throwIfAborted();
+    // A stop waits a moment for the response: only a worker that knows its id can leave.
+    const late = new AbortController();
+    let timer: ReturnType<typeof setTimeout> | undefined;
+    const abortLater = () => {
+      timer = setTimeout(() => late.abort(signal?.reason), JOIN_GRACE_MS);
+    };
+    signal?.addEventListener("abort", abortLater);
+    try {
+      const { member, lease_ms } = await this.#transport.request(
+        "POST /v1/groups/{name}/members",
+        { path: { name }, body },
+        { signal: late.signal, timeoutMs, holdMs: 0 },
+      );
+      return { path: { name, member }, leaseMs: lease_ms };
+    } catch (error) {
+      throw signal?.aborted && error instanceof UnavailableError ? signal.reason : error;
+    } finally {
+      signal?.removeEventListener("abort", abortLater);
+      clearTimeout(timer);
+    }
   }
 
   /** Fetches, handles and settles one batch. */
@@ -185,8 +202,10 @@ export class Worker<E extends EventType> {
       const { count, failure } = await this.#complete(member, lease, { ...fetched, batch });
       this.#overtakers.recorded(events.slice(0, count));
       this.#overtakers.expect(events, member.leaseMs);
-      if (failure && !(failure.error instanceof Park)) {
-        this.#overtakers.giveUp(this.#options.signal?.aborted ? undefined : events[count]?.partition);
+      const { poison, attempts = ATTEMPTS, signal } = this.#options;
+      const isLastAttempt = fetched.attempt >= attempts && !(signal?.aborted && count > 0);
+      if (failure && !(failure.error instanceof Park || (poison === "park" && isLastAttempt))) {
+        this.#overtakers.giveUp(signal?.aborted ? undefined : events[count]?.partition);
       }
     } finally {
       lease.end();

@@ -17,6 +17,7 @@ from aiohttp.test_utils import TestServer, make_mocked_request
 from allsource.client import NewEvent
 from allsource.client.consuming import consumer
 from allsource.config.admin_key import signed_headers
+from allsource.node.admission.authorization import refusal
 from allsource.node.admission.grants import Grant
 from allsource.node.admission.users import User
 from allsource.node.consumer_groups import coordinator
@@ -420,6 +421,27 @@ async def test_a_ring_keeps_its_newest_receipts_under_concurrent_writers(
     await scene.append()
     assert set(await asyncio.gather(*map(delete, range(receipts.SLOTS)))) == {404}
     assert await delete("oldest") == 200
+
+
+async def test_receipts_outlast_a_restore_that_lacks_the_mark_of_their_ring(
+    scene, without_memory, monkeypatch
+):
+    assert (await _keyed(scene, "DELETE", scene.stream))[0] == 404
+    names = receipts.ReceiptSlot._names
+    ring = receipts.ReceiptSlot._ring.fget
+    monkeypatch.setattr(receipts.ReceiptSlot, "_ring", property(lambda slot: f"{ring(slot)}-lost"))
+    monkeypatch.setattr(
+        receipts.ReceiptSlot, "_names", lambda *given: [each.replace("-lost", "") for each in names(*given)]
+    )
+    assert (await _keyed(scene, "DELETE", f"{scene.stream}?expected_version=5"))[0] == 409
+    await scene.append()
+    assert (await _keyed(scene, "DELETE", scene.stream))[0] == 404
+
+
+def test_only_an_administrator_moves_the_marks_of_receipts():
+    append = AppendRequest((), marks=(Mark(f"{RECEIPT_MARKS}1", 0, 1),), partition=0)
+    for roles, is_refused in ((["consume"], True), (["consume", "admin"], False)):
+        assert bool(refusal(User("u", grants=(Grant(frozenset(roles)),)), append)) == is_refused
 
 
 async def test_a_keyed_removal_is_judged_as_any_other(scene):

@@ -139,7 +139,7 @@ const part = (batch: number, from: number, to: number) =>
   ok({ batch, attempt: 1, claims, warnings: [], events: OF_STREAMS.slice(from, to) });
 
 /** The first event stops the worker and fails, after the next two have overtaken it. */
-async function stopBehindOvertakers(error: Error, fetch: Reply[]) {
+async function stopBehindOvertakers(error: Error, fetch: Reply[], more = {}) {
   const { client, log, stop, options, warnings } = cluster({ fetch });
   let seen = "";
   await client.consume(
@@ -151,7 +151,7 @@ async function stopBehindOvertakers(error: Error, fetch: Reply[]) {
       stop.abort();
       throw error;
     },
-    { ...options, concurrency: 2 },
+    { ...options, ...more, concurrency: 2 },
   );
   return { seen, warnings, settled: log.filter((line) => !/^(fetch|join)/.test(line)) };
 }
@@ -166,6 +166,23 @@ test("a stopped worker acknowledges the events that have overtaken a parked one"
       settled: ["park m1 1 0 no", "ack m1 2", "ack m1 3 1", "leave m1"],
     },
   );
+});
+
+test("a worker that is stopped during its join leaves the group", async () => {
+  const stopping: Reply = async (request) => {
+    stop.abort();
+    await new Promise((resolve) => setTimeout(resolve));
+    return joined("m1")(request);
+  };
+  const { client, log, stop, options } = cluster({ join: [stopping] });
+  await client.consume("g", () => {}, options);
+  assert.deepEqual(log, ["join", "leave m1"]);
+});
+
+test("a stopped worker also acknowledges them if the last attempt parks the event", async () => {
+  const fetch = [part(1, 0, 3), part(2, 1, 3)];
+  const { settled } = await stopBehindOvertakers(new Error("no"), fetch, { attempts: 1, poison: "park" });
+  assert.deepEqual(settled, ["retry m1 1 0 Error: no", "ack m1 2", "leave m1"]);
 });
 
 test("a stopped worker says how many events have overtaken a failed one", async () => {
