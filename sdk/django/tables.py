@@ -36,9 +36,11 @@ class DjangoTable(BlockingTable):
         Raises `PartitionLost` if the event was already handled, or if another member has claimed the
         partition."""
         connection = connections[self._using]
-        self._advance(context, partial(self._send, connection), in_transaction=connection.in_atomic_block)
+        self._sql_advance(
+            context, partial(self._sql_send, connection), in_transaction=connection.in_atomic_block
+        )
 
-    async def _prepare(self) -> None:
+    async def _sql_prepare(self) -> None:
         """Leave the table to the migration."""
 
     @contextmanager
@@ -46,6 +48,6 @@ class DjangoTable(BlockingTable):
         with transaction.atomic(self._using):
             yield connections[self._using]
 
-    def _send(self, connection: Any, statement: Statement) -> Outcome:
+    def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
         with connection.cursor() as cursor:
             return send_to_cursor(cursor, statement)

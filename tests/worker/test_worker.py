@@ -145,7 +145,7 @@ def test_a_worker_is_not_ready_while_it_waits_for_its_database(node, port):
         def claim(self, *arguments):
             return 0
 
-        def probe(self):
+        def probe_database(self):
             if self.is_down:
                 raise OSError("a secret")
 

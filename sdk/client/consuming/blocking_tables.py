@@ -41,7 +41,7 @@ _METHODS = [
     "put_row",
     "generation",
     "rebuild",
-    "probe",
+    "probe_database",
 ]
 
 
@@ -52,7 +52,7 @@ class BlockingTable(SqlTable):
         """`release`: see `Threads`."""
         super().__init__()
         self._release = release
-        self._threads = Threads(release, THREADS_MAX)
+        self._sql_threads = Threads(release, THREADS_MAX)
         self._exists = False
         self._writer = threading.RLock()
         """Held by a handler on SQLite, which fails one of two transactions that read and then write."""
@@ -62,24 +62,24 @@ class BlockingTable(SqlTable):
         """A connection in a new transaction."""
 
     @abstractmethod
-    def _send(self, connection: Any, statement: Statement) -> Outcome:
+    def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
         """Run one statement."""
 
-    async def _transact(
+    async def _sql_transact(
         self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
     ) -> Outcome:
         def transact() -> Outcome:
             with self._transaction() as connection:
-                outcomes = [self._send(connection, statement) for statement in statements]
+                outcomes = [self._sql_send(connection, statement) for statement in statements]
                 if then is not None:
                     then(connection)
             return outcomes[-1]
 
-        return await self._threads.call(transact)
+        return await self._sql_threads.call(transact)
 
-    async def _prepare(self) -> None:
+    async def _sql_prepare(self) -> None:
         if not self._exists:
-            await self._create()
+            await self._sql_create()
             self._exists = True
 
 
@@ -110,7 +110,9 @@ class PsycopgTable(BlockingTable):
         if getattr(getattr(connection, "info", None), "pipeline_status", 0):
             with connection.pipeline():  # waits for the queued statements, which hide the transaction
                 pass
-        self._advance(context, partial(self._send, connection), in_transaction=not commits_each(connection))
+        self._sql_advance(
+            context, partial(self._sql_send, connection), in_transaction=not commits_each(connection)
+        )
 
     @contextmanager
     def _transaction(self) -> Iterator[Any]:
@@ -120,7 +122,7 @@ class PsycopgTable(BlockingTable):
         with connect() as connection, connection.transaction():
             yield connection
 
-    def _send(self, connection: Any, statement: Statement) -> Outcome:
+    def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
         with connection.cursor(row_factory=lambda _: tuple) as cursor:
             return send_to_cursor(cursor, statement)
 
@@ -149,7 +151,7 @@ class SqlAlchemyTable(BlockingTable):
         if callable(connection.connection):  # a session
             connection = connection.connection()
         in_transaction = not commits_each(connection.connection.dbapi_connection)
-        self._advance(context, partial(self._send, connection), in_transaction=in_transaction)
+        self._sql_advance(context, partial(self._sql_send, connection), in_transaction=in_transaction)
 
     @contextmanager
     def _transaction(self) -> Iterator[Any]:
@@ -158,7 +160,7 @@ class SqlAlchemyTable(BlockingTable):
                 raise InvalidRequest("a SqlAlchemyTable needs an engine that is not in AUTOCOMMIT mode")
             yield connection
 
-    def _send(self, connection: Any, statement: Statement) -> Outcome:
+    def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
         sql, *arguments = statement
         named = {f"p{number}": value for number, value in enumerate(arguments, 1)}
         result = connection.execute(self._text(sql.replace("$", ":p")), named)
@@ -170,14 +172,19 @@ class OwnTable:
     the application's has."""
 
     def __init__(self, table: object) -> None:
+        for name in (*_METHODS, "release_thread"):
+            if (method := getattr(table, name, None)) is not None and (
+                is_async(method) or not callable(method)
+            ):
+                raise InvalidRequest(f"the `{name}` of a blocking consumer's table must be a plain method")
         self._release = getattr(table, "release_thread", lambda: None)
-        self._threads = Threads(self._release, THREADS_MAX)
+        self._sql_threads = Threads(self._release, THREADS_MAX)
         for name in _METHODS:
             if (method := getattr(table, name, None)) is not None:
                 setattr(self, name, partial(self._call, method))
 
-    def _call(self, method: Callable[..., Any], *arguments: Any) -> asyncio.Future[Any]:
-        return self._threads.call(partial(method, *arguments))
+    async def _call(self, method: Callable[..., Any], *arguments: Any) -> Any:
+        return await self._sql_threads.call(partial(method, *arguments))
 
 
 class TableThreads:
@@ -189,7 +196,7 @@ class TableThreads:
         if isinstance(table, SqliteTable):
             self._guard = table._share_between_threads()
         elif isinstance(table, BlockingTable):
-            self._guard = table._writer if table._is_sqlite else self._guard
+            self._guard = table._writer if table._sql_is_sqlite else self._guard
         elif table is not None:
             claim = getattr(table, "claim", None)
             if isinstance(table, PostgresTable) or not callable(claim) or is_async(claim):
@@ -214,5 +221,5 @@ class TableThreads:
     def close(self) -> None:
         """End the threads, which closes the connections that they hold."""
         self._handlers.close()
-        if (threads := getattr(self.table, "_threads", None)) is not None:
+        if (threads := getattr(self.table, "_sql_threads", None)) is not None:
             threads.close()

@@ -10,6 +10,9 @@ such free attempts.
 
 A pool can hide an outage by blocking, and an idle member makes no calls. So a member also probes
 periodically. After a restart or an outage, the database may lack commits, and all positions are read again.
+
+A pool also blocks while healthy handlers hold all its connections. So a probe's timeout proves nothing: it
+cancels no handler, gives only bounded free attempts, and is void if a handler has committed meanwhile.
 """
 
 from __future__ import annotations
@@ -22,10 +25,14 @@ from contextlib import suppress
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.retry import RetryAbandoned, pause, unless_given_up
 from allsource.client.consuming.retry_reports import Report
+from allsource.storage.model.arguments import is_async
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import InvalidRequest
 
-PROBE_EVERY_S, PROBE_TIMEOUT_S = 5.0, 5.0
+PROBE_EVERY_S, PROBE_TIMEOUT_S = 5.0, 30.0
+"""A probe keeps its place in the queue of a busy pool until its timeout."""
+SLOW_S = 5.0
+"""A probe that takes this long has met a busy pool or a short outage."""
 FIRST_S, MOST_S = 0.05, 2.0
 """The delays between probes."""
 REMIND_S = 60.0
@@ -81,6 +88,11 @@ def is_pool_timeout(error: BaseException) -> bool:
     return any((type(each).__module__, type(each).__name__) in _POOL_TIMEOUTS for each in _chain(error))
 
 
+def is_timeout(error: BaseException) -> bool:
+    """Whether a probe's error may only mean that slow handlers hold all connections."""
+    return isinstance(error, TimeoutError) or is_pool_timeout(error)
+
+
 def is_busy(error: BaseException) -> bool:
     """Whether another connection holds the lock of a SQLite database."""
     return any(getattr(each, "sqlite_errorcode", 0) & 0xFF == _SQLITE_BUSY for each in _chain(error))
@@ -124,11 +136,16 @@ class Allowance:
 
 
 class Database:
-    """The database of a table, as one run of a member sees it. A table without `probe` has no outages."""
+    """The database of a table, as one run of a member sees it. Without a probe, it has no outages."""
 
     def __init__(self, table: object, group: str) -> None:
-        self._probe: Callable[[], Awaitable[object]] | None = getattr(table, "probe", None)
-        self._is_sqlite = getattr(table, "_is_sqlite", False)
+        self._probe: Callable[[], Awaitable[object]] | None = getattr(table, "probe_database", None)
+        if self._probe is not None and not is_async(self._probe):
+            LOG.get().warning("group %s: `probe_database` is not used: it must be `async def`", group)
+            self._probe = None
+        self._successes = 0
+        """Counts the commits and the probes that have succeeded."""
+        self._is_sqlite = getattr(table, "_sql_is_sqlite", False)
         self._group = group
         self._probing = asyncio.Lock()  # a probe that has timed out keeps its thread
         self._servers: deque[object] = deque(maxlen=SERVERS_MAX)
@@ -150,20 +167,40 @@ class Database:
             with suppress(InvalidRequest):
                 await self._look()
 
-    async def wait(self, report: Report, given_up: asyncio.Event) -> bool:
-        """Probe until that succeeds, and return whether a probe has failed. Raises `RetryAbandoned`, and
-        `InvalidRequest` if waiting cannot help."""
+    def note_commit(self) -> None:
+        """Note that a handler has committed, which proves that the database is available."""
+        self._successes += 1
+        self._end_outage()
+
+    async def wait(self, report: Report, given_up: asyncio.Event) -> list[Exception]:
+        """Probe until the database is known to be available, and return the probes' errors, one of each
+        class. Raises `RetryAbandoned`, and `InvalidRequest` if waiting cannot help."""
+        errors: dict[type, Exception] = {}
         failures = 0
         while self._probe is not None:
-            error = None if given_up.is_set() else await unless_given_up(self._look(), given_up)
+            error = None if given_up.is_set() else await unless_given_up(self._look_or_hear(), given_up)
             if given_up.is_set():
                 raise RetryAbandoned
             if error is None:
                 break
-            failures += 1
+            errors[type(error)], failures, successes = error, failures + 1, self._successes
             report(waiting_for(error), failures)
             await pause(backoff_s(failures, FIRST_S, MOST_S), given_up)
-        return failures > 0
+            if self._successes != successes and not given_up.is_set():
+                break
+        return list(errors.values())
+
+    async def _look_or_hear(self) -> Exception | None:
+        """`_look`, which any other success ends if it is slow. Only a probe shows a restart, so it gets
+        `SLOW_S` first."""
+        successes, look = self._successes, asyncio.create_task(self._look())
+        try:
+            while not (await asyncio.wait([look], timeout=SLOW_S))[0]:
+                if self._successes != successes:
+                    return None
+            return look.result()
+        finally:
+            look.cancel()
 
     async def excuses(
         self, error: BaseException, allowance: Allowance, report: Report, given_up: asyncio.Event
@@ -180,14 +217,17 @@ class Database:
         lacks_connection = is_pool_timeout(error) or (not self._is_sqlite and is_lost_connection(error))
         if self._probe is None or (given_up.is_set() and not lacks_connection):
             return False
-        epoch = self.epoch
+        now = asyncio.get_running_loop().time
+        epoch, slow_at = self.epoch, now() + SLOW_S
         try:
-            if await self.wait(report, given_up):
-                allowance.renew()
-                return True
+            errors = await self.wait(report, given_up)
         except InvalidRequest:  # the application has closed its pool, so waiting cannot help
             return False
-        if (self.epoch != epoch or lacks_connection) and allowance.take():
+        is_silent = bool(errors) or now() >= slow_at
+        if (errors and lacks_connection) or not all(map(is_timeout, errors)):
+            allowance.renew()
+            return True
+        if (self.epoch != epoch or lacks_connection or is_silent) and allowance.take():
             LOG.get().info("group %s: no database connection, trying again: %r", self._group, error)
             await pause(allowance.wait_s, given_up)
             return True
@@ -197,6 +237,7 @@ class Database:
         """Probe once, and return the error."""
         assert self._probe is not None
         async with self._probing:
+            successes = self._successes
             try:
                 async with asyncio.timeout(PROBE_TIMEOUT_S):
                     server = await self._probe()
@@ -204,7 +245,8 @@ class Database:
                 self.error, self.failures = None, 0
                 raise
             except Exception as error:  # whatever the database's library raises
-                self._note_failure(error)
+                if self._successes == successes or not is_timeout(error):
+                    self._note_failure(error)
             else:
                 self._note_success(server)
             return self.error
@@ -214,21 +256,25 @@ class Database:
         if self.error is None:
             self._down_at = self._remind_at = now
         self.error, self.failures = error, self.failures + 1
-        # A timeout may only mean that slow handlers hold all connections, whose attempts must count.
-        self._has_failed |= not (isinstance(error, TimeoutError) or is_pool_timeout(error))
+        self._has_failed |= not is_timeout(error)
         if now >= self._remind_at:
             self._remind_at = now + REMIND_S
             LOG.get().warning(
                 "group %s: waiting for the database, which is unavailable: %r", self._group, error
             )
 
-    def _note_success(self, server: object) -> None:
+    def _end_outage(self) -> None:
         if self.error is not None:
             lasted_s = asyncio.get_running_loop().time() - self._down_at
             LOG.get().info("group %s: the database is available again after %.1f s", self._group, lasted_s)
+        self.error, self.failures = None, 0
+
+    def _note_success(self, server: object) -> None:
+        self._successes += 1
+        self._end_outage()
         is_new = server not in self._servers
         if is_new:
             self._servers.append(server)
         if is_new or self._has_failed:
             self.epoch += 1
-        self.error, self.failures, self._has_failed = None, 0, False
+        self._has_failed = False

@@ -12,7 +12,7 @@ from typing import TypeVar
 from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Backoff, Context, ParkingTable, Table
-from allsource.client.consuming.outages import Allowance, Database, kind_of, waiting_for
+from allsource.client.consuming.outages import Allowance, Database, is_timeout, kind_of, waiting_for
 from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.consuming.retry_reports import Report, RetryReports
 from allsource.client.consuming.tables import TABLE, LineageTable, RowsTable, SqlTable
@@ -129,9 +129,11 @@ class RetryingTable:
             if self.release_if_doubtful():
                 raise RetryAbandoned
             if isinstance(table, SqlTable):
-                await table._move_past(group, partition, generation, position)
-            else:
-                await table.begin(group, partition, generation, position)
+                if getattr(table.begin, "__func__", None) is SqlTable.begin:
+                    await table._move_past(group, partition, generation, position)
+                    return
+                await self._check_last_commit(group)  # an overridden `begin` may use other rows
+            await table.begin(group, partition, generation, position)
 
         try:
             await self._with_retries(move, group, partition)
@@ -149,12 +151,12 @@ class RetryingTable:
 
     async def watch(self) -> None:
         """Report outages, also while a handler waits for its pool, until cancelled. Raises `PartitionLost`
-        if such a handler delays a release."""
+        if such a handler delays a release. After a mere timeout, the handler may be healthy."""
         database, was_releasing = self._database, False
         while True:
             with self._reports.retrying() as report:
                 while (error := database.error) is not None:
-                    if was_releasing:
+                    if was_releasing and not is_timeout(error):
                         raise PartitionLost("the database is unavailable, so the handler is cancelled")
                     was_releasing = self._given_up.is_set()
                     report(waiting_for(error), database.failures)
@@ -190,6 +192,7 @@ class RetryingTable:
         database = self._database
         if self._last.advanced != context:
             return
+        database.note_commit()
         if database.checks_left <= 0:
             self._last.note_position(context.row, context.partition, context.position)
         elif await self.has_committed(context):

@@ -102,7 +102,7 @@ class RowsTable(Protocol):
 class ProbedTable(Protocol):
     """What a `Table` may offer in addition, so that a consumer waits out an outage (`outages`)."""
 
-    async def probe(self) -> object:
+    async def probe_database(self) -> object:
         """Run a trivial query, and return a value that changes when the database restarts. Raises if the
         database is unavailable, and `InvalidRequest` if waiting cannot help."""
         ...
@@ -130,7 +130,10 @@ def commits_each(connection: Any) -> bool:
 
 
 class SqlTable(ABC):
-    """The statements and decisions of all tables. A subclass runs the statements with its library."""
+    """The statements and decisions of all tables. A subclass runs the statements with its library.
+
+    Applications subclass the tables, so common private names have the prefix `_sql_`.
+    """
 
     def __init__(self) -> None:
         self._last_parts: dict[tuple[str, int], Context] = {}
@@ -138,10 +141,10 @@ class SqlTable(ABC):
         treat the second call as a redelivery, and the event would be retried forever."""
         self._last_commits: WeakValueDictionary[tuple[str, int, int], LastCommit] = WeakValueDictionary()
         """By the group, partition and generation of a running claim."""
-        self._is_sqlite = False
+        self._sql_is_sqlite = False
 
     @abstractmethod
-    async def _transact(
+    async def _sql_transact(
         self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
     ) -> Outcome:
         """Run the statements, and `then` with the connection, in one transaction. Returns the outcome of
@@ -150,30 +153,30 @@ class SqlTable(ABC):
     def _set_dialect(self, name: str) -> None:
         if name not in ("postgresql", "sqlite"):
             raise InvalidRequest(f"a table needs PostgreSQL or SQLite, and this database is {name}")
-        self._is_sqlite = name == "sqlite"
+        self._sql_is_sqlite = name == "sqlite"
 
-    async def _prepare(self) -> None:  # noqa: B027
+    async def _sql_prepare(self) -> None:  # noqa: B027
         """Create the table, if that is left to its first use."""
 
-    async def _create(self) -> None:
-        if self._is_sqlite:
-            await self._execute(_CREATE)
+    async def _sql_create(self) -> None:
+        if self._sql_is_sqlite:
+            await self._sql_execute(_CREATE)
         else:
-            await create_in_postgres(self._value, TABLE, _CREATE)
+            await create_in_postgres(self._sql_value, TABLE, _CREATE)
 
-    async def _execute(self, *statement: Any) -> Outcome:
-        return await self._transact([statement])
+    async def _sql_execute(self, *statement: Any) -> Outcome:
+        return await self._sql_transact([statement])
 
-    async def _value(self, *statement: Any) -> Any:
-        rows = (await self._execute(*statement)).rows
+    async def _sql_value(self, *statement: Any) -> Any:
+        rows = (await self._sql_execute(*statement)).rows
         return rows[0][0] if rows else None
 
-    async def probe(self) -> object:
+    async def probe_database(self) -> object:
         """See `ProbedTable`."""
-        if self._is_sqlite:
-            return await self._value("SELECT 1")
+        if self._sql_is_sqlite:
+            return await self._sql_value("SELECT 1")
         try:
-            start, is_standby = (await self._execute(_PROBE)).rows[0]
+            start, is_standby = (await self._sql_execute(_PROBE)).rows[0]
         except Exception as error:
             if sqlstate_of(error) not in _NO_FUNCTION:
                 raise
@@ -184,61 +187,63 @@ class SqlTable(ABC):
 
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
         """See `Table`."""
-        await self._prepare()
+        await self._sql_prepare()
         row = group, partition
-        if self._is_sqlite:  # no upsert or RETURNING, which older versions lack
+        if self._sql_is_sqlite:  # no upsert or RETURNING, which older versions lack
             steps = [(_SQLITE_ADD, *row, _UNKNOWN, generation - 1), (_SQLITE_FENCE, *row, generation)]
-            is_fenced = (await self._transact(steps)).changed == 1
-            position = await self._value(_GET.format("position"), *row) if is_fenced else None
+            is_fenced = (await self._sql_transact(steps)).changed == 1
+            position = await self._sql_value(_GET.format("position"), *row) if is_fenced else None
         else:
-            position = await self._value(_CLAIM, *row, _UNKNOWN, generation)
+            position = await self._sql_value(_CLAIM, *row, _UNKNOWN, generation)
         if position is None:
-            raise _claimed_since(*row, await self._value(_GET.format("generation"), *row) or 0)
+            raise _claimed_since(*row, await self._sql_value(_GET.format("generation"), *row) or 0)
         return _position_of(position)
 
     async def position(self, group: str, partition: int) -> int:
         """See `ParkingTable`."""
-        return int(await self._value(_GET.format("position"), group, partition) or 0)
+        return int(await self._sql_value(_GET.format("position"), group, partition) or 0)
 
     async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
         """See `Table`."""
-        if (await self._execute(_BEGIN, group, partition, generation, position)).changed != 1:
+        if (await self._sql_execute(_BEGIN, group, partition, generation, position)).changed != 1:
             raise _claimed_since(group, partition)
 
     async def lineage(self, group: str, partition: int) -> str | None:
         """See `LineageTable`."""
         if not await self._has_lineage():
             return None
-        stored: str | None = await self._value(_GET.format("lineage"), group, partition)
+        stored: str | None = await self._sql_value(_GET.format("lineage"), group, partition)
         return stored
 
     async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
         """See `LineageTable`."""
         if not await self._has_lineage():
-            add = add_column_in_sqlite if self._is_sqlite else add_column_in_postgres
-            await add(self._value, TABLE, _LINEAGE_COLUMN)
-        await self._execute(_SET_LINEAGE, group, partition, generation, lineage)
+            add = add_column_in_sqlite if self._sql_is_sqlite else add_column_in_postgres
+            await add(self._sql_value, TABLE, _LINEAGE_COLUMN)
+        await self._sql_execute(_SET_LINEAGE, group, partition, generation, lineage)
 
     async def _has_lineage(self) -> bool:
-        if self._is_sqlite:
-            columns = (await self._execute(f"PRAGMA table_info({TABLE})")).rows
+        if self._sql_is_sqlite:
+            columns = (await self._sql_execute(f"PRAGMA table_info({TABLE})")).rows
             return any(column[1] == "lineage" for column in columns)
-        return bool(await self._value(_HAS_LINEAGE))
+        return bool(await self._sql_value(_HAS_LINEAGE))
 
     async def rows(self, prefix: str, partition: int) -> dict[str, int]:
         """See `RowsTable`."""
-        return {row[0]: row[1] for row in (await self._execute(_ROWS, partition, len(prefix), prefix)).rows}
+        return {
+            row[0]: row[1] for row in (await self._sql_execute(_ROWS, partition, len(prefix), prefix)).rows
+        }
 
     async def put_row(self, group: str, partition: int, generation: int, name: str, position: int) -> None:
         """See `RowsTable`."""
-        put = _SQLITE_PUT if self._is_sqlite else _PUT
-        if (await self._execute(put, group, partition, generation, name, position)).changed != 1:
+        put = _SQLITE_PUT if self._sql_is_sqlite else _PUT
+        if (await self._sql_execute(put, group, partition, generation, name, position)).changed != 1:
             raise _claimed_since(group, partition)
 
     async def generation(self, group: str) -> int:
         """The highest generation of the group's rows; 0 if it has none."""
-        await self._prepare()
-        return int(await self._value(_GENERATION, group))
+        await self._sql_prepare()
+        return int(await self._sql_value(_GENERATION, group))
 
     async def rebuild(
         self, group: str, partitions: int, generation: int, clear: Callable[[Any], Any]
@@ -246,16 +251,16 @@ class SqlTable(ABC):
         """The transaction of `Consumer.rebuild`. A handler that has advanced commits before `clear`
         runs."""
         lock: list[Statement] = [(_READ_COMMITTED,), (_LOCK_ALL, group, generation, partitions)]
-        if self._is_sqlite:
+        if self._sql_is_sqlite:
             lock = [(_SQLITE_ADD, group, partition, 0, generation) for partition in range(partitions)]
         rewind = _REWIND, group, generation, replay_row(group), len(group) + 1, f"{group}/"
-        await self._transact([*lock, rewind], clear)
+        await self._sql_transact([*lock, rewind], clear)
 
     def _advancing(self, context: Context, *, in_transaction: bool) -> list[tuple[Context, Statement]]:
         """The statements of `advance`, each with the context whose row it must change."""
         if not in_transaction:
             raise _outside(context)
-        sql = _ADVANCE if self._is_sqlite else f"{_ADVANCE} RETURNING 1"  # a pipeline has no count yet
+        sql = _ADVANCE if self._sql_is_sqlite else f"{_ADVANCE} RETURNING 1"  # a pipeline has no count yet
         return [(part, (sql, *self._move_of(part))) for part in _parts_of(context)]
 
     def _move_of(self, part: Context) -> tuple[Any, ...]:
@@ -267,10 +272,10 @@ class SqlTable(ABC):
     async def _move_past(self, group: str, partition: int, generation: int, position: int) -> None:
         """As `begin`, if the claim's last commit is there."""
         move = self._move_of(Context(group, partition, position, generation, 1))
-        if (await self._execute(_MOVE, *move)).changed != 1:
+        if (await self._sql_execute(_MOVE, *move)).changed != 1:
             raise _claimed_since(group, partition)
 
-    def _advance(
+    def _sql_advance(
         self, context: Context, send: Callable[[Statement], Outcome], *, in_transaction: bool
     ) -> None:
         for part, statement in self._advancing(context, in_transaction=in_transaction):
@@ -304,19 +309,19 @@ class SqliteTable(SqlTable):
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         super().__init__()
-        self._is_sqlite = True
+        self._sql_is_sqlite = True
         self._connection = connection
-        self._lock = _SQLITE_LOCKS.setdefault(id(connection), threading.RLock())
-        self._threads: Threads | None = None
-        with self._lock, connection:
+        self._sql_lock = _SQLITE_LOCKS.setdefault(id(connection), threading.RLock())
+        self._sql_threads: Threads | None = None
+        with self._sql_lock, connection:
             connection.execute(_CREATE)
 
     def advance(self, context: Context) -> None:
         """Record the event as handled. Call it once, in the transaction of the event's effects. Raises
         `PartitionLost` if the event was already handled, or if another member has claimed the partition."""
-        self._advance(context, self._send, in_transaction=not commits_each(self._connection))
+        self._sql_advance(context, self._sql_send, in_transaction=not commits_each(self._connection))
 
-    async def probe(self) -> object:
+    async def probe_database(self) -> object:
         """See `ProbedTable`. An open connection to SQLite has no outages."""
         return None
 
@@ -336,27 +341,27 @@ class SqliteTable(SqlTable):
                 "the handlers of a blocking consumer run in threads: open the table's connection with"
                 f" check_same_thread=False ({errors[0]})"
             )
-        self._threads = self._threads or Threads(threads_max=1)
-        return self._lock
+        self._sql_threads = self._sql_threads or Threads(threads_max=1)
+        return self._sql_lock
 
-    async def _transact(
+    async def _sql_transact(
         self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
     ) -> Outcome:
         connection = self._connection
         is_read = statements[0][0].startswith(("SELECT", "PRAGMA"))  # must not commit what a handler left
 
         def transact() -> Outcome:
-            with self._lock, nullcontext() if is_read else connection:
+            with self._sql_lock, nullcontext() if is_read else connection:
                 if then is not None and not connection.in_transaction:
                     connection.execute("BEGIN IMMEDIATE")
-                outcomes = [self._send(statement) for statement in statements]
+                outcomes = [self._sql_send(statement) for statement in statements]
                 if then is not None:
                     then(connection)
             return outcomes[-1]
 
-        return transact() if self._threads is None else await self._threads.call(transact)
+        return transact() if self._sql_threads is None else await self._sql_threads.call(transact)
 
-    def _send(self, statement: Statement) -> Outcome:
+    def _sql_send(self, statement: Statement) -> Outcome:
         cursor = self._connection.execute(*with_placeholders(statement, "?"))
         cursor.row_factory = None
         return Outcome(cursor.rowcount, cursor.fetchall())
@@ -372,43 +377,43 @@ class PostgresTable(SqlTable):
     async def open(self) -> PostgresTable:
         """Create the table if it does not exist. Raises `StorageFault`, with the SQL to run, if the role
         may not create it."""
-        await self._create()
+        await self._sql_create()
         return self
 
     async def advance(self, connection: Any, context: Context) -> None:
         """As `SqliteTable.advance`, within the transaction that `connection` is in."""
         for part, statement in self._advancing(context, in_transaction=connection.is_in_transaction()):
-            self._check_advance(context, part, await self._send(connection, statement))
+            self._check_advance(context, part, await self._sql_send(connection, statement))
 
-    async def probe(self) -> object:
+    async def probe_database(self) -> object:
         """See `ProbedTable`. A single connection in place of a pool cannot reconnect, so nothing waits for
         it."""
         if not hasattr(self._pool, "acquire"):
             return None
         if getattr(self._pool, "is_closing", bool)():
             raise InvalidRequest("the table's pool is closed")
-        return await super().probe()
+        return await super().probe_database()
 
-    async def _transact(
+    async def _sql_transact(
         self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
     ) -> Outcome:
         async with self._connect() as connection, connection.transaction():
-            outcomes = [await self._send(connection, statement) for statement in statements]
+            outcomes = [await self._sql_send(connection, statement) for statement in statements]
             if then is not None:
                 await then(connection)
         return outcomes[-1]
 
-    async def _execute(self, *statement: Any) -> Outcome:
+    async def _sql_execute(self, *statement: Any) -> Outcome:
         """Raises `TimeoutError` if the server is silent."""
         async with asyncio.timeout(STATEMENT_TIMEOUT_S), self._connect() as connection:
             try:
-                return await self._send(connection, statement)
+                return await self._sql_send(connection, statement)
             except asyncio.CancelledError:
                 if connection is not self._pool:
                     connection.terminate()  # or else the pool would wait for the server's response
                 raise
 
-    async def _send(self, connection: Any, statement: Statement) -> Outcome:
+    async def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
         if statement[0].startswith("SELECT") or "RETURNING" in statement[0]:
             return Outcome(0, await connection.fetch(*statement))
         count = (await connection.execute(*statement)).rpartition(" ")[2]

@@ -116,7 +116,7 @@ async def test_rows_are_fenced_by_the_newest_claim(view):
     await table.set_lineage("g%", 0, 7, "of a former member")
     assert await table.lineage("g%", 0) == "[]"
     if not isinstance(table, PostgresTable | SqliteTable):
-        table._threads.close()
+        table._sql_threads.close()
 
 
 @on_every_kind
@@ -253,7 +253,7 @@ async def test_an_idle_member_repeats_lost_commits(view, clients, monkeypatch, c
         return server
 
     monkeypatch.setattr(outages, "PROBE_EVERY_S", 0.02)
-    server, view.table.probe = "first", probe
+    server, view.table.probe_database = "first", probe
     await append(clients, range(6))
     async with running(view.member(*clients)) as task:
         await until_applied(view, task, range(6))
@@ -266,24 +266,53 @@ async def test_an_idle_member_repeats_lost_commits(view, clients, monkeypatch, c
 
 
 @on_sqlite3
-async def test_a_pool_that_blocks_hides_no_outage_and_delays_no_stop(view, clients, monkeypatch):
+async def test_a_pool_that_blocks_is_reported_and_cancels_no_handler(view, clients, monkeypatch):
     async def probe():
-        if is_down:
-            await asyncio.Event().wait()
+        nonlocal timeouts
+        if is_busy:
+            timeouts += 1
+            raise TimeoutError
 
     @clients[0].consumer("g", table=view.table)
     async def member(event, context):
-        nonlocal is_down
-        is_down = True
-        await probe()
+        nonlocal is_busy
+        is_busy = True
+        await may_end.wait()
+        view.handle(event, context)
 
-    for name in ("PROBE_EVERY_S", "PROBE_TIMEOUT_S"):
-        monkeypatch.setattr(outages, name, 0.05)
-    is_down, view.table.probe = False, probe
+    monkeypatch.setattr(outages, "PROBE_EVERY_S", 0.05)
+    is_busy, timeouts, may_end, view.table.probe_database = False, 0, asyncio.Event(), probe
     await append(clients, [0])
     async with asyncio.timeout(DEADLINE_S), running(member):
         await until_state(clients[0], lambda state: state.retries)
         await until(lambda: consumer.waits_for(member) == "its database")
+        member.stop()
+        timeouts = 0
+        await until(lambda: timeouts > 6)
+        may_end.set()
+    assert view.applied == [0]
+
+
+async def test_commits_end_the_wait_for_a_busy_pool_and_attempts_count(monkeypatch):
+    class Busy:
+        async def probe_database(self):
+            await asyncio.Event().wait()
+
+    async def commit():
+        while True:
+            database.note_commit()
+            await asyncio.sleep(0)
+
+    monkeypatch.setattr(outages, "SLOW_S", 0.01)
+    monkeypatch.setattr(outages, "FREE_ATTEMPTS", 0)
+    database = outages.Database(Busy(), "g")
+    commits = asyncio.create_task(commit())
+    try:
+        async with asyncio.timeout(DEADLINE_S):
+            assert not await database.excuses(ValueError(), outages.Allowance(), print, asyncio.Event())
+    finally:
+        commits.cancel()
+    assert database.error is None
 
 
 def pool_timeout():
@@ -320,7 +349,7 @@ async def test_handlers_on_sqlite_run_one_at_a_time(view):
 
 
 @on_sqlite3
-@pytest.mark.parametrize("method", ["probe", "claim"])
+@pytest.mark.parametrize("method", ["probe_database", "claim"])
 async def test_the_cluster_stores_no_text_of_a_tables_error(view, clients, caplog, method):
     async def fail(*arguments):
         raise psycopg.ProgrammingError("invalid URL postgres://shop:made-up-password@db")
@@ -452,7 +481,7 @@ async def test_an_own_table_with_plain_methods_runs_in_threads(clients):
         def begin(self, group, partition, generation, position):
             self.positions[partition] = position
 
-        def probe(self):
+        def probe_database(self):
             if self.down > 0:
                 self.down -= 1
                 raise OSError("down")
