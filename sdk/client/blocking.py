@@ -146,6 +146,7 @@ class BlockingConsumer(Generic[_H]):
         self.handler = handler
         self._client, self._thread, self._threads = client, client._thread, threads
         self._consumer = consumer
+        consumer._probed = threads.probed
         self._declared: tuple[tuple[Any, ...], dict[str, Any]] = (), {}
 
     def _copy_on(self, client: BlockingClient) -> BlockingConsumer[_H]:
@@ -242,6 +243,8 @@ class BlockingClient(Blocking):
     """
 
     _target: Client
+    _handler_connections: Callable[[], Any] | None = None
+    """Makes the `connections` of a consumer's `TableThreads`."""
 
     def __init__(
         self,
@@ -365,7 +368,9 @@ class BlockingClient(Blocking):
         """See `Client.consumer`. The handler is a plain function that runs in threads, for several
         partitions at once. A `table` is a `SqliteTable`, `PsycopgTable`, `SqlAlchemyTable` or
         `DjangoTable`, or an object with plain methods."""
-        threads = TableThreads(options.get("table"))
+        threads = TableThreads(
+            options.get("table"), self._handler_connections and self._handler_connections()
+        )
         make = self._target.consumer(*arguments, **{**options, "table": threads.table})
 
         def declare(handler: _H) -> BlockingConsumer[_H]:

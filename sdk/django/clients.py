@@ -12,6 +12,7 @@ from django.dispatch import receiver
 
 from allsource.client import BlockingClient, Unavailable
 from allsource.django.conf import client_options
+from allsource.django.connections import Connections
 
 _OPENING_S = 5.0
 
@@ -26,10 +27,16 @@ _by_process: dict[int, _Shared] = {}
 """A forked child can use neither its parent's client nor its lock. Servers that fork in C run no hooks."""
 
 
+def _client_with(options: dict[str, Any]) -> BlockingClient:
+    client = BlockingClient(**options)
+    client._handler_connections = Connections
+    return client
+
+
 def new_client() -> BlockingClient:
     """A client with the setting `ALLSOURCE` that is not open yet. Declare consumers with it, so that their
     module can be imported without a cluster. A worker opens and closes it."""
-    return BlockingClient(**client_options())
+    return _client_with(client_options())
 
 
 def get_client() -> BlockingClient:
@@ -48,7 +55,7 @@ def get_client() -> BlockingClient:
         raise Unavailable("the cluster cannot be reached: another thread is still trying to connect")
     try:
         if shared.client is None:
-            client = BlockingClient(**options)
+            client = _client_with(options)
             client.open()
             shared.client = client
         return shared.client

@@ -225,3 +225,41 @@ def test_working_needs_a_test_database_and_reports_a_failed_consumer(
         """
     )
     assert stored(node) == ["Placed", "Paid", "Paid"]
+
+
+def test_a_consumer_without_a_table_waits_for_its_database(
+    postgres: Shop, node: MemoryNode, tmp_path: Path
+) -> None:
+    Project(tmp_path, node, default=postgres).run(
+        """
+        import logging
+        from allsource import Backoff
+        from allsource.client.consuming import outages
+        from allsource.django import new_client
+
+        outages.FREE_ATTEMPTS = 0
+        database, attempts = connection.settings_dict, []
+        host, client = database["HOST"], new_client()
+
+        class EndOutage(logging.Handler):
+            def emit(self, record):
+                if "waiting for the database" in record.getMessage():
+                    database["HOST"] = host
+
+        @client.consumer("mails", retry=Backoff(attempts=1))
+        def mail(event, context):
+            attempts.append(context.attempt)
+            with connection.cursor() as cursor:
+                if len(attempts) == 1:
+                    database["HOST"] = host + "/missing"
+                    cursor.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+                cursor.execute("SELECT 1")
+            mail.stop()
+
+        logging.getLogger("allsource").addHandler(EndOutage())
+        with client:
+            client.append("order-1", NewEvent.json("Placed"))
+            mail.run()
+        assert attempts == [1, 1]
+        """
+    )

@@ -18,7 +18,7 @@ from itertools import groupby
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import BatchContext, Context, Handle, Options, ReplayContext
-from allsource.client.consuming.outages import Allowance, kind_of
+from allsource.client.consuming.outages import Allowance, is_lost_connection, is_pool_timeout, kind_of
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, Parking
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.retry_reports import Report, RetryReports
@@ -341,8 +341,8 @@ class Attempts:
             if error is None:
                 await self._returned(events[-1], context)
                 return None
-            if self._database is not None and await self._database.excuses(error, allowance, report):
-                if await self._database.has_committed(context):
+            if await self._is_excused(error, allowance, report):
+                if self._database is not None and await self._database.has_committed(context):
                     return None
             elif await self._backs_off(events, error, context, report):
                 attempt += 1
@@ -350,6 +350,14 @@ class Attempts:
                 return error
             if await persist(lambda: was_removed(self._store, events), self._given_up):
                 self._given_up.set()  # the next claim reads them again, with those that were prefetched
+
+    async def _is_excused(self, error: BaseException, allowance: Allowance, report: Report) -> bool:
+        """Whether the database has caused the error. Without a table, the error must show that."""
+        if self._database is not None:
+            return await self._database.excuses(error, allowance, report)
+        return (
+            is_lost_connection(error) or is_pool_timeout(error)
+        ) and await self._vitals.database.excuses(error, allowance, report, self._given_up)
 
     def _check_held(self) -> None:
         """Raise `RetryAbandoned` unless a call may start."""

@@ -190,8 +190,9 @@ class OwnTable:
 class TableThreads:
     """The threads of a blocking consumer and of its table, which may be None."""
 
-    def __init__(self, table: Any) -> None:
-        """Raises `InvalidRequest` if the table cannot be used from threads."""
+    def __init__(self, table: Any, connections: Any = None) -> None:
+        """`connections` has `release_thread` and `probe_database` for what a framework opens in the
+        handlers' threads. Raises `InvalidRequest` if the table cannot be used from threads."""
         self._guard: AbstractContextManager[object] = nullcontext()
         if isinstance(table, SqliteTable):
             self._guard = table._share_between_threads()
@@ -207,7 +208,18 @@ class TableThreads:
             table = OwnTable(table)
         self.table = table
         """The table, as a `Consumer` takes it."""
-        self._handlers = Threads(getattr(table, "_release", lambda: None))
+        self.probed = OwnTable(connections) if table is None and connections is not None else None
+        """What a consumer without a table probes."""
+        self._connections = connections
+        self._handlers = Threads(self._release)
+
+    def _release(self) -> None:
+        try:
+            if isinstance(self.table, BlockingTable | OwnTable):
+                self.table._release()
+        finally:
+            if self._connections is not None:
+                self._connections.release_thread()
 
     def call_handler(self, handler: Callable[[], None]) -> asyncio.Future[None]:
         """Run a handler in a thread."""
@@ -221,5 +233,5 @@ class TableThreads:
     def close(self) -> None:
         """End the threads, which closes the connections that they hold."""
         self._handlers.close()
-        if (threads := getattr(self.table, "_sql_threads", None)) is not None:
+        if (threads := getattr(self.probed or self.table, "_sql_threads", None)) is not None:
             threads.close()

@@ -224,6 +224,8 @@ class Consumer(Generic[_H]):
         self._failure: HandlerFailed | EventsDeleted | None = None
         self._is_running = False
         self._has_start = self._has_group = False
+        self._probed: object = None
+        """Has `probe_database` for the handler's database, if the consumer has no table."""
         self._vitals = Vitals(options)
         self._partition_count = 0
         self._heard_at = -inf
@@ -268,7 +270,7 @@ class Consumer(Generic[_H]):
             raise InvalidRequest("this consumer is already running")
         self._is_running = True
         self.member = self.member or _new_name()
-        self._vitals = Vitals(self._options)
+        self._vitals = Vitals(self._options, self._probed)
         watching = asyncio.create_task(self._vitals.watch(self._troubles))
         probing = asyncio.create_task(self._vitals.database.watch())
         try:

@@ -161,11 +161,11 @@ class Losses:
 class Vitals:
     """The shared state of one run of a member."""
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, probed: object = None) -> None:
         self.early_saves = SaveBudget()
         self.advances = AdvanceCheck(options)
         self.outages = OutageLog(options.group)
-        self.database = Database(options.table, options.group)
+        self.database = Database(probed or options.table, options.group)
         self.losses = Losses()
 
     async def watch(self, troubles: Callable[[], Awaitable[dict[int, AllsourceError]]]) -> None:
