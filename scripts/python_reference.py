@@ -118,7 +118,7 @@ PAGES = {
     ),
 }
 
-_TABLE = "claim position begin lineage set_lineage rows put_row probe generation rebuild"
+_TABLE = "claim position begin lineage set_lineage rows put_row probe_database generation rebuild"
 INTERNAL = {
     "Batch": "passing_over",
     "Codec": "__init__",
