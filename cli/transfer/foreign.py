@@ -31,6 +31,8 @@ _DIGIT_FORMATS = {
     18: ("%Y%m%d%H%M%S%f", "%y%m%d%H%M%S%f"),
 }
 """By their length, the dates without separators that resemble a Unix time."""
+_SECOND_TIME = re.compile(r":\d\d[\d.Z]*(\s+\d\d?|\s*[-+](1[5-9]|2\d)):\d\d")
+"""A time that follows another one would be read as its offset."""
 _ZONE_NAME = re.compile(r"\b(?:[A-Z]{2,4}T|MSK|MES?Z)\b")
 _USE_OFFSET = "replace the name with the offset, such as +0200, and read that with %z in --time-format"
 CLOCK = re.compile(r"\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?(?:[AP]M|Z|UTC|[-+][\d:]+))?", re.IGNORECASE)
@@ -122,12 +124,12 @@ def time_at(named: Fields, time_format: str | None) -> bytes:
         for key, option in (("date", "--date"), ("timestamp", "--time")):
             if named[key] == b"null" or not text_of_value(named[key]).strip():
                 raise InvalidRequest(f"the field of {option} is empty: fill it in, or remove this event")
-        if time_format is None and ":" in text_of_value(named["date"]):  # the next would be an offset
-            raise InvalidRequest(
-                f"the date {shown_json(named['date'])} has a time of day. Remove it, or spell it out in a"
-                " --time-format such as '%Y-%m-%d 00:00:00 %H:%M'"
-            )
         raw = joined_time(named["date"], raw)
+        if time_format is None and _SECOND_TIME.search(text_of_value(raw)):
+            raise InvalidRequest(
+                f"--date and --time give {shown_json(raw)}, which has two times of day. Remove one, or"
+                " spell it out in a --time-format such as '%Y-%m-%d 00:00:00 %H:%M'"
+            )
     return raw if time_format is None else _in_iso_format(raw, time_format)
 
 

@@ -109,7 +109,7 @@ class ErasedByLabel(TypedDict):
 async def _store_receipt(slot: ReceiptSlot, erased: LabelErasure) -> None:
     """Make a late copy leave newer events alone. Until then, a copy completes the erasure."""
     try:
-        await slot.store(Receipt(Outcome.COMPLETE))
+        await slot.store(Receipt(Outcome.RESTRICTED if erased.is_restricted else Outcome.COMPLETE))
     except AllsourceError as error:
         if not erased.events and not erased.timers:
             raise
@@ -260,8 +260,8 @@ class LabelRoutes(ServiceRoutes):
             found = await self._fetch(request, left_ms, read, is_kept=False)
             return found._replace(events=[]) if found.events and await is_complete() else found
 
-        if await is_complete():
-            return LabelErasure({})
+        if slot is not None and (receipt := await slot.read()) is not None:
+            return LabelErasure({}, is_restricted=receipt.outcome is Outcome.RESTRICTED)
         return await searches.erase_by_label(
             search, self.partitions, fetch, timers(), remove, dry_run=dry_run
         )

@@ -57,6 +57,8 @@ class Outcome(IntEnum):
     NOT_FOUND = 1
     WRONG_VERSION = 2
     INVALID = 3
+    RESTRICTED = 4
+    """An erasure by label is complete in the streams that its user may read."""
 
 
 class Receipt(NamedTuple):

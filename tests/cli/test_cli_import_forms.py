@@ -223,5 +223,7 @@ def test_a_date_with_a_time_of_day_needs_a_format(cli):
         ["--date", "Day", "--time", "Clock"],
     )
     assert "'%Y-%m-%d 00:00:00 %H:%M'" in cli.load(text, *both)[1]
+    for clock in (b"14:30 15:45", b"14:30-15:45"):
+        assert "two times" in cli.load(text.replace(b" 00:00:00,10:30", b"," + clock), *both)[1]
     assert cli.load(text, *both, "--time-format", "%Y-%m-%d 00:00:00 %H:%M")[0] == 0
     assert [f"{one.timestamp:%F %R}" for one in cli.events()] == ["2020-03-01 10:30"]

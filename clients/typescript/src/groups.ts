@@ -199,11 +199,11 @@ export class Worker<E extends EventType> {
     const lease = new Lease(this.#transport, member, batch);
     try {
       this.#overtakers.expect(events, member.leaseMs);
-      const { count, failure } = await this.#complete(member, lease, { ...fetched, batch });
+      const { count, failure, isSettled } = await this.#complete(member, lease, { ...fetched, batch });
       this.#overtakers.recorded(events.slice(0, count));
       this.#overtakers.expect(events, member.leaseMs);
       const { poison, attempts = ATTEMPTS, signal } = this.#options;
-      const isLastAttempt = fetched.attempt >= attempts && !(signal?.aborted && count > 0);
+      const isLastAttempt = isSettled && fetched.attempt >= attempts;
       if (failure && !(failure.error instanceof Park || (poison === "park" && isLastAttempt))) {
         this.#overtakers.giveUp(signal?.aborted ? undefined : events[count]?.partition);
       }
@@ -213,21 +213,21 @@ export class Worker<E extends EventType> {
   }
 
   /** Handles a batch, or its start if the worker is stopped, and settles that. */
-  async #complete(member: Member, lease: Lease, fetched: Batch): Promise<Progress> {
+  async #complete(member: Member, lease: Lease, fetched: Batch): Promise<Progress & { isSettled?: true }> {
     const { batch, events } = fetched;
     let progress = await this.#handle(lease, fetched, () => this.#isStopped());
     const { count, failure } = progress;
-    if (this.#options.signal?.aborted && failure && !(failure.error instanceof Park) && count > 0) {
+    if (this.#options.signal?.aborted && failure && !(failure.error instanceof Park)) {
       // The stop may have caused the failure, so it uses up no attempt.
       this.#warn(failure.error);
-      if (await this.#acknowledgePart(member, batch, count)) return progress;
+      if (count === 0 || (await this.#acknowledgePart(member, batch, count))) return progress;
     } else if (!failure && count < events.length) {
       if (count === 0 || (await this.#acknowledgePart(member, batch, count))) return progress;
       progress = await this.#handle(lease, fetched, () => false);
     }
     lease.end();
     await this.#persist(() => this.#settle(member, batch, progress));
-    return progress;
+    return { ...progress, isSettled: true };
   }
 
   /** After the signal, the worker goes on for at most a lease, while it can acknowledge overtakers. */

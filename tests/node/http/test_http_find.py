@@ -15,6 +15,7 @@ import pytest
 from allsource.client import AccessDenied, Client, InvalidRequest, NewEvent, NotFound, Unavailable
 from allsource.cluster.protocol.requests import FindEvents, FoundPage, ReadTag, TagPage
 from allsource.config.schema import AuthSettings
+from allsource.node.http.identity import Identity
 from allsource.storage.model.labels import Match
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import partition_of, partition_of_tag
@@ -148,6 +149,13 @@ async def test_bad_requests_are_rejected(shop: Shop) -> None:
         with pytest.raises(InvalidRequest):
             await shop.client._fetch(request, kind)
     assert await shop.found() == STREAMS
+
+
+async def test_the_copy_of_a_restricted_erasure_is_restricted(shop: Shop, monkeypatch) -> None:
+    monkeypatch.setattr("allsource.node.http.labels.identity_of", lambda request: Identity(b"key"))
+    for events in (3, 0):
+        _, result = await shop.ask("/v1/erasures", {"labels": [LABEL]}, "orders")
+        assert (result["events"], result["restricted"]) == (events, True)
 
 
 async def test_an_erasure_follows_the_grants_and_is_audited_without_the_label(shop: Shop) -> None:
