@@ -57,7 +57,7 @@ class MemoryNode:
         self._thread = LoopThread()
         self._node: RunningNode | None = None
         self._faults = Faults()
-        self._clock = AdjustableClock()
+        self._adjustable_clock = AdjustableClock()
         self._away = 0
         """The number of open `away` blocks."""
 
@@ -86,7 +86,7 @@ class MemoryNode:
 
     def now(self) -> datetime:
         """The node's time, which `advance` moves ahead of the machine's."""
-        return as_datetime(self._clock.now_us())
+        return as_datetime(self._adjustable_clock.now_us())
 
     def advance(self, delta: timedelta) -> None:
         """Move the node's clock forward, and return when the timers that are due by then have fired, in
@@ -149,7 +149,9 @@ class MemoryNode:
         for attempt in range(1, _ATTEMPTS + 1):
             settings = self._settings()
             try:
-                self._node = await start_node(settings, _ID, _log(), wall_clock=self._clock.now_us)
+                self._node = await start_node(
+                    settings, _ID, _log(), wall_clock=self._adjustable_clock.now_us
+                )
                 break
             except AllsourceError:
                 if attempt == _ATTEMPTS:
@@ -165,7 +167,7 @@ class MemoryNode:
         assert self._node is not None
         parts = self._node.parts
         assert parts.participation.member is not None
-        await self._clock.advance(delta_us, parts.participation.member, parts.storage)
+        await self._adjustable_clock.advance(delta_us, parts.participation.member, parts.storage)
 
     def _settings(self) -> Settings:
         port, http_port = free_ports(2)
