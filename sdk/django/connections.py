@@ -1,26 +1,56 @@
-"""The connections of a consumer's threads. Django itself checks them only around a request."""
+"""The connections of a consumer's threads. Django itself checks and returns them only around a request."""
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Iterator
+from traceback import walk_tb
+
 from django.db import connections
+from django.db.utils import DatabaseErrorWrapper
+
+from allsource.client.consuming.outages import error_chain, sqlstate_of
+
+_READ_ONLY = "25006"
+
+
+def return_pooled() -> None:
+    """Give the calling thread's pooled connections back. An idle thread would keep others waiting."""
+    for connection in connections.all(initialized_only=True):
+        if connection.settings_dict["OPTIONS"].get("pool"):
+            connection.close()
 
 
 class Connections:
-    """Closes a thread's connections, and probes the databases on which they have failed."""
+    """Closes a thread's connections, and probes the databases whose errors have ended a call."""
 
     def __init__(self) -> None:
-        self._failed: set[str] = set()
+        self._failed: dict[str, bool] = {}
+        """By alias, whether the database has refused a write as a standby does."""
+
+    after_call = staticmethod(return_pooled)
 
     def release_thread(self) -> None:
-        """Close the calling thread's connections."""
-        for connection in connections.all(initialized_only=True):
-            if connection.errors_occurred:
-                self._failed.add(connection.alias)
+        """Close the calling thread's connections. After a failure, its exception must be active."""
+        if (error := sys.exception()) is not None:
+            self._failed |= dict.fromkeys(_aliases_in(error), sqlstate_of(error) == _READ_ONLY)
         connections.close_all()
 
     def probe_database(self) -> None:
-        """Raise unless each database that has failed accepts a connection again."""
-        for alias in self._failed.copy():
-            connections[alias].ensure_connection()
+        """Raise unless each database that has failed is available again."""
+        for alias, needs_primary in self._failed.copy().items():
+            with connections[alias].cursor() as cursor:
+                if needs_primary:
+                    cursor.execute("SELECT pg_is_in_recovery()")
+                    if cursor.fetchone()[0]:
+                        raise ConnectionError("the server is a standby, which accepts no writes")
             connections[alias].close()
-            self._failed.discard(alias)
+            self._failed.pop(alias, None)
+
+
+def _aliases_in(error: BaseException) -> Iterator[str]:
+    """The databases that have raised an error. Only the frame that has translated it names them."""
+    for each in error_chain(error):
+        for frame, _ in walk_tb(each.__traceback__):
+            if isinstance(translator := frame.f_locals.get("self"), DatabaseErrorWrapper):
+                yield vars(translator)["wrapper"].alias

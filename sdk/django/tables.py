@@ -16,6 +16,7 @@ from django.db import connections, transaction
 from allsource.client.consuming.blocking_tables import BlockingTable, send_to_cursor
 from allsource.client.consuming.options import Context
 from allsource.client.consuming.tables import Outcome, Statement
+from allsource.django.connections import return_pooled
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 
@@ -25,7 +26,7 @@ class DjangoTable(BlockingTable):
     `allsource.django` creates it."""
 
     def __init__(self, using: str = "default") -> None:
-        super().__init__(connections.close_all)
+        super().__init__(connections.close_all, return_pooled)
         if using not in connections:
             raise InvalidRequest(f"the setting DATABASES has no alias {describe_value(using)}")
         self._set_dialect(connections[using].vendor)

@@ -263,3 +263,39 @@ def test_a_consumer_without_a_table_waits_for_its_database(
         assert attempts == [1, 1]
         """
     )
+
+
+def test_pooled_connections_are_returned_and_only_the_failed_database_is_awaited(
+    postgres: Shop, node: MemoryNode, tmp_path: Path
+) -> None:
+    Project(tmp_path, node, default=postgres, stats=postgres).run(
+        """
+        from contextlib import suppress
+        from django.db import DatabaseError
+        from allsource import Backoff
+        from allsource.django import new_client
+
+        connections["stats"].settings_dict["HOST"] += "/missing"
+        client, steps = new_client(), []
+
+        @client.consumer("mails", retry=Backoff(attempts=1))
+        def mail(event, context):
+            with suppress(DatabaseError):
+                connections["stats"].ensure_connection()
+            steps.append(connection.connection is not None)
+            connection.settings_dict["OPTIONS"].pop("pool", None)  # it needs another package
+            with connection.cursor() as cursor:
+                if len(steps) == 1:
+                    cursor.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+            if event.version == 2:
+                connection.settings_dict["OPTIONS"]["pool"] = True
+                type(connections["default"]).pool = None
+            if event.version == 3:
+                mail.stop()
+
+        with client:
+            client.append("order-1", [NewEvent.json("Placed") for _ in range(3)])
+            mail.run()
+        assert (len(steps), steps[-1]) == (4, False), steps
+        """
+    )

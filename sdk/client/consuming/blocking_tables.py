@@ -48,11 +48,13 @@ _METHODS = [
 class BlockingTable(SqlTable):
     """A table on a blocking library. A subclass says how to open a transaction and run a statement."""
 
-    def __init__(self, release: Callable[[], object] = lambda: None) -> None:
-        """`release`: see `Threads`."""
+    def __init__(
+        self, release: Callable[[], object] = lambda: None, after_call: Callable[[], object] = lambda: None
+    ) -> None:
+        """The arguments are those of `Threads`."""
         super().__init__()
-        self._release = release
-        self._sql_threads = Threads(release, THREADS_MAX)
+        self._release, self._after_call = release, after_call
+        self._sql_threads = Threads(release, THREADS_MAX, after_call)
         self._exists = False
         self._writer = threading.RLock()
         """Held by a handler on SQLite, which fails one of two transactions that read and then write."""
@@ -191,8 +193,8 @@ class TableThreads:
     """The threads of a blocking consumer and of its table, which may be None."""
 
     def __init__(self, table: Any, connections: Any = None) -> None:
-        """`connections` has `release_thread` and `probe_database` for what a framework opens in the
-        handlers' threads. Raises `InvalidRequest` if the table cannot be used from threads."""
+        """`connections` has `release_thread`, `after_call` and `probe_database` for what a framework opens
+        in the handlers' threads. Raises `InvalidRequest` if the table cannot be used from threads."""
         self._guard: AbstractContextManager[object] = nullcontext()
         if isinstance(table, SqliteTable):
             self._guard = table._share_between_threads()
@@ -211,7 +213,13 @@ class TableThreads:
         self.probed = OwnTable(connections) if table is None and connections is not None else None
         """What a consumer without a table probes."""
         self._connections = connections
-        self._handlers = Threads(self._release)
+        self._handlers = Threads(self._release, after_call=self._after_call)
+
+    def _after_call(self) -> None:
+        if isinstance(self.table, BlockingTable):
+            self.table._after_call()
+        if self._connections is not None:
+            self._connections.after_call()
 
     def _release(self) -> None:
         try:

@@ -52,7 +52,7 @@ _POOL_TIMEOUTS = (("psycopg_pool", "PoolTimeout"), ("sqlalchemy.exc", "TimeoutEr
 _SQLITE_BUSY = 5
 
 
-def _chain(error: BaseException | None) -> Iterator[BaseException]:
+def error_chain(error: BaseException | None) -> Iterator[BaseException]:
     """An exception, and those that it wraps or that led to it."""
     seen = set()
     while error is not None and id(error) not in seen:
@@ -67,12 +67,12 @@ def _own_state(error: BaseException) -> str:
 
 def sqlstate_of(error: BaseException) -> str:
     """PostgreSQL's code of an error, which SQLAlchemy or Django may have wrapped; empty if it has none."""
-    return next(filter(None, map(_own_state, _chain(error))), "")
+    return next(filter(None, map(_own_state, error_chain(error))), "")
 
 
 def is_lost_connection(error: BaseException) -> bool:
     """Whether a PostgreSQL driver reports that its connection has ended, or could not be made."""
-    for each in _chain(error):
+    for each in error_chain(error):
         kind, state = type(each), _own_state(each)
         if kind.__module__.partition(".")[0] in _DRIVERS and (
             state.startswith(_LOST_STATES)
@@ -85,7 +85,9 @@ def is_lost_connection(error: BaseException) -> bool:
 
 def is_pool_timeout(error: BaseException) -> bool:
     """Whether a pool had no connection in time."""
-    return any((type(each).__module__, type(each).__name__) in _POOL_TIMEOUTS for each in _chain(error))
+    return any(
+        (type(each).__module__, type(each).__name__) in _POOL_TIMEOUTS for each in error_chain(error)
+    )
 
 
 def is_timeout(error: BaseException) -> bool:
@@ -95,7 +97,7 @@ def is_timeout(error: BaseException) -> bool:
 
 def is_busy(error: BaseException) -> bool:
     """Whether another connection holds the lock of a SQLite database."""
-    return any(getattr(each, "sqlite_errorcode", 0) & 0xFF == _SQLITE_BUSY for each in _chain(error))
+    return any(getattr(each, "sqlite_errorcode", 0) & 0xFF == _SQLITE_BUSY for each in error_chain(error))
 
 
 def kind_of(error: BaseException) -> str:

@@ -62,7 +62,7 @@ class RetryingTable:
         if self._epoch is None:
             self._epoch = self._database.epoch
         position = await self.fence(group, partition, generation)
-        if isinstance(table, SqlTable):
+        if isinstance(table, SqlTable) and table._sql_is_initialized:
             table._last_commits[group, partition, generation] = self._last
         if isinstance(table, LineageTable):
             await self._with_retries(

@@ -135,13 +135,16 @@ class SqlTable(ABC):
     Applications subclass the tables, so common private names have the prefix `_sql_`.
     """
 
+    _sql_is_initialized = False
+    """It stays false in a subclass that skips `__init__`, and forwards the public methods."""
+
     def __init__(self) -> None:
         self._last_parts: dict[tuple[str, int], Context] = {}
         """Each partition's last context, to detect a handler that calls `advance` twice. The database would
         treat the second call as a redelivery, and the event would be retried forever."""
         self._last_commits: WeakValueDictionary[tuple[str, int, int], LastCommit] = WeakValueDictionary()
         """By the group, partition and generation of a running claim."""
-        self._sql_is_sqlite = False
+        self._sql_is_sqlite, self._sql_is_initialized = False, True
 
     @abstractmethod
     async def _sql_transact(
@@ -173,6 +176,8 @@ class SqlTable(ABC):
 
     async def probe_database(self) -> object:
         """See `ProbedTable`."""
+        if not self._sql_is_initialized:
+            return None
         if self._sql_is_sqlite:
             return await self._sql_value("SELECT 1")
         try:

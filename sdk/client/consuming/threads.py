@@ -33,10 +33,16 @@ _T = TypeVar("_T")
 
 class Threads:
     """A pool with one thread for each running call, up to `threads_max` (0: no limit). `release` closes
-    what the calling thread holds. It runs after a call has failed, and before a thread exits."""
+    what the calling thread holds. It runs after a call has failed, and before a thread exits. `after_call`
+    runs after any other call."""
 
-    def __init__(self, release: Callable[[], object] = lambda: None, threads_max: int = 0) -> None:
-        self._release, self._threads_max = release, threads_max
+    def __init__(
+        self,
+        release: Callable[[], object] = lambda: None,
+        threads_max: int = 0,
+        after_call: Callable[[], object] = lambda: None,
+    ) -> None:
+        self._release, self._threads_max, self._after_call = release, threads_max, after_call
         self._reset()
 
     def _reset(self) -> None:
@@ -68,7 +74,10 @@ class Threads:
             keeps = False
             raise
         finally:
-            if not keeps:
+            if keeps:
+                with suppress(Exception):  # the call has succeeded all the same
+                    self._after_call()
+            else:
                 self._release_quietly()
 
     def _release_quietly(self) -> None:
