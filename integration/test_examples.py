@@ -162,5 +162,7 @@ def test_the_page_lists_every_example() -> None:
     listed = set(re.findall(row, (EXAMPLES / "README.md").read_text(), re.MULTILINE))
     files = {path.name for path in EXAMPLES.iterdir()} - {"README.md"}
     assert listed == files
-    tested = Path(__file__).read_text() + Path(example_programs.__file__).read_text()
+    here = Path(__file__)
+    tests = here, here.parent / "console" / "shop.py", Path(example_programs.__file__)
+    tested = "".join(path.read_text() for path in tests)
     assert all(f'"{name}"' in tested for name in files)
