@@ -66,7 +66,7 @@ class AdminClient:
         `AdminError`."""
         headers = {FOUNDING_HEADER: self.founding_id} if self.founding_id else {}
         if method != "GET":  # a proxy may send it twice
-            headers["Allsource-Request-Key"] = str(uuid4())
+            headers["X-Allsource-Request-Key"] = str(uuid4())
         if body is not None:
             headers["Content-Type"] = "application/json"
         limit = self._timeout if timeout_s is None else timeout_s

@@ -46,7 +46,7 @@ PREFLIGHT_MAX_AGE_S = 600
 _PREFLIGHT_HEADERS = {
     "Access-Control-Allow-Methods": "GET, HEAD, POST, PUT, DELETE, QUERY",
     "Access-Control-Allow-Headers": (
-        "authorization, content-type, allsource-request-key, if-match, last-event-id, x-request-timeout, "
+        "authorization, content-type, x-allsource-request-key, if-match, last-event-id, x-request-timeout, "
         f"{CLOCK_HEADER.lower()}, {FOUNDING_HEADER.lower()}"
     ),
     "Access-Control-Max-Age": str(PREFLIGHT_MAX_AGE_S),

@@ -1,4 +1,4 @@
-"""`Allsource-Request-Key`: the identity that makes a second copy of a request harmless.
+"""`X-Allsource-Request-Key`: the identity that makes a second copy of a request harmless.
 
 Proxies and HTTP libraries resend requests unasked, perhaps to another node. The events that a request
 writes therefore get ids that derive from its key, and the store recognizes them as it does any retry. A
@@ -22,7 +22,7 @@ from allsource.node.http.identity import Identity
 from allsource.node.requests.internal import SubmitSystem, call
 from allsource.storage.model.events import Event, new_event_id
 
-KEY_HEADER = "Allsource-Request-Key"
+KEY_HEADER = "X-Allsource-Request-Key"
 RECEIPT = "receipt"
 """The purpose of the event that shows a request to be complete."""
 

@@ -142,7 +142,7 @@ class Operation:
 
     @property
     def takes_key(self) -> bool:
-        """Whether the route may change something, and so takes an `Allsource-Request-Key`."""
+        """Whether the route may change something, and so takes an `X-Allsource-Request-Key`."""
         return not self.route.startswith("GET ")
 
     @property

@@ -1703,7 +1703,7 @@ export interface operations {
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
-                "Allsource-Request-Key"?: string;
+                "X-Allsource-Request-Key"?: string;
             };
             path: {
                 /**
@@ -1783,7 +1783,7 @@ export interface operations {
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
-                "Allsource-Request-Key"?: string;
+                "X-Allsource-Request-Key"?: string;
             };
             path?: never;
             cookie?: never;
@@ -1888,7 +1888,7 @@ export interface operations {
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
-                "Allsource-Request-Key"?: string;
+                "X-Allsource-Request-Key"?: string;
             };
             path: {
                 /**
@@ -1947,7 +1947,7 @@ export interface operations {
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
-                "Allsource-Request-Key"?: string;
+                "X-Allsource-Request-Key"?: string;
             };
             path: {
                 /**
@@ -2057,7 +2057,7 @@ export interface operations {
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
-                "Allsource-Request-Key"?: string;
+                "X-Allsource-Request-Key"?: string;
             };
             path: {
                 /**
@@ -2105,7 +2105,7 @@ export interface operations {
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
-                "Allsource-Request-Key"?: string;
+                "X-Allsource-Request-Key"?: string;
             };
             path?: never;
             cookie?: never;
@@ -2367,7 +2367,7 @@ export interface operations {
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
-                "Allsource-Request-Key"?: string;
+                "X-Allsource-Request-Key"?: string;
             };
             path?: never;
             cookie?: never;
@@ -2585,7 +2585,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
-                "Allsource-Request-Key"?: string;
+                "X-Allsource-Request-Key"?: string;
             };
             path: {
                 /**
@@ -2633,7 +2633,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
-                "Allsource-Request-Key"?: string;
+                "X-Allsource-Request-Key"?: string;
             };
             path: {
                 /**
@@ -2685,7 +2685,7 @@ export interface operations {
                 /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
                 "X-Allsource-Clock"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
-                "Allsource-Request-Key"?: string;
+                "X-Allsource-Request-Key"?: string;
             };
             path: {
                 /**
@@ -2728,7 +2728,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
-                "Allsource-Request-Key"?: string;
+                "X-Allsource-Request-Key"?: string;
             };
             path: {
                 /**
@@ -2778,7 +2778,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
-                "Allsource-Request-Key"?: string;
+                "X-Allsource-Request-Key"?: string;
             };
             path: {
                 /**
@@ -2828,7 +2828,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
-                "Allsource-Request-Key"?: string;
+                "X-Allsource-Request-Key"?: string;
             };
             path: {
                 /**
@@ -2878,7 +2878,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
-                "Allsource-Request-Key"?: string;
+                "X-Allsource-Request-Key"?: string;
             };
             path: {
                 /**
@@ -2928,7 +2928,7 @@ export interface operations {
                 /** @description Like `timeout`, which takes precedence. */
                 "X-Request-Timeout"?: string;
                 /** @description A unique value, such as a UUID. It makes a second copy of this request harmless. */
-                "Allsource-Request-Key"?: string;
+                "X-Allsource-Request-Key"?: string;
             };
             path: {
                 /**

@@ -76,7 +76,7 @@ interface Request {
   method: string;
   target: string;
   body: string | null;
-  /** The `Allsource-Request-Key` of all attempts. */
+  /** The `X-Allsource-Request-Key` of all attempts. */
   key?: string | undefined;
   write?: Write;
   /** Whether an attempt got no definite answer. */
@@ -340,7 +340,7 @@ export class Transport {
     const { method, target, body } = request;
     const headers = this.#headers(body, authorization, after);
     if (method === "QUERY") headers["content-type"] = "application/x-www-form-urlencoded";
-    if (request.key) headers["allsource-request-key"] = request.key;
+    if (request.key) headers["x-allsource-request-key"] = request.key;
     const controller = new AbortController();
     const exchange = async (): Promise<Success<T> | Failure> => {
       const init = { method, headers, body, signal: controller.signal, redirect: "manual" } as const;

@@ -86,7 +86,7 @@ async def test_a_members_page_passes_the_preflight_and_appends(http, origin):
     assert (asked.status, cors_of(asked)["Allow-Origin"]) == (204, origin)
     needed = {"authorization", "content-type", "if-match", "last-event-id", "x-allsource-clock"}
     needed |= {"x-request-timeout", "x-allsource-founding-id"}
-    assert set(cors_of(asked)["Allow-Headers"].split(", ")) == needed | {"allsource-request-key"}
+    assert set(cors_of(asked)["Allow-Headers"].split(", ")) == needed | {"x-allsource-request-key"}
     assert {"POST", "PUT", "DELETE"} <= set(cors_of(asked)["Allow-Methods"].split(", "))
     assert "Allow-Credentials" not in cors_of(asked)
 

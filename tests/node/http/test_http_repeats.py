@@ -56,7 +56,7 @@ class Scene:
 
     async def twice(self, method, path, body=None, headers=None):
         """Both copies succeed with one response, which this returns."""
-        headers = {"Allsource-Request-Key": str(uuid4()), **(headers or {})}
+        headers = {"X-Allsource-Request-Key": str(uuid4()), **(headers or {})}
         async with self.http.request(method, self.proxy.url + path, json=body, headers=headers):
             pass
         first, second = (_said(*response) for response in self.proxy.responses)
@@ -324,7 +324,7 @@ async def test_a_node_recognizes_a_copy(scene, check, at_once):
 
 async def test_a_late_erasure_by_label_spares_newer_events_at_any_node(scene, without_memory):
     await scene.append(labels=[scene.name])
-    url, headers = f"{scene.node.http}/v1/erasures", {"Allsource-Request-Key": "k"}
+    url, headers = f"{scene.node.http}/v1/erasures", {"X-Allsource-Request-Key": "k"}
     for erased in (1, 0):
         async with scene.http.post(url, json={"labels": [scene.name]}, headers=headers) as response:
             assert (await response.json())["events"] == erased
@@ -334,7 +334,7 @@ async def test_a_late_erasure_by_label_spares_newer_events_at_any_node(scene, wi
 
 async def _keyed(scene, method, path, body=None, **headers):
     """The status and the body of the response to a request with the scene's own key."""
-    headers["Allsource-Request-Key"] = scene.name
+    headers["X-Allsource-Request-Key"] = scene.name
     async with scene.http.request(method, scene.node.http + path, json=body, headers=headers) as response:
         return response.status, await response.json()
 
@@ -412,7 +412,7 @@ async def test_a_ring_keeps_its_newest_receipts_under_concurrent_writers(
     monkeypatch.setattr(receipts, "RINGS", 1)
 
     async def delete(key):
-        headers = {"Allsource-Request-Key": str(key)}
+        headers = {"X-Allsource-Request-Key": str(key)}
         async with scene.http.delete(scene.node.http + scene.stream, headers=headers) as response:
             return response.status
 
@@ -489,7 +489,7 @@ def test_a_receipt_may_use_the_disk_space_of_deletions():
 
 
 async def test_a_key_with_other_events_is_a_conflict(scene):
-    url, headers = f"{scene.node.http}{scene.stream}/events", {"Allsource-Request-Key": "k"}
+    url, headers = f"{scene.node.http}{scene.stream}/events", {"X-Allsource-Request-Key": "k"}
     for data, timeout, status in ((1, "50s", 201), (1, "60s", 200), (2, "60s", 409)):
         body = {"events": [{"type": "T", "data": data}]}
         async with scene.http.post(
@@ -506,7 +506,7 @@ async def test_without_a_key_each_copy_is_a_request(scene):
 async def _signed_twice(app, secret, method, path, body):
     """The statuses of two concurrent copies."""
     data = json.dumps(body).encode()
-    headers = {**signed_headers(secret, method, path, data), "Allsource-Request-Key": "k"}
+    headers = {**signed_headers(secret, method, path, data), "X-Allsource-Request-Key": "k"}
     async with (
         TestServer(app) as server,
         aiohttp.ClientSession() as http,
@@ -544,7 +544,7 @@ async def test_the_membership_changes_once(operation):
 
 
 def test_a_browser_may_send_the_key():
-    assert "allsource-request-key" in preflight_response().headers["Access-Control-Allow-Headers"]
+    assert "x-allsource-request-key" in preflight_response().headers["Access-Control-Allow-Headers"]
 
 
 async def test_a_forwarded_idempotency_key_is_ignored(scene):

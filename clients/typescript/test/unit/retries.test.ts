@@ -274,7 +274,7 @@ test("all attempts of a removal have one key, and the next call has another", as
   const { client, sent } = scripted([reset, removed]);
   await client.truncate("s", 2);
   await client.truncate("s", 2);
-  const [first, second, third] = sent.map(({ headers }) => headers["allsource-request-key"]);
+  const [first, second, third] = sent.map(({ headers }) => headers["x-allsource-request-key"]);
   assert(first && first === second && third && third !== first);
 });
 

@@ -104,7 +104,7 @@ async function open(base, method, path, { query, body, headers, signal }, signal
     headers: {
       ...(token && { authorization: `Bearer ${token}` }),
       ...(method !== "GET" && body != null && { "content-type": "application/json" }),
-      ...(method !== "GET" && { "allsource-request-key": crypto.getRandomValues(new Uint32Array(4)).join("-") }),
+      ...(method !== "GET" && { "x-allsource-request-key": crypto.getRandomValues(new Uint32Array(4)).join("-") }),
       ...Object.fromEntries(new Headers(headers)),
     },
     body: body == null || typeof body === "string" ? body : JSON.stringify(body),
