@@ -9,9 +9,7 @@ from traceback import walk_tb
 from django.db import connections
 from django.db.utils import DatabaseErrorWrapper
 
-from allsource.client.consuming.outages import error_chain, sqlstate_of
-
-_READ_ONLY = "25006"
+from allsource.client.consuming.outages import error_chain, is_read_only
 
 
 def return_pooled() -> None:
@@ -25,27 +23,29 @@ class Connections:
     """Closes a thread's connections, and probes the databases whose errors have ended a call."""
 
     def __init__(self) -> None:
-        self._failed: dict[str, bool] = {}
-        """By alias, whether the database has refused a write as a standby does."""
+        self._failed: dict[tuple[str, bool], object] = {}
+        """A token of the last failure, by the alias and by whether it has refused a write."""
 
     after_call = staticmethod(return_pooled)
 
     def release_thread(self) -> None:
         """Close the calling thread's connections. After a failure, its exception must be active."""
         if (error := sys.exception()) is not None:
-            self._failed |= dict.fromkeys(_aliases_in(error), sqlstate_of(error) == _READ_ONLY)
+            for alias in _aliases_in(error):
+                self._failed[alias, is_read_only(error)] = object()
         connections.close_all()
 
     def probe_database(self) -> None:
         """Raise unless each database that has failed is available again."""
-        for alias, needs_primary in self._failed.copy().items():
+        for (alias, needs_primary), token in self._failed.copy().items():
             with connections[alias].cursor() as cursor:
                 if needs_primary:
                     cursor.execute("SELECT pg_is_in_recovery()")
                     if cursor.fetchone()[0]:
                         raise ConnectionError("the server is a standby, which accepts no writes")
             connections[alias].close()
-            self._failed.pop(alias, None)
+            if self._failed.get((alias, needs_primary)) is token:  # else it has failed again meanwhile
+                del self._failed[alias, needs_primary]
 
 
 def _aliases_in(error: BaseException) -> Iterator[str]:

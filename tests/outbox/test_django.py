@@ -276,13 +276,14 @@ def test_pooled_connections_are_returned_and_only_the_failed_database_is_awaited
         from allsource.django import new_client
 
         connections["stats"].settings_dict["HOST"] += "/missing"
-        client, steps = new_client(), []
+        client, steps, is_returned = new_client(), [], []
 
         @client.consumer("mails", retry=Backoff(attempts=1))
         def mail(event, context):
             with suppress(DatabaseError):
                 connections["stats"].ensure_connection()
-            steps.append(connection.connection is not None)
+            is_returned.append(bool(steps) and steps[-1].connection is None)
+            steps.append(connections["default"])  # the next call may run in another thread
             connection.settings_dict["OPTIONS"].pop("pool", None)  # it needs another package
             with connection.cursor() as cursor:
                 if len(steps) == 1:
@@ -296,6 +297,39 @@ def test_pooled_connections_are_returned_and_only_the_failed_database_is_awaited
         with client:
             client.append("order-1", [NewEvent.json("Placed") for _ in range(3)])
             mail.run()
-        assert (len(steps), steps[-1]) == (4, False), steps
+        assert is_returned == [False, True, False, True], is_returned
+        """
+    )
+
+
+def test_a_consumer_without_a_table_waits_for_a_promotion(
+    postgres: Shop, node: MemoryNode, tmp_path: Path
+) -> None:
+    postgres.sql("CREATE SEQUENCE probes")
+    postgres.sql(
+        "CREATE FUNCTION pg_is_in_recovery() RETURNS bool AS 'SELECT nextval(''probes'') < 3' LANGUAGE sql"
+    )
+    postgres.url += ",pg_catalog"  # after the schema, whose function then pretends to be a standby's
+    Project(tmp_path, node, default=postgres).run(
+        """
+        from allsource import Backoff
+        from allsource.django import new_client
+
+        client, attempts = new_client(), []
+
+        @client.consumer("mails", retry=Backoff(attempts=1))
+        @transaction.atomic
+        def mail(event, context):
+            attempts.append(context.attempt)
+            with connection.cursor() as cursor:
+                if len(attempts) == 1:
+                    cursor.execute("SET TRANSACTION READ ONLY")
+                cursor.execute("CREATE TABLE mails ()")
+            mail.stop()
+
+        with client:
+            client.append("order-1", NewEvent.json("Placed"))
+            mail.run()
+        assert attempts == [1, 1]
         """
     )

@@ -18,7 +18,13 @@ from itertools import groupby
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import BatchContext, Context, Handle, Options, ReplayContext
-from allsource.client.consuming.outages import Allowance, is_lost_connection, is_pool_timeout, kind_of
+from allsource.client.consuming.outages import (
+    Allowance,
+    is_lost_connection,
+    is_pool_timeout,
+    is_read_only,
+    kind_of,
+)
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, Parking
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.retry_reports import Report, RetryReports
@@ -356,7 +362,7 @@ class Attempts:
         if self._database is not None:
             return await self._database.excuses(error, allowance, report)
         return (
-            is_lost_connection(error) or is_pool_timeout(error)
+            is_lost_connection(error) or is_pool_timeout(error) or is_read_only(error)
         ) and await self._vitals.database.excuses(error, allowance, report, self._given_up)
 
     def _check_held(self) -> None:

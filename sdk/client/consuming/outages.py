@@ -83,6 +83,11 @@ def is_lost_connection(error: BaseException) -> bool:
     return False
 
 
+def is_read_only(error: BaseException) -> bool:
+    """Whether PostgreSQL has refused a write, as a standby does."""
+    return sqlstate_of(error) == "25006"
+
+
 def is_pool_timeout(error: BaseException) -> bool:
     """Whether a pool had no connection in time."""
     return any(
