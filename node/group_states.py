@@ -121,9 +121,8 @@ class _Reads:
         self._turn = asyncio.Lock()
 
     async def _ask(self, request: ReadRequest, kind: type[_T]) -> _T:
-        async with (
-            self._turn
-        ):  # a local read does not wait, so start only one in each iteration of the loop
+        # A local read does not wait, so start only one in each iteration of the loop.
+        async with self._turn:
             await asyncio.sleep(0)
         return await call(self._submit, request, kind)
 

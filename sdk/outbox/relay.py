@@ -11,6 +11,7 @@ import time
 from contextlib import suppress
 
 from allsource.client.client import Client
+from allsource.client.consuming.retry import pause
 from allsource.client.errors import ClientClosed, ConnectionRefused
 from allsource.outbox.databases import database_of
 from allsource.outbox.table import OutboxTable
@@ -80,7 +81,7 @@ class Relay:
                     raise
                 except AllsourceError as error:
                     self._report(error)
-                    await self._pause(self._retry_s)
+                    await pause(self._retry_s, self._stop)
                     self._retry_s = min(2 * self._retry_s, _LAST_RETRY_S)
         finally:
             self._is_running = False
@@ -92,7 +93,7 @@ class Relay:
             self._recovered()
             if self._once and not await self._table.page():
                 self.stop()
-            await self._pause(_STANDBY_S)
+            await pause(_STANDBY_S, self._stop)
             return
         renewing = asyncio.create_task(self._renew(outbox))
         try:
@@ -152,7 +153,3 @@ class Relay:
         if self.last_error is not None:
             LOG.info("the relay continues")
         self.last_error, self._retry_s = None, _FIRST_RETRY_S
-
-    async def _pause(self, seconds: float) -> None:
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self._stop.wait(), seconds)

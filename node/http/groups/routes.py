@@ -99,6 +99,12 @@ _READ = (CONSISTENCY[0], *TIMEOUTS)
 _CHANGE_ERRORS = (*APPENDS, *WITH_BODY, NotFound, OutcomeUnknown)
 _TO_READ = "If the cluster has a users file, this requires the role `ops`, or `consume` on the group."
 _TO_CHANGE = "If the cluster has a users file, this requires the role `consume` on the group."
+_PAGE_OF_EVENTS = (
+    *GROUP_NAME,
+    _AFTER,
+    LIMIT._replace(about=f"The maximum number of events, capped at {PARKED_MAX}."),
+    *_READ,
+)
 
 
 @dataclass
@@ -185,12 +191,7 @@ class GroupRoutes(ServiceRoutes):
         "listParkedEvents",
         {200: Returns("A page of parked events.", shapes.ParkedList, {"next_after": None, "events": []})},
         errors=(*NEEDS_LEADER, NotFound),
-        parameters=(
-            *GROUP_NAME,
-            _AFTER,
-            LIMIT._replace(about=f"The maximum number of events, capped at {PARKED_MAX}."),
-            *_READ,
-        ),
+        parameters=_PAGE_OF_EVENTS,
         note=_TO_READ,
     )
     async def list_parked(self, request: web.Request) -> web.Response:
@@ -332,12 +333,7 @@ class GroupRoutes(ServiceRoutes):
         "listDiscardedEvents",
         {200: Returns("A page of discarded events.", shapes.DiscardedList)},
         errors=(*NEEDS_LEADER, NotFound),
-        parameters=(
-            *GROUP_NAME,
-            _AFTER,
-            LIMIT._replace(about=f"The maximum number of events, capped at {PARKED_MAX}."),
-            *_READ,
-        ),
+        parameters=_PAGE_OF_EVENTS,
         note=_TO_READ,
     )
     async def list_discarded(self, request: web.Request) -> web.Response:

@@ -472,9 +472,8 @@ class Consumer(Generic[_H]):
 
         def call_of(events: list[Event], context: Context) -> HandlerCall:
             is_in_order = options.concurrency == 1 and type(context) is not ReplayContext
-            if not (
-                options.ordered and options.batch
-            ):  # positions order the calls, whatever the clocks say
+            if not (options.ordered and options.batch):
+                # Positions order the calls, whatever the clocks say.
                 return HandlerCall(context.group, context.partition, events, is_in_order)
             if isinstance(worker := self._held.get(0), OrderedWorker):
                 is_in_order = is_in_order and not worker.late.has_any(events)
