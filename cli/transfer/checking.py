@@ -15,7 +15,7 @@ import pickle
 import struct
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import IO, NamedTuple
@@ -26,6 +26,7 @@ from allsource.cli.transfer.completeness import Completeness
 from allsource.cli.transfer.deletions import COPY_KEY_BYTES, copy_key
 from allsource.cli.transfer.destination import CALL_S, Destination, Head, at_line
 from allsource.cli.transfer.events import NO_ID, EventReader
+from allsource.cli.transfer.input_mark import InputMark, RereadRows
 from allsource.cli.transfer.lines import Stored, header_in, section_end_in
 from allsource.cli.transfer.repeats import (
     Other,
@@ -72,9 +73,14 @@ _MAY_BE_DELETED = (
 )
 _OTHER_READING = (
     "stream {stream!r} has this event from an import with another --stream, --stream-name, --type, --time,"
-    " --date, --time-format or --schema-version, so these options would store it twice. Repeat the earlier"
-    " options, with --new-times if the cluster cannot take the times. To replace the imported events,"
-    " delete their streams first"
+    " --date, --time-format, --encoding or --schema-version, so these options would store it twice. Repeat"
+    " the earlier options, with --new-times if the cluster cannot take the times. If they cannot read the"
+    " new events, import only those, from a file of their own. To replace the imported events, delete their"
+    " streams first"
+)
+_UNREADABLE = (
+    "this input was imported with other options, so these may store its events twice. Repeat the earlier"
+    " options, or import as a user who may read stream {stream!r}"
 )
 _UNDATED = (
     "stream {stream!r} has events of an earlier import, and this input begins it in the same way and then"
@@ -85,6 +91,7 @@ _UNDATED = (
 _SAMPLES = 100
 """Options apply to all rows, so the first rows of this many streams show whether they have changed."""
 _DOUBTFUL = struct.Struct("<16s4q")
+_Batches = Callable[[], Iterable[Iterable[Record]]]
 
 
 class _Doubtful(NamedTuple):
@@ -182,6 +189,7 @@ class InputCheck:
         new_reader: Callable[[], EventReader],
         newest: list[int],
         event_bytes_max: int,
+        mark: InputMark,
         *,
         is_unused: bool,
         is_partial: bool,
@@ -195,6 +203,8 @@ class InputCheck:
         self._new_reader = new_reader
         self._reader = new_reader()
         self._newest = newest
+        self._mark = mark
+        mark.replaces = is_unused
         self._may_be_imported = not is_unused
         self._bytes_max = event_bytes_max
         self._latest_us = time.time_ns() // 1000 + CLOCK_TOLERANCE_US
@@ -269,6 +279,8 @@ class InputCheck:
             if (item := reader.read(record, fields, in_export=self._in_export)) is not None:
                 self._add_event(item)
                 self._sample(item, record, fields)
+                if reader.derivation is not None:
+                    self._mark.note(record, item.stream)
             completeness.event()
 
     def _end_export(self) -> None:
@@ -315,8 +327,8 @@ class InputCheck:
             _add_to(self._doubtful, item)
         self._last[partition] = item
 
-    async def end(self, destination: Destination, again: Iterable[Iterable[Record]]) -> None:
-        """The input has ended. `again` yields it once more, if that is needed."""
+    async def end(self, destination: Destination, again: _Batches) -> None:
+        """The input has ended. `again` yields it for each further pass."""
         self._end_export()
         try:
             self._completeness.end()
@@ -324,6 +336,8 @@ class InputCheck:
             raise InvalidRequest(f"line {self._last_line}: {error.message}") from None
         if self._may_be_imported:
             await for_each(self._samples.values(), partial(_check_options, destination))
+            if await self._mark.has_other_options(destination):
+                await self._check_reread(destination, again)
         if self._decrease is not None:
             raise self._decrease
         await for_each(self._doubtful, partial(self._check_stream, destination))
@@ -355,10 +369,10 @@ class InputCheck:
             except InvalidRequest as error:
                 self._overtaken = self._overtaken or at_line(first.place, error)
 
-    async def _collect(self, batches: Iterable[Iterable[Record]], file: IO[bytes]) -> None:
-        """Write the rows of the suspect streams to the file."""
+    async def _derived_rows(self, again: _Batches) -> AsyncIterator[tuple[Row, Record, Fields]]:
+        """Read the rows with derived ids once more."""
         reader = self._new_reader()
-        for records in batches:
+        for records in again():
             for record in records:
                 fields = fields_of(record)
                 if "allsource_export" in fields:
@@ -369,11 +383,34 @@ class InputCheck:
                     or reader.is_deletion(fields, in_export=False)
                 ):
                     continue
-                item = reader.read(record, fields)
-                if item is not None and reader.derivation is not None and item.stream in self._suspects:
-                    self._suspects[item.stream].append(file.tell())
-                    pickle.dump(Row(item, reader.derivation), file)
+                if (item := reader.read(record, fields)) is not None and reader.derivation is not None:
+                    yield Row(item, reader.derivation), record, fields
             await asyncio.sleep(0)  # for signals and the client's connections
+
+    async def _collect(self, again: _Batches, file: IO[bytes]) -> None:
+        """Write the rows of the suspect streams to the file."""
+        async for row, _, _ in self._derived_rows(again):
+            if row.item.stream in self._suspects:
+                self._suspects[row.item.stream].append(file.tell())
+                pickle.dump(row, file)
+
+    async def _check_reread(self, destination: Destination, again: _Batches) -> None:
+        """Raise `InvalidRequest` if the earlier options may have given a row another id."""
+        rows = RereadRows()
+        async for row, record, fields in self._derived_rows(again):
+            if not is_reserved(row.item.stream):
+                rows.add(row.item, record, fields)
+
+        async def check(stream: str) -> None:
+            try:
+                place = await rows.first_stored_otherwise(destination, stream)
+            except AccessDenied:
+                raise InvalidRequest(_UNREADABLE.format(stream=stream)) from None
+            if place is not None:
+                raise at_line(place, InvalidRequest(_OTHER_READING.format(stream=stream)))
+
+        await for_each(rows.streams, check)
+        self._mark.replaces = not rows.has_stored
 
     async def _check_ids(self, destination: Destination, file: IO[bytes], stream: str) -> None:
         """Raise `InvalidRequest` if the stream has or had a missing row under another id."""

@@ -63,7 +63,7 @@ class FieldNames:
         self.paths = {**({} if stream else {"stream": "stream"}), "type": "type", **paths}
         self._constants = {"stream": json.dumps(stream, ensure_ascii=False).encode()} if stream else {}
         self._given = paths
-        self._time_format = time_format
+        self.time_format = time_format
         self._wraps: bool | None = None
 
     @property
@@ -87,7 +87,7 @@ class FieldNames:
                 missing[0], {key: path for key, path in self.given.items() if named.get(key)}
             )
         if "timestamp" in named:
-            named["timestamp"] = time_at(named, self._time_format)
+            named["timestamp"] = time_at(named, self.time_format)
             named.pop("date", None)
         if named["stream"].isdigit():  # a numeric id
             named["stream"] = json.dumps(named["stream"].decode()).encode()

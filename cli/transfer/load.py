@@ -10,8 +10,8 @@ were continued. The mark therefore also stores a checksum of the section's last 
 The cluster may have deleted events since they were imported. The lines of streams that have lost events
 are therefore checked again.
 
-Other input, and an export that was filtered or whose keys were reordered, has no mark. Every event is then
-checked against its stream.
+Other input, and an export that was filtered or whose keys were reordered, has no such mark. Every event is
+then checked against its stream.
 
 In an export of whole streams, a gap in a stream's versions means that the earlier versions were deleted,
 unless somebody removed lines. What follows a gap is stored only when the section's end has confirmed that.
@@ -54,6 +54,7 @@ from allsource.cli.transfer.checking import (
 from allsource.cli.transfer.completeness import Completeness, LinesMissing
 from allsource.cli.transfer.deletions import InputStreams, Removal
 from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.input_mark import InputMark
 from allsource.cli.transfer.lines import (
     EVENT_LINES,
     Header,
@@ -267,6 +268,7 @@ class Import:
             _warn, keep_times=keep_times, new_times=new_times, dates_exports=self._orders
         )
         self._keep_times = keep_times
+        self._input_mark = InputMark(self._reading, _warn, keep_times=keep_times)
         self._check: InputCheck | None = None
         self._sorted = SortedInput(self._reader, partial=partial) if sort else None
         self._uses_marks = not (partial or keep_times or sort or undelete)
@@ -379,6 +381,7 @@ class Import:
             lambda: self._reading.reader(keep_times=self._keep_times or is_sorted),
             await newest_times(destination) if self._keep_times else [],
             (await limits_of(client)).event_bytes_max,
+            self._input_mark,
             is_unused=await is_unused(destination),
             is_partial=self._partial,
             is_sorted=is_sorted,
@@ -398,7 +401,7 @@ class Import:
         finally:
             progress.end()
         self._check.check_version_field()
-        await self._check.end(destination, batches())
+        await self._check.end(destination, batches)
 
     def _batches(self, file: BufferedReader, start: int, bytes_max: int) -> Iterator[Iterable[Record]]:
         file.seek(start)
@@ -466,11 +469,13 @@ class Import:
     async def _store_held(self, client: Client, held: HeldPipe, splitter: Splitter) -> None:
         destination = await _destination(client)
         if await is_unused(destination):
+            self._input_mark.replaces = True
             return
         check = InputCheck(
             self._reading.reader,
             [],
             (await limits_of(client)).event_bytes_max,
+            self._input_mark,
             is_unused=False,
             is_partial=True,
             is_sorted=False,
@@ -560,6 +565,8 @@ class Import:
                         await self._set_timers(client, ended.timers, events, was_own)
                 if "allsource_export" not in fields:
                     self._read(record, fields, self._part)
+                    if self._input_mark.is_due:
+                        await self._input_mark.record(await _destination(client))
                 elif self._part.header is None:
                     raise InvalidRequest(f"{record.place}: the export's first line cannot be read")
         except InvalidRequest:
@@ -632,11 +639,14 @@ class Import:
         self._completeness.event()
         if event is not None:
             part.add(event)
-            self._warn_if_unchecked(record)
+            self._note_derived(record, event.stream)
 
-    def _warn_if_unchecked(self, record: Record) -> None:
-        """Warn at the first derived id after the checked part of a pipe."""
-        if self._is_unchecked and self._reader.derivation is not None:
+    def _note_derived(self, record: Record, stream: str) -> None:
+        """Note a row with a derived id, and warn at the first after the checked part of a pipe."""
+        if self._reader.derivation is None:
+            return
+        self._input_mark.note(record, stream)
+        if self._is_unchecked:
             self._is_unchecked = False
             _warn(f"{record.place}: {_PIPE_UNCHECKED}")
 

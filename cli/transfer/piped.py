@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 
 from allsource.cli.records import Record, Splitter
 from allsource.cli.transfer.checking import InputCheck
@@ -63,8 +63,7 @@ class HeldPipe:
                 if check.is_done:
                     break
                 await asyncio.sleep(0)  # for signals and the client's connections
-        readable = islice((record for batch in self._batches() for record in batch), check.records)
-        await check.end(destination, [readable])
+        await check.end(destination, lambda: [islice(chain.from_iterable(self._batches()), check.records)])
 
     def _batches(self) -> Iterator[Iterator[Record]]:
         splitter = Splitter(self._bytes_max)

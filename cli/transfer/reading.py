@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Iterator
 from io import BufferedReader
@@ -82,6 +83,12 @@ class Reading(NamedTuple):
     @property
     def has_version(self) -> bool:
         return self.schema_version is not None or self.version_field is not None
+
+    @property
+    def options(self) -> str:
+        """The options on which a row's derived id can depend. Marks have a digest of this text."""
+        names = self.names and (sorted(self.names.paths.items()), self.names.time_format)
+        return json.dumps([self.encoding, names])
 
     def texts(self, file: BufferedReader, bytes_max: int, warn: Callable[[str], object]) -> Iterator[bytes]:
         """The input as JSON objects, or arrays of them."""

@@ -334,8 +334,8 @@ def _check_deletion(request: AppendRequest, partition_count: int) -> None:
 def _partition_of_marks(request: AppendRequest, partition_count: int) -> int:
     if not request.marks and request.firing is None:
         raise InvalidRequest("an append needs at least one stream")
-    if request.timestamp_us is not None:
-        raise InvalidRequest("an append that only moves marks cannot have a timestamp")
+    if request.timestamp_us is not None and request.firing is not None:
+        raise InvalidRequest("an append without events cannot have a timestamp")
     if not 0 <= request.partition < partition_count:
         raise InvalidRequest(
             f"an append that only moves marks needs a partition from 0 to {partition_count - 1}, not"

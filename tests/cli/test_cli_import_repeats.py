@@ -7,7 +7,7 @@ import pytest
 
 from allsource.cli.transfer import piped
 from allsource.cli.transfer.source import ReadAhead
-from tests.support.imports import cli, lines
+from tests.support.imports import NAMED, cli, lines, refused, remove
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.long
@@ -15,7 +15,6 @@ pytestmark = pytest.mark.long
 __all__ = ["cli"]
 
 SORTED = ("--sort", "--new-times")
-NAMED = ("--stream", "who", "--type", "what")
 
 
 def days(*numbers, alike=False):
@@ -30,20 +29,6 @@ def days(*numbers, alike=False):
             for day in numbers
         ]
     )
-
-
-def remove(cli, operation, *arguments):
-    with cli.node.blocking_client() as client:
-        getattr(client, operation)("s", *arguments)
-
-
-def refused(cli, text, *options):
-    """The message of an import that must fail without a write."""
-    with cli.node.blocking_client() as client:
-        before = list(client.scan())
-        status, printed = cli.load(text, *options)
-        assert (status, list(client.scan())) == (1, before), printed
-    return printed
 
 
 @pytest.mark.parametrize("first", [SORTED, ("--sort",)], ids=["one append", "an append each"])

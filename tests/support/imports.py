@@ -11,6 +11,8 @@ import pytest
 from allsource.cli.app import run
 from allsource.testing.node import MemoryNode
 
+NAMED = ("--stream", "who", "--type", "what")
+
 
 class Commands:
     """Runs commands against one node."""
@@ -58,3 +60,17 @@ def lines(*objects):
 
 def event(data, stream="s", **more):
     return {"stream": stream, "type": "T", "data": data, **more}
+
+
+def remove(cli, operation, *arguments):
+    with cli.node.blocking_client() as client:
+        getattr(client, operation)("s", *arguments)
+
+
+def refused(cli, text, *options):
+    """The message of an import that must fail without a write."""
+    with cli.node.blocking_client() as client:
+        before = list(client.scan())
+        status, printed = cli.load(text, *options)
+        assert (status, list(client.scan())) == (1, before), printed
+    return printed

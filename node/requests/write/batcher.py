@@ -490,7 +490,7 @@ class Batcher:
         if timestamp_us < newest_us and (
             not request.parts or request.parts[0].stream.startswith(DELETIONS)
         ):
-            timestamp_us = newest_us  # an export lists its deletions and ended timers after its events
+            timestamp_us = newest_us  # an import's marks, deletions and ended timers may follow its events
         else:
             try:
                 time_of_append(partition, timestamp_us, newest_us, self._timestamp_us)

@@ -1,0 +1,162 @@
+"""`allsource import` remembers the options that read an input, so other options store no row twice."""
+
+import pytest
+
+from allsource.cli.transfer import checking, piped
+from allsource.cli.transfer.input_mark import InputMark
+from tests.node.users import grant
+from tests.support.imports import NAMED, cli, lines, refused, remove
+from tests.support.transfers import starting
+from tests.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.long
+
+__all__ = ["cli"]
+
+DAY_FIRST, MONTH_FIRST = "%d.%m.%Y", "%m.%d.%Y"
+
+
+def rows(*times, **more):
+    return lines(*[{"who": "s", "what": "T", "at": at, "data": {}, **more} for at in times])
+
+
+def read_as(time_format, *more):
+    return (*NAMED, "--time", "at", "--time-format", time_format, *more)
+
+
+@pytest.mark.parametrize("how", ["load", "pipe"])
+@pytest.mark.parametrize("more", [{}, {"note": "x"}], ids=["own data", "whole row"])
+@pytest.mark.parametrize(
+    ("times", "one", "other"),
+    [
+        (["2024-011"], "%Y-%j", "%Y-%m%d"),
+        (["2024-W10-3"], "%G-W%V-%u", "%Y-W%m-%d"),
+        (["03/04"], "%d/%m", "%m/%d"),
+        (["01.01.2024", "02.01.2024"], DAY_FIRST, MONTH_FIRST),
+    ],
+)
+def test_another_format_or_none_is_refused(cli, monkeypatch, how, more, times, one, other):
+    monkeypatch.setattr(piped, "PAUSE_S", DEADLINE_S)
+    text, run = rows(*times, **more), getattr(cli, how)
+    assert run(text, *read_as(one, "--new-times"))[0] == 0
+    for options in (read_as(other), NAMED, (*NAMED, "--time", "at")):
+        status, printed = run(text, *options, "--new-times")
+        assert (status, "Repeat the earlier options" in printed) == (1, True), options
+    grown = text + rows(times[-1], **more)
+    assert run(grown, *read_as(one, "--new-times"))[0] == 0
+    assert len(cli.events()) == len(times) + 1
+
+
+def test_a_format_that_sorts_another_row_first_is_refused(cli):
+    text = rows("02.01.2024", "01.02.2024", "03.04.2024")
+    text = text.replace(b'"s"', b'"other"', 1)
+    assert cli.load(text, *read_as(DAY_FIRST, "--sort"))[0] == 0
+    assert "earlier options" in refused(cli, text, *read_as(MONTH_FIRST, "--sort"))
+
+
+@pytest.mark.parametrize("more", [(), ("--new-times",)], ids=["kept times", "new times"])
+def test_monthly_files_may_have_equal_data(cli, more):
+    for month in (1, 2, 3):
+        days = [f"0{day}.0{month}.2024" for day in (1, 2, 3)]
+        assert cli.load(rows(*days[:2]), *read_as(DAY_FIRST, *more)) == (0, "2 events imported\n")
+        assert cli.load(rows(*days), *read_as(DAY_FIRST, *more))[0] == 0
+    assert cli.load(rows("04.01.2024"), *read_as(MONTH_FIRST, *more)) == (0, "1 event imported\n")
+    assert len(cli.events()) == 10
+
+
+def test_options_that_gave_the_same_ids_are_both_checked_from_then_on(cli):
+    same, both = rows("01.01.2024"), rows("01.01.2024", "02.01.2024")
+    assert cli.load(both, *read_as(DAY_FIRST))[0] == 0
+    assert cli.load(same, *read_as(MONTH_FIRST)) == (0, "0 events imported, 1 was there already\n")
+    assert "earlier options" in refused(cli, both, *read_as(MONTH_FIRST))
+    assert cli.load(both + rows("03.01.2024"), *read_as(DAY_FIRST))[0] == 0
+    assert len(cli.events()) == 3
+
+
+def test_the_advice_works(cli):
+    first, second = read_as(DAY_FIRST, "--new-times"), read_as(MONTH_FIRST, "--new-times")
+    assert cli.load(rows("02.01.2024"), *first)[0] == 0
+    assert "file of their own" in refused(cli, rows("02.01.2024", "01.13.2024"), *second)
+    assert cli.load(rows("01.13.2024"), *second) == (0, "1 event imported\n")
+    remove(cli, "delete")
+    for text in (rows("02.01.2024"), rows("05.05.2024"), rows("02.01.2024", "02.02.2024")):
+        assert cli.load(text, *second)[0] == 0
+    assert len(cli.events()) == 3
+
+
+@pytest.mark.parametrize("removal", [("erase",), ("erase", [1]), ("truncate", 2)], ids=str)
+def test_other_options_are_refused_after_the_first_row_was_removed(cli, removal):
+    text = lines(*[{"who": "s", "what": "T", "state": "U", "n": n} for n in range(2)])
+    assert cli.load(text, *NAMED)[0] == 0
+    remove(cli, *removal)
+    assert "earlier options" in refused(cli, text, "--stream", "who", "--type", "state")
+
+
+def test_every_stream_counts(cli, monkeypatch):
+    monkeypatch.setattr(checking, "_SAMPLES", 1)
+    text = lines(*[{"who": who, "what": "T", "state": "U"} for who in ("s", "other")])
+    assert cli.load(text, *NAMED)[0] == 0
+    remove(cli, "delete")
+    assert "'other'" in refused(cli, text, "--stream", "who", "--type", "state")
+
+
+def test_another_encoding_is_refused_if_it_changes_a_stored_row(cli):
+    text = b"who,what,at,city\ns,T,2024-01-01,Bonn\n"
+    options = (*NAMED, "--time", "at", "--new-times")
+    assert cli.load(text, *options)[0] == 0
+    text += "s,T,2024-01-02,Köln\n".encode("windows-1252")
+    assert cli.load(text, *options, "--encoding", "windows-1252")[0] == 0
+    assert "earlier options" in refused(cli, text, *options, "--encoding", "windows-1251")
+
+
+def test_spaces_that_only_one_option_removes_hide_no_row(cli):
+    text = b"who,what,state\ns, T, U\n"
+    assert cli.load(text, *NAMED)[0] == 0
+    assert "earlier options" in refused(cli, text, "--stream", "who", "--type", "state")
+
+
+def test_base64_hides_no_row(cli):
+    text = rows("2024-153", data="YQ==", encoding="base64")
+    assert cli.load(text, *read_as("%Y-%j", "--new-times"))[0] == 0
+    assert "earlier options" in refused(cli, text, *NAMED)
+
+
+@pytest.mark.parametrize(
+    ("time", "time_format"),
+    [("2024-153", "%Y-%j"), ("01.06.24 9:30 +0200", "%d.%m.%y %H:%M %z"), ("01.06.2024", DAY_FIRST)],
+)
+def test_an_import_that_left_no_mark_is_recognized_by_its_kept_times(cli, monkeypatch, time, time_format):
+    with monkeypatch.context() as as_in_0_4:
+        as_in_0_4.setattr(InputMark, "note", lambda *_: None)
+        assert cli.load(rows(time), *read_as(time_format))[0] == 0
+    assert "earlier options" in refused(cli, rows(time), *NAMED)
+    assert cli.load(rows(time, time), *read_as(time_format))[0] == 0
+
+
+def test_whole_rows_with_times_need_no_mark(cli, monkeypatch):
+    monkeypatch.setattr(InputMark, "note", lambda *_: None)
+    text = rows("01.01.2024", "02.01.2024", note="x")
+    assert cli.load(text, *read_as(DAY_FIRST, "--new-times"))[0] == 0
+    assert "earlier options" in refused(cli, text, *read_as(MONTH_FIRST, "--new-times"))
+
+
+def test_a_user_without_marks_is_warned_of_a_format(tmp_path, capsys):
+    with starting(tmp_path, capsys) as start:
+        target = start(ada=[grant("read", "append")])
+        target.user = "ada"
+        target.file.write_bytes(rows("x"))
+        assert target.load(*NAMED) == "1 event imported"
+        target.file.write_bytes(rows("2024-153"))
+        assert "cannot record the options" in target.load(*read_as("%Y-%j", "--new-times"))
+        assert len(target.data("s")) == 2
+
+
+def test_a_user_who_cannot_read_must_repeat_the_options(tmp_path, capsys):
+    with starting(tmp_path, capsys) as start:
+        target = start(ada=[grant("append", "consume")])
+        target.user = "ada"
+        target.file.write_bytes(rows("2024-153"))
+        target.load(*read_as("%Y-%j", "--new-times"))
+        assert "earlier options" in target.load(*NAMED, status=1)
+        target.load(*read_as("%Y-%j", "--new-times"))
+        assert len(target.data("s")) == 1
