@@ -1,9 +1,15 @@
-"""Erasure in a cluster with a node of release 0.4, which cannot read archived erasures."""
+"""Removals in a cluster with a node of release 0.4, which cannot read archived erasures, and cannot
+transfer the ids of deleted events."""
 
 from __future__ import annotations
 
+import asyncio
+import sys
+from pathlib import Path
+
 import pytest
 
+from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client, NewEvent, TooLarge, UpgradeRequired
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, ask, end
 from tests.releases.builds import FORMAT_4, build_of, upgrade
@@ -36,3 +42,38 @@ async def test_more_ranges_than_a_record_holds_wait_for_the_last_upgrade(cluster
             )
             assert [event.get("erased", False) for event in page["events"][:4]] == [True, False] * 2
     assert (await ask(cluster, "n3", "/v1/cluster"))[1]["has_format_5"]
+
+
+async def test_a_node_of_release_04_leaves_out_the_ids_of_deleted_events_with_a_warning(
+    clusters: Clusters, tmp_path: Path
+) -> None:
+    old, new = [await clusters.adopt(clusters.config(1, name, partitions=1)) for name in ("old", "new")]
+    build_of(FORMAT_4).put_into(old, "n1")
+
+    async def run(verb: str, name: str, cluster: ClusterProcess) -> str:
+        words = (
+            "-m",
+            "allsource.node.cli",
+            verb,
+            f"{tmp_path / name}.jsonl",
+            "--config",
+            str(cluster.config),
+        )
+        command = await asyncio.create_subprocess_exec(
+            sys.executable, *words, stderr=asyncio.subprocess.PIPE
+        )
+        printed = (await command.communicate())[1].decode()
+        assert command.returncode == 0, printed
+        return printed
+
+    for cluster, stream in ((old, "old"), (new, "new")):
+        await cluster.start_all()
+        async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+            await client.append(stream, NewEvent.json("T", 1))
+            await client.append(stream, NewEvent.json("T", 2))
+            await client.truncate(stream, 2)
+        assert ("before 0.5" in await run("export", stream, cluster)) == (cluster is old)
+    assert "left out" not in await run("import", "old", new)
+    assert "such as 'new', are left out, because a node runs" in await run("import", "new", old)
+    async with Client(old.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+        assert [each.version for each in (await client.read_stream("new")).events] == [2]

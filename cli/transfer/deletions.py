@@ -3,12 +3,17 @@
 A deletion names versions of the original stream. The cluster's stream of that name may have events of its
 own at those versions, or the imported events at others. An import therefore checks event ids first, and
 never removes an event of a stream that it cannot identify as the input's.
+
+A deletion that skips versions takes along what the input says of their events, so that the cluster
+recognizes a retry of them (`deleted_parts`).
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from hashlib import blake2b
 from typing import NamedTuple
 
@@ -16,12 +21,23 @@ from allsource.cli.output import note
 from allsource.cli.records import Place
 from allsource.cli.transfer.destination import Destination, Head, StreamMismatch, at_line
 from allsource.client import AccessDenied, InvalidRequest, WrongExpectedVersion
+from allsource.storage.model.deleted_parts import PARTS_MAX, DeletedPart, Remembered
 from allsource.storage.model.deletions import Deletion, DeletionState, Ranges, erasures, merged
 from allsource.storage.model.errors import UpgradeRequired
+from allsource.storage.model.printable import pluralize
 
 _EVENT = struct.Struct(">Q16s")
 """A version and an event id."""
 COPY_KEY_BYTES = 10
+_PARTS_BYTES = 32 << 10
+"""The size of the deleted parts that one command takes along, unless one is larger."""
+_IDS_LEFT_OUT = (
+    "the ids of deleted events of {}, such as {!r}, are left out, because {}. A consumer group that handles"
+    " the imported events again may store its deleted outputs again, and repeat their changes of timers."
+    " Start such a group at the end"
+)
+_TOO_OLD = "a node runs a release before 0.5"
+_NO_GAP = "the import has not created the gap at their versions"
 
 
 def copy_key(stream: str, event_id: bytes) -> bytes:
@@ -30,6 +46,13 @@ def copy_key(stream: str, event_id: bytes) -> bytes:
     key = bytearray(blake2b(event_id + stream.encode(), digest_size=COPY_KEY_BYTES).digest())
     key[6], key[8] = key[6] & 0x0F | 0x80, key[8] & 0x3F | 0x80
     return bytes(key)
+
+
+class DeletedLine(NamedTuple):
+    """Deleted events that the input has in their place."""
+
+    stream: str
+    part: DeletedPart
 
 
 class Removal(NamedTuple):
@@ -44,6 +67,10 @@ class Removal(NamedTuple):
     """Whether only a gap in the stream's versions says so."""
     earlier: bytes = b""
     """The stream's preceding events in the input (`InputStreams`)."""
+    parts: Sequence[DeletedPart] = ()
+    """Those of its deleted events that the input knows only by an id, in ascending order."""
+    deleted_us: int = 0
+    """When the source deleted the events, if that is known and the import keeps the times."""
 
     def earlier_events(self) -> Iterator[tuple[int, bytes]]:
         """The version and id of each of `earlier`."""
@@ -61,6 +88,8 @@ class InputStreams:
         self._last: dict[str, tuple[int, bytes]] = {}
         """The version at which each stream ends, and the id of that event unless it is deleted."""
         self._all: dict[str, bytearray] | None = {} if keeps_all else None
+        self._deleted: dict[str, list[DeletedPart]] = {}
+        """The parts that no removal has taken yet."""
 
     def skips(self, stream: str, version: int) -> bool:
         """Whether versions are missing before this one."""
@@ -72,9 +101,27 @@ class InputStreams:
         if self._all is not None:
             self._all.setdefault(stream, bytearray()).extend(_EVENT.pack(version, event_id))
 
+    def add_deleted(self, line: DeletedLine) -> None:
+        """Take deleted events. Their line precedes the removal that covers them."""
+        self._deleted.setdefault(line.stream, []).append(line.part)
+
+    def _deleted_before(self, stream: str, first: int) -> list[DeletedPart]:
+        """A part is cut if the source has deleted its other events after the export had read them."""
+        parts = sorted(self._deleted.pop(stream, ()))
+        if later := [part for part in parts if part.first_version >= first]:
+            self._deleted[stream] = later
+        del parts[len(parts) - len(later) :]
+        ends = [*(part.first_version for part in parts[1:]), first]
+        return [
+            part._replace(events=min(part.events, end - part.first_version))
+            for part, end in zip(parts, ends, strict=False)
+            if end > part.first_version
+        ]
+
     def remove(self, removal: Removal) -> Removal:
-        """Take the next deletion of a stream. Returns it with its `earlier` events."""
+        """Take the next deletion of a stream. Returns it with its `earlier` events and its `parts`."""
         stream, first = removal.stream, removal.state.first_version
+        removal = removal._replace(parts=self._deleted_before(stream, first))
         version, event_id = self._last.get(stream, (0, b""))
         if version < first:
             self._last[stream] = first - 1, b""
@@ -97,22 +144,68 @@ class Removing:
         self._whole = whole
         self._renumbers = renumbers
         self._undelete = undelete
+        self._left_out: dict[str, str] = {}
+        """By stream, why the cluster does not know the ids of its deleted events."""
 
-    async def apply(self, removal: Removal) -> bool:
-        """Returns whether the cluster changed. Raises `StreamMismatch` or the cluster's error, with the
-        line."""
+    def warnings(self) -> Iterator[str]:
+        """Say which ids of deleted events are left out."""
+        for why in sorted(set(self._left_out.values())):
+            streams = [stream for stream, own in self._left_out.items() if own == why]
+            yield _IDS_LEFT_OUT.format(pluralize(len(streams), "stream"), min(streams), why)
+
+    async def apply(self, removal: Removal, *, is_repeated: bool = False) -> bool:
+        """Returns whether the cluster changed. `is_repeated`: an earlier import has applied it. Raises
+        `StreamMismatch` or the cluster's error, with the line."""
         has_changed = False
         while (head := await self._destination.head(removal.stream)) is not None:
             try:
+                lacking = removal.parts
                 for command in await self._commands(removal, head):
-                    await self._destination.remove(command, head, removal.timestamp_us)
+                    await self._run(command, head, removal)
                     has_changed = True
+                    if command.skip_to:
+                        lacking = [part for part in lacking if part.first_version <= head.version]
+                if lacking and not is_repeated:
+                    await self._check_known(removal.stream, lacking[-1])
                 break
             except WrongExpectedVersion:  # somebody has appended
                 continue
             except (InvalidRequest, AccessDenied, UpgradeRequired) as error:
                 raise at_line(removal.place, error) from None
         return has_changed
+
+    async def _run(self, command: Deletion, head: Head, removal: Removal) -> None:
+        """Run a command. If it skips too many parts for one request, truncations skip the first ones."""
+        skipped = [part for part in removal.parts if head.version < part.first_version <= command.skip_to]
+        *first, last = _portions(skipped)
+        for parts in first:
+            end = parts[-1].last_version
+            step = Deletion("truncate", command.stream, before=end + 1, skip_to=end)
+            await self._send(step, head, removal, parts)
+            head = Head(end, end + 1)
+        await self._send(command, head, removal, last)
+
+    async def _send(
+        self, command: Deletion, head: Head, removal: Removal, parts: Sequence[DeletedPart]
+    ) -> None:
+        time_us, from_us = removal.timestamp_us, 0
+        if time_us and command.operation != "erase":  # the record is dated by the events around it
+            now_us = time.time_ns() // 1000
+            from_us = now_us if parts else min(removal.deleted_us, now_us)
+        if parts or from_us > time_us:
+            with suppress(UpgradeRequired):
+                await self._destination.remove(command, head, time_us, Remembered(tuple(parts), from_us))
+                return
+        await self._destination.remove(command, head, time_us)
+        if parts:
+            self._left_out[command.stream] = _TOO_OLD
+
+    async def _check_known(self, stream: str, part: DeletedPart) -> None:
+        """Note a part that no command has taken along, unless an earlier import has stored it."""
+        with suppress(AccessDenied):
+            if await self._destination.first_known(stream, [part.first_id]) is not None:
+                return
+        self._left_out.setdefault(stream, _NO_GAP)
 
     async def _commands(self, removal: Removal, head: Head) -> list[Deletion]:
         if not head.has_events:
@@ -204,3 +297,16 @@ class Removing:
                 if not event.erased:
                     return commands
         return []
+
+
+def _portions(parts: Sequence[DeletedPart]) -> list[list[DeletedPart]]:
+    """The parts for each request. There is at least one request."""
+    portions: list[list[DeletedPart]] = [[]]
+    size = 0
+    for part in parts:
+        if portions[-1] and (len(portions[-1]) == PARTS_MAX or size + part.size > _PARTS_BYTES):
+            portions.append([])
+            size = 0
+        portions[-1].append(part)
+        size += part.size
+    return portions

@@ -26,6 +26,7 @@ from allsource.client import (
 )
 from allsource.storage.model.answers import removals_of
 from allsource.storage.model.append import deletion_request
+from allsource.storage.model.deleted_parts import Remembered
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.errors import Rejected
 from allsource.storage.model.events import new_event_id
@@ -152,11 +153,13 @@ class Destination:
             return await self._knows_one(stream, ids[:half]) or await self._knows_one(stream, ids[half:])
         return True
 
-    async def remove(self, command: Deletion, head: Head, timestamp_us: int) -> None:
+    async def remove(
+        self, command: Deletion, head: Head, timestamp_us: int, remembered: Remembered | None = None
+    ) -> None:
         """Run a command on a stream that is still at this head, or raise `WrongExpectedVersion`."""
         command = msgspec.structs.replace(command, expected=0 if head.deleted_at else head.version)
         request = deletion_request(command, new_event_id(), self.partitions)
-        request = request._replace(timestamp_us=timestamp_us or None)
+        request = request._replace(timestamp_us=timestamp_us or None, remembered=remembered)
         await self.retrying(self.client._append_reserved, request, CALL_S)
 
     async def retrying(

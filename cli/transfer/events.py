@@ -28,9 +28,9 @@ from allsource.cli.event_fields import (
     string_in,
 )
 from allsource.cli.records import Place, Record
-from allsource.cli.transfer.deletions import Removal
+from allsource.cli.transfer.deletions import DeletedLine, Removal
 from allsource.cli.transfer.foreign import KEYS, FieldMissing, FieldNames, time_in
-from allsource.cli.transfer.lines import Stored, deletion_in_line, event_lines_in
+from allsource.cli.transfer.lines import Stored, deleted_events_in, deletion_in_line, event_lines_in
 from allsource.cli.transfer.row_versions import RowVersions
 from allsource.cli.transfer.suggestions import suggest_options
 from allsource.node.http.cloudevents.incoming import Mode, cloud_events
@@ -242,15 +242,20 @@ class EventReader:
         )
         return list(map(new_tuple, repeat(Stored), rows))
 
-    def read_deletion(self, record: Record, fields: Fields) -> Removal:
-        """The removal in a deletion line. Raises `InvalidRequest`."""
-        deleted = deletion_in_line(record.text)
-        return Removal(deleted.stream, deleted, record.place, self._time_in(fields, "timestamp"))
+    def read_deletion(self, record: Record, fields: Fields) -> Removal | DeletedLine:
+        """The content of a deletion line. Raises `InvalidRequest`."""
+        if "deleted_events" in fields:
+            return DeletedLine(*deleted_events_in(record.text))
+        deleted, time_us = deletion_in_line(record.text), self._time_in(fields, "timestamp")
+        return Removal(deleted.stream, deleted, record.place, time_us, deleted_us=time_us)
 
     def is_deletion(self, fields: Fields, *, in_export: bool) -> bool:
-        """Whether an object is a deletion line."""
-        is_foreign = self._names is not None and not in_export
-        return "deletion" in fields and not is_foreign and fields.keys() <= {"deletion", "timestamp"}
+        """Whether an object is a deletion line, or a line of deleted events."""
+        if "deletion" in fields:
+            is_line = fields.keys() <= {"deletion", "timestamp"}
+        else:
+            is_line = "deleted_events" in fields and len(fields) == 1
+        return is_line and (in_export or self._names is None)
 
     def is_timer(self, fields: Fields, *, in_export: bool) -> bool:
         """Whether an object is a timer line."""

@@ -19,7 +19,9 @@ from allsource.cli.loop import run_loop
 from allsource.cli.options import PREFIX, TAG, NewPath
 from allsource.cli.output import note
 from allsource.cli.targets import Target, target_options
+from allsource.cli.transfer.deleted_ids import DeletedIds
 from allsource.cli.transfer.lines import (
+    DeletedEventsLine,
     DeletionCursor,
     DeletionLine,
     EndedTimersLine,
@@ -262,7 +264,7 @@ class Export:
                     dataset.begin(header, cursor)
                     try:
                         async with reporting_outages(events):
-                            async for exported, cursor in self._batches(events, now):
+                            async for exported, _, cursor in self._batches(events, now):
                                 if dataset.add(exported):
                                     self.written += await asyncio.to_thread(dataset.end_section, cursor)
                     finally:
@@ -340,17 +342,24 @@ class Export:
         )
 
     async def _batches(
-        self, events: Subscription, now: EndPositions
-    ) -> AsyncIterator[tuple[list[Event], str]]:
-        """Yield the events up to `now`, except those of system streams, and each batch's cursor."""
-        if not (total := now.missing(events.cursor)):
+        self, events: Subscription, now: EndPositions, ids: DeletedIds | None = None
+    ) -> AsyncIterator[tuple[list[Event], list[DeletedEventsLine], str]]:
+        """Yield the events up to `now`, except those of system streams, the `ids` of the deleted ones among
+        them, and each batch's cursor."""
+        if not (total := now.missing(cursor := events.cursor)):
             return
         async for batch in events.batches():
+            deleted = []
+            if ids is not None and batch.deleted:
+                deleted = await ids.between(
+                    now.numbers_in(cursor), now.numbers_in(batch.cursor), batch.events
+                )
+            cursor = batch.cursor
             exported = [event for event in batch.events if not _is_system_event(event)]
             missing = now.missing(batch.cursor)
             self.deleted += batch.deleted
             self.progress.passed(len(exported), 1 - missing / total)
-            yield exported, batch.cursor
+            yield exported, deleted, cursor
             if not missing:
                 return
 
@@ -391,6 +400,8 @@ class Export:
         are kept."""
         cursor, size, ends = events.cursor, 0, time.monotonic() + SECTION_S
 
+        ids = DeletedIds(client, header.partitions, self._selection)
+
         def write(text: bytes, *, is_last: bool = False) -> None:
             nonlocal size, ends, is_open
             if text:
@@ -403,8 +414,11 @@ class Export:
         try:
             async with reporting_outages(events):
                 while True:
-                    async for exported, cursor in self._batches(events, now):
-                        text = lines_of(StoredBatch.of_events(exported))
+                    async for exported, deleted, cursor in self._batches(events, now, ids):
+                        text = b"".join(map(other_bytes, deleted)) + lines_of(
+                            StoredBatch.of_events(exported)
+                        )
+                        self._deletions += len(deleted)
                         self._count += len(exported)
                         self.written += len(exported)
                         write(text, is_last=not now.missing(cursor))

@@ -18,6 +18,9 @@ An event with labels has `"labels":[...]`. An erased event has `"erased":true`, 
 A `DeletionLine` says what was removed from a stream so far. Each run of `export` writes these after its
 events. A gap in the versions of a stream therefore comes before the line that explains it.
 
+A `DeletedEventsLine` stands where the export passes over deleted events whose first id the source still
+knows. It counts as a deletion line.
+
 A `TimerLine` is a pending timer. Each run writes all of them last (`timers`). Before them, an
 `EndedTimersLine` says which timers of a stream have fired or were cancelled, and identifies those that
 were set.
@@ -42,8 +45,9 @@ from msgspec import UNSET, Raw, UnsetType
 from allsource.cli.records import Place
 from allsource.client import EventBatch, InvalidRequest, NewEvent, PendingTimer, StoredBatch
 from allsource.storage.kernels import all_json
+from allsource.storage.model.deleted_parts import PART_EVENTS_MAX, DeletedPart
 from allsource.storage.model.deletions import SKIP_MAX, DeletionState, merged
-from allsource.storage.model.events import BINARY
+from allsource.storage.model.events import BINARY, check_event_type
 from allsource.storage.model.packing import Natural
 from allsource.storage.model.partition import check_stream_id, tag_of
 from allsource.storage.model.timers import GROUP_KEY_BYTES, HISTORY_MAX, FormerKeys, NameKeys, SettingKeys
@@ -112,6 +116,27 @@ class DeletionLine(msgspec.Struct, forbid_unknown_fields=True):
     def of(cls, stream: str, state: DeletionState, timestamp_us: int) -> DeletionLine:
         fields = state.first_version, state.deleted_at, state.forever, state.erased
         return cls(DeletedVersions(*fields, stream=stream), rfc3339(timestamp_us))
+
+
+class DeletedEventsFields(msgspec.Struct, forbid_unknown_fields=True):
+    """A `DeletedPart`, with its stream."""
+
+    stream: str
+    version: Annotated[int, msgspec.Meta(ge=1, le=SKIP_MAX)]
+    count: Annotated[int, msgspec.Meta(ge=1, le=PART_EVENTS_MAX)]
+    id: UUID
+    types: Annotated[tuple[str, ...], msgspec.Meta(min_length=1, max_length=PART_EVENTS_MAX)]
+
+
+class DeletedEventsLine(msgspec.Struct, forbid_unknown_fields=True):
+    """What identifies deleted events. Like a deletion, it has no key `stream`."""
+
+    deleted_events: DeletedEventsFields
+
+    @classmethod
+    def of(cls, stream: str, part: DeletedPart) -> DeletedEventsLine:
+        version, count, first_id, types = part
+        return cls(DeletedEventsFields(stream, version, count, UUID(bytes=first_id), types))
 
 
 class TimerFields(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -264,6 +289,7 @@ class EventLines(NamedTuple):
 _header = msgspec.json.Decoder(Header)
 _mark = msgspec.json.Decoder(SectionEnd)
 _deletion = msgspec.json.Decoder(DeletionLine)
+_deleted_events = msgspec.json.Decoder(DeletedEventsLine)
 _members = msgspec.json.Decoder(dict[str, Raw])
 _decode_lines = msgspec.json.Decoder(_Line).decode_lines
 _encode = msgspec.json.Encoder().encode
@@ -333,7 +359,9 @@ def _base64(raw: bytes) -> Raw:
     return Raw(b'"%b"' % base64.b64encode(raw))
 
 
-def other_bytes(line: Header | SectionEnd | DeletionLine | TimerLine | EndedTimersLine) -> bytes:
+def other_bytes(
+    line: Header | SectionEnd | DeletionLine | DeletedEventsLine | TimerLine | EndedTimersLine,
+) -> bytes:
     """Encode anything but an event as a line, including the newline."""
     return _encode(line) + b"\n"
 
@@ -409,6 +437,18 @@ def deletion_in_line(line: bytes) -> DeletedVersions:
     if erased != merged(erased) or any(not last_deleted < low <= high for low, high in erased):
         raise InvalidRequest("the erased versions must be ascending ranges, from first_version on")
     return deleted
+
+
+def deleted_events_in(line: bytes) -> tuple[str, DeletedPart]:
+    """Parse and validate a line of deleted events. Raises `InvalidRequest`."""
+    try:
+        fields = _deleted_events.decode(line).deleted_events
+    except (ValueError, RecursionError) as error:
+        raise InvalidRequest(f"the deleted events cannot be read: {error}") from None
+    check_stream_id(fields.stream)
+    for type_ in fields.types:
+        check_event_type(type_)
+    return fields.stream, DeletedPart(fields.version, fields.count, fields.id.bytes, fields.types)
 
 
 def section_end_in(line: bytes) -> SectionEnd | None:

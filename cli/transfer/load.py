@@ -52,7 +52,7 @@ from allsource.cli.transfer.checking import (
     newest_times,
 )
 from allsource.cli.transfer.completeness import Completeness, LinesMissing
-from allsource.cli.transfer.deletions import InputStreams, Removal
+from allsource.cli.transfer.deletions import DeletedLine, InputStreams, Removal
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.input_mark import InputMark
 from allsource.cli.transfer.lines import (
@@ -82,6 +82,7 @@ _HELD_BYTES_MAX = 1 << 30
 """The limit for the lines after a gap that wait for a section end. No section is that large."""
 _PAUSE_S = 1.0
 """If a pipe is silent for this long after a finished export, the export is stored. More runs may follow."""
+_READ_AGAIN = (b'{"deletion":', b'{"deleted_events":', b'{"timer":', b'{"ended_timers":')
 _MANY_TIMES = 20_000
 _PIPE_UNCHECKED = (
     "the rest of this pipe is not checked for events that an earlier import has stored under other ids. If"
@@ -330,6 +331,9 @@ class Import:
                     say(f"{stream}: {what} undeleted as {_versions(version, count)}")
         if renumbered := sum(writer.renumbered for writer in self._storings):
             note(f"allsource: {pluralize(renumbered, 'event')} got another version than in the input")
+        for storing in self._storings:
+            for warning in storing.removing.warnings():
+                _warn(warning)
         if edited := [place for storing in self._storings for place in storing.edited]:
             _warn(
                 f"{min(edited)}: the cluster has this event's id with other content, and keeps that"
@@ -628,7 +632,7 @@ class Import:
                 self._completeness.timer()
                 return
             if self._reader.is_deletion(fields, in_export=part.header is not None):
-                part.items.append(part.streams.remove(self._reader.read_deletion(record, fields)))
+                part.add_deletion(self._reader.read_deletion(record, fields))
                 self._completeness.deletion()
                 return
             event = self._reader.read(record, fields, in_export=part.header is not None)
@@ -661,7 +665,7 @@ class Import:
             part.streams.add(*key)
             part.passed += 1
             self._completeness.event()
-        elif key or record.text.startswith((b'{"deletion":', b'{"timer":', b'{"ended_timers":')):
+        elif key or record.text.startswith(_READ_AGAIN):
             self._read(record, fields_of(record), part)
         else:
             part.size += len(record.text) + 1
@@ -797,6 +801,13 @@ class _Part:
         if item.version:
             self.streams.add(item.stream, item.version, item.event.id)
         self.items.append(item)
+
+    def add_deletion(self, line: Removal | DeletedLine) -> None:
+        """Add a deletion. Deleted events wait for the gap or the deletion that covers them."""
+        if isinstance(line, Removal):
+            self.items.append(self.streams.remove(line))
+        else:
+            self.streams.add_deleted(line)
 
 
 class _Section(NamedTuple):

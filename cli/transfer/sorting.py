@@ -21,6 +21,8 @@ from allsource.storage.model.errors import InvalidRequest
 BATCH_BYTES = 4 << 20
 _LAST = (1 << 63) - 1
 """The sort key of deletions."""
+_FIRST = -_LAST
+"""That of the lines of deleted events, which must precede the gaps that they fill."""
 
 
 class SortedInput:
@@ -70,7 +72,7 @@ class SortedInput:
             return None
         if self._reader.is_deletion(fields, in_export=in_export):
             self._completeness.deletion()
-            return _LAST
+            return _LAST if "deletion" in fields else _FIRST
         self._completeness.event()
         return self._reader.time_of(record, fields, in_export=in_export)
 
@@ -84,7 +86,8 @@ class SortedInput:
             ):
                 batch.append(Record(text, Place(line, item)))
                 size += len(text)
-                events, deletions = events + (key != _LAST), deletions + (key == _LAST)
+                is_deletion = key in (_FIRST, _LAST)
+                events, deletions = events + (not is_deletion), deletions + is_deletion
                 if size >= BATCH_BYTES:
                     yield self._section(batch, events, deletions)
                     batch, size = [], 0

@@ -128,7 +128,7 @@ class Storing:
         self.deleted = DeletedEvents(
             destination, by_version=whole and not behind, undelete=undelete, skip_deleted=skip_deleted
         )
-        self._removing = Removing(destination, whole=whole, renumbers=self.renumbers, undelete=undelete)
+        self.removing = Removing(destination, whole=whole, renumbers=self.renumbers, undelete=undelete)
         self._known = 0
         self._client = client
         self._partitions = partitions
@@ -209,7 +209,7 @@ class Storing:
             await self._store_events(events)
             events = []
             self.deleted.removed(item)
-            if await self._removing.apply(item):
+            if await self.removing.apply(item, is_repeated=item.place.line <= self.deleted.imported_lines):
                 self.removed_from.add(item.stream)
                 self._places.pop(item.stream, None)
                 await self.deleted.refresh(partition, [item.stream])

@@ -450,16 +450,7 @@ class InputTimers:
             for stream, own in every.items()
             if any(not is_same or each.all_partitions for each in own)
         ]
-        truncated: list[str] = []
-
-        async def examine(stream: str) -> None:
-            with suppress(AccessDenied):
-                if (head := await destination.head(stream)) is not None and head.first_version > 1:
-                    truncated.append(stream)
-
-        await for_each(every, examine)
         for streams, why in (
-            (sorted(truncated), "it repeats an append whose events were deleted"),
             (missing, "the event that it handled last is not in the cluster, or cannot be read"),
             (by_time if is_unordered else [], "--unordered has not kept the order between partitions"),
         ):

@@ -30,6 +30,7 @@ from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
     ClusterView,
+    DeletedPage,
     DescribeCluster,
     Failure,
     FindEventId,
@@ -45,6 +46,7 @@ from allsource.cluster.protocol.requests import (
     PassOn,
     Ping,
     Pong,
+    ReadDeleted,
     ReadLag,
     ReadMark,
     ReadPartition,
@@ -95,6 +97,7 @@ class Op(IntEnum):
     FIND_EVENT_ID = 14
     FIND_EVENTS = 15
     READ_TIMERS = 16
+    READ_DELETED = 17
 
 
 def _layout(op: Op, cls: Any, required: int, head: dict[str, Any]) -> Layout:
@@ -133,6 +136,7 @@ REQUESTS = (
     _request(Op.FIND_EVENT_ID, FindEventId, required=5),
     _request(Op.FIND_EVENTS, FindEvents, required=12),
     _request(Op.READ_TIMERS, ReadTimers, required=6),
+    _request(Op.READ_DELETED, ReadDeleted, required=8),
 )
 """All requests except PASS_ON and ON_BEHALF, which wrap another request."""
 
@@ -151,6 +155,7 @@ RESULTS = (
     _result(Op.READ_LAG, Lag, required=4),
     _result(Op.FIND_EVENTS, FoundPage, required=8),
     _result(Op.READ_TIMERS, TimersPage, required=4),
+    _result(Op.READ_DELETED, DeletedPage, required=3),
 )
 
 LAYOUTS = {layout.cls: layout for layout in (*REQUESTS, *RESULTS)}

@@ -25,6 +25,7 @@ from allsource.storage.model.answers import make_token as make_token
 from allsource.storage.model.answers import parse_token as parse_token
 from allsource.storage.model.append import AppendPart as AppendPart
 from allsource.storage.model.append import AppendRequest as AppendRequest
+from allsource.storage.model.deleted_parts import DeletedPart
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.finding import FindEvents as FindEvents
 from allsource.storage.model.finding import FoundPage as FoundPage
@@ -179,7 +180,31 @@ class ReadTimers(NamedTuple):
     fired_after: Natural | None = None
 
 
-LogRead = PageRead | ReadMark | ListStreams | ReadStats | ReadLag | FindEventId | FindEvents | ReadTimers
+class ReadDeleted(NamedTuple):
+    """List the deleted parts whose ids the partition still knows, and that begin at the positions `first`
+    to `last`. With a `tag`, these are its numbers. The prefixes are as in `ReadPartition`."""
+
+    partition: Natural
+    first: Natural
+    last: Natural
+    tag: str = ""
+    prefix: str = ""
+    prefixes: Prefixes = ()
+    local: bool = False
+    token: str = ""
+
+
+LogRead = (
+    PageRead
+    | ReadMark
+    | ListStreams
+    | ReadStats
+    | ReadLag
+    | FindEventId
+    | FindEvents
+    | ReadTimers
+    | ReadDeleted
+)
 """The reads that are served from a partition's log alone."""
 ReadRequest = LogRead | GroupHeartbeat
 
@@ -284,6 +309,14 @@ class TimersPage(NamedTuple):
         return [timer for stream, timers in self.streams for timer in listed(stream, timers)]
 
 
+class DeletedPage(NamedTuple):
+    """Deleted parts with their streams. `next_from` is the `first` of the next page, or 0 at the end."""
+
+    partition: Natural
+    parts: _Rows[tuple[str, DeletedPart]]
+    next_from: Natural
+
+
 class StatsPage(NamedTuple):
     """Statistics over one page of a partition's streams; the caller combines the pages. All are 0 for a
     page without streams."""
@@ -357,6 +390,7 @@ Result = (
     | StreamsPage
     | StatsPage
     | TimersPage
+    | DeletedPage
     | Lag
     | MemberShare
     | ClusterView

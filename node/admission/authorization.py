@@ -24,6 +24,7 @@ from allsource.cluster.protocol.requests import (
     OnBehalf,
     PassOn,
     Ping,
+    ReadDeleted,
     ReadLag,
     ReadMark,
     ReadPartition,
@@ -200,7 +201,9 @@ def _has_nothing(rights: Rights) -> bool:
     return rights.read_streams.is_empty and rights.consume.is_empty and "ops" not in rights.roles
 
 
-def _read_all(rights: Rights, request: ReadPartition | ListStreams | ReadLag) -> MissingGrant | None:
+def _read_all(
+    rights: Rights, request: ReadPartition | ListStreams | ReadLag | ReadDeleted
+) -> MissingGrant | None:
     """Check access to all streams with each prefix."""
     if isinstance(request, ListStreams) or not request.prefixes:
         return _read_prefix(rights, request.prefix)
@@ -239,6 +242,11 @@ def _read_timers(rights: Rights, request: ReadTimers) -> MissingGrant | None:
     if request.stream:
         return _read_stream(rights, ReadStream(request.stream))
     return None if "read" in rights.roles else MissingGrant("read")
+
+
+def _read_deleted(rights: Rights, request: ReadDeleted) -> MissingGrant | None:
+    """It needs what a read of the same events would."""
+    return _read_tag(rights, ReadTag(request.tag)) if request.tag else _read_all(rights, request)
 
 
 def _read_stats(rights: Rights, request: ReadStats) -> MissingGrant | None:
@@ -303,6 +311,7 @@ CHECKS: Mapping[type[Request], Callable[[Rights, Any], MissingGrant | None]] = {
     ReadStats: _read_stats,
     ReadLag: _read_lag,
     ReadTimers: _read_timers,
+    ReadDeleted: _read_deleted,
     FindEventId: _read_anything,
     FindEvents: _find,
     DescribeCluster: _allow_any_user,

@@ -169,7 +169,13 @@ def build_member(context: ReplicaContext) -> ServingNode:
     core = _build_core(context, present, local.kept, states)
     driver = _build_driver(context, core, states)
     cluster_clock, entries = ClusterClock(), RecentEntries(storage)
-    pages = Pages(storage, entries, settings.limits)
+    clocks, window_us = context.clocks, settings.scavenge.deduplication_window_ms * 1000
+    pages = Pages(
+        storage,
+        entries,
+        settings.limits,
+        lambda: cluster_clock.time(clocks.wall(), clocks.steady()) - window_us,
+    )
     service, batcher = _build_requests(context, driver, entries, pages, cluster_clock)
     reconciler = _build_reconciler(context, local, driver, pages, damage)
     base = _Base(context, driver, service, reconciler, cluster_clock)

@@ -36,6 +36,7 @@ from allsource.cluster.protocol.requests import (
     PassOn,
     Ping,
     Pong,
+    ReadDeleted,
     ReadLag,
     ReadMark,
     ReadPartition,
@@ -405,13 +406,13 @@ def partition_of_read(request: ReadRequest, partition_count: int) -> int:  # noq
         for item in request.query or ():
             Match(item.labels, item.types)  # decoding has checked only the types and lengths
         return partition_of_tag(request.tag, partition_count)
-    if isinstance(request, FindEvents):
-        _check_find(request, partition_count)
+    if isinstance(request, FindEvents | ReadDeleted):
+        _check_search(request, partition_count)
     if isinstance(request, GroupHeartbeat):
         return _partition_of_beat(request, partition_count)
     if isinstance(request, ReadMark):
         check_name(request.name, "a mark")
-    if isinstance(request, ReadPartition | ReadLag):
+    if isinstance(request, ReadPartition | ReadLag | ReadDeleted):
         check_prefix_fields(request.prefix, request.prefixes)
     if isinstance(request, ListStreams):
         check_beginning(request.prefix, "prefix")
@@ -427,10 +428,11 @@ def partition_of_read(request: ReadRequest, partition_count: int) -> int:  # noq
     return request.partition
 
 
-def _check_find(request: FindEvents, partition_count: int) -> None:
-    if not request.query[0].labels:
-        raise InvalidRequest("a search by label needs at least one label")
-    _check_types(request.not_types)
+def _check_search(request: FindEvents | ReadDeleted, partition_count: int) -> None:
+    if isinstance(request, FindEvents):
+        if not request.query[0].labels:
+            raise InvalidRequest("a search by label needs at least one label")
+        _check_types(request.not_types)
     if request.tag:
         check_tag(request.tag)
         if partition_of_tag(request.tag, partition_count) != request.partition:

@@ -24,6 +24,7 @@ from allsource.storage.model.chunks import (
     pack_chunks,
 )
 from allsource.storage.model.conditions import check_condition
+from allsource.storage.model.deleted_parts import Remembered, check_remembered
 from allsource.storage.model.deletions import (
     TYPES,
     Deletion,
@@ -81,6 +82,7 @@ _OptionalCondition = Condition | None
 _OptionalFiring = Firing | None
 _OptionalFired = FiredTimers | None
 _OptionalCause = Cause | None
+_OptionalRemembered = Remembered | None
 """Aliases, because mypyc would reduce a union in a field's annotation to `type`."""
 
 
@@ -123,7 +125,7 @@ class AppendRequest(NamedTuple):
     labels of each part, or is empty if no part has any. `condition_history` is `Condition.history`,
     which the condition's tuple does not hold. `repeated_timers` has the streams and names of
     those `timers` that a batch handler may have set with some of its events (`subscriptions.outputs`).
-    `cause` is set if a handler makes the changes of timers.
+    `cause` is set if a handler makes the changes of timers. `remembered` is for an import's deletion.
     """
 
     parts: tuple[AppendPart, ...]
@@ -142,6 +144,7 @@ class AppendRequest(NamedTuple):
     fired_timers: _OptionalFired = None
     repeated_timers: Annotated[tuple[tuple[str, str], ...], msgspec.Meta(max_length=TIMERS_MAX)] = ()
     cause: _OptionalCause = None
+    remembered: _OptionalRemembered = None
 
     def data_bytes(self) -> int:
         """The size of the events of its parts on the wire, in bytes. `append_fields` sizes the rest."""
@@ -421,10 +424,17 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, is_system: b
         raise too_many_bytes(limits.append_bytes_max, size)
     if request.marks:
         check_marks(request.marks)
+    if request.remembered is not None:
+        check_remembered(request.remembered, deletion_in(request), limits.append_bytes_max)
     if _unchecked_tag(request) != ANY:
         check_expected_tag(request)
     if request.condition is not None:
         check_condition(request.condition, [part.stream for part in request.parts])
+    if request.timers or request.cancelled_timers or request.fired_timers is not None:
+        _check_timer_changes(request, limits)
+
+
+def _check_timer_changes(request: AppendRequest, limits: AppendLimits) -> None:
     if request.timers or request.cancelled_timers:
         check_timers(request.timers, request.cancelled_timers, limits.event_bytes_max)
     if request.fired_timers is not None:

@@ -13,6 +13,7 @@ from operator import itemgetter
 from typing import Any, NamedTuple
 
 from allsource.storage.model.append import AppendPart, AppendRequest, size_of
+from allsource.storage.model.deleted_parts import Remembered
 from allsource.storage.model.labels import Condition
 from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import tag_of
@@ -102,6 +103,12 @@ def _of_fired(fired: FiredTimers) -> Cost:
     return Cost(label_bytes([[fired.stream]]) + (KEY_BYTES + 2) * count, ITEM_BYTES + NAME_BYTES * count)
 
 
+def _of_remembered(remembered: Remembered) -> Cost:
+    parts = remembered.parts
+    overhead = ITEM_BYTES * len(parts) + NAME_BYTES * sum([len(part.types) for part in parts])
+    return Cost(sum([part.size for part in parts]), overhead, len(parts))
+
+
 def _names_in(field: str) -> Callable[[AppendRequest], Iterable[str]]:
     return lambda request: dict.fromkeys([item[0] for item in getattr(request, field)])
 
@@ -148,6 +155,8 @@ FIELDS = {
     # These only describe the changes of timers.
     "repeated_timers": Field(_of_names, None, protocol_3="recognize a repeated batch"),
     "cause": Field(None, None, protocol_3="recognize a repeated batch"),
+    # Its parts need a deletion that skips versions, and its time a `timestamp_us`. Those need the grants.
+    "remembered": Field(_of_remembered, None, protocol_3="import the ids of deleted events"),
 }
 assert tuple(FIELDS) == AppendRequest._fields, "each field of an append needs a row, in the same order"
 

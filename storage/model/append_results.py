@@ -181,6 +181,7 @@ def _repeated(
         if len(kept) < head.count and head.first_id in wanted:
             first_type = head.types[0] if head.types else wanted[head.first_id][1][1]
             remains.insert(0, (0, (head.first_id, first_type, b"", b"", JSON)))
+            remains[1:1] = _deleted_after_first(head, head.count - len(kept), parts, wanted)
         for at, remnant in remains:
             if remnant[0] not in wanted:
                 continue
@@ -191,6 +192,22 @@ def _repeated(
                 repeated.append([number, head.first_version + at, position + at, tag_number])
         position += head.count
     return repeated
+
+
+def _deleted_after_first(
+    stored: Part, deleted: int, parts: Sequence[AppendPart], wanted: dict[bytes, tuple[int, PackedEvent]]
+) -> list[tuple[int, PackedEvent]]:
+    """The offsets and remnants of a part's other deleted events. Their ids are gone, so they are compared
+    as in `_matches_what_is_left`: they are the stream's next events, if their number and types fit."""
+    first = wanted[stored.first_id][0]
+    following = [
+        event
+        for number, event in (wanted.values() if deleted > 1 else ())
+        if number > first and parts[number].stream == stored.stream
+    ][: deleted - 1]
+    if len(following) < deleted - 1 or any(event[1] not in stored.types for event in following):
+        return []
+    return [(at, (event[0], event[1], b"", b"", JSON)) for at, event in enumerate(following, 1)]
 
 
 def _by_stream(streams: Sequence[str], content: Sequence[Sequence[Chunk]]) -> dict[str, list[Chunk]]:

@@ -38,6 +38,8 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Protocol
 
+import msgspec
+
 from allsource.storage.model.append import AppendRequest, StreamCheck, deletion_in
 from allsource.storage.model.chunks import (
     CheckedEvents,
@@ -46,6 +48,7 @@ from allsource.storage.model.chunks import (
     unpack_chunks,
 )
 from allsource.storage.model.conditions import Matched, Unfinished
+from allsource.storage.model.deleted_parts import SKIPPED_TYPE, DeletedPart
 from allsource.storage.model.deletions import (
     Deletion,
     DeletionState,
@@ -87,8 +90,6 @@ from allsource.storage.model.partition import (
 )
 from allsource.storage.model.timer_records import TimerLog
 
-SKIPPED_TYPE = "$Skipped"
-"""See `skipped_versions`."""
 _PART_OVERHEAD = 64
 """Approximate size of a part's header or of a mark, without its names."""
 
@@ -170,7 +171,7 @@ def decide(
     several = len(request.parts) > 1
     for stream, expected, chunks in request.parts:
         if stream.startswith(DELETIONS):
-            return _decide_deletion(stream, chunks, log, may_skip)
+            return _decide_deletion(request, log, may_skip)
         count, first_id, types = checked[len(decided)]
         version, index = log.head(stream)
         if several:
@@ -264,9 +265,10 @@ def _decide_condition(
 
 
 def _decide_deletion(
-    records: str, chunks: Sequence[Chunk], log: DecisionLog, may_skip: bool
+    request: AppendRequest, log: DecisionLog, may_skip: bool
 ) -> NewAppend | ExpectationFailed:
-    """Return the record to append to the deletion stream `records`, or the reason not to."""
+    """Return the record to append to the deletion stream, or the reason not to."""
+    records, _, chunks = request.parts[0]
     command = command_in(chunks)
     stream, expected = command.stream, command.expected
     version, index = log.head(stream)
@@ -283,6 +285,9 @@ def _decide_deletion(
     state = applied(command, log.deletion(stream), abs(version))
     if isinstance(state, InvalidRequest):
         return ExpectationFailed(state, index)
+    if request.remembered is not None and request.timestamp_us is not None:
+        from_us = max(state.remembered_from_us, request.remembered.from_us)
+        state = msgspec.structs.replace(state, remembered_from_us=from_us)
     return deletion_record(records, chunks, command, state, log)
 
 
@@ -302,22 +307,38 @@ def deletion_record(
 def skipped_versions(request: AppendRequest, log: DecisionLog) -> list[NewAppend]:
     """The appends that must precede an accepted deletion, in its entry, if it skips versions.
 
-    They are what scavenging leaves of deleted events: a hollow part at the stream's first version, and one
-    at its last. So a skip takes at most two positions, and the nodes of 0.3 can replicate it.
+    They are what scavenging leaves of deleted events: a hollow part at the stream's first version, one at
+    its last, and those that the request has `remembered`. Other versions take no positions. The nodes of
+    0.3 can replicate it.
     """
     command = deletion_in(request)
     if command is None:
         return []
     stream, version = command.stream, abs(log.head(command.stream)[0])
     event_id, tag = unpack_chunks(request.parts[0].chunks)[0][0], tag_of(stream)
+    parts = _unknown(request.remembered.parts, version, log) if request.remembered is not None else []
+    for end in {1, command.skip_to}:
+        is_covered = any(part.first_version <= end <= part.last_version for part in parts)
+        if version < end <= command.skip_to and not is_covered:
+            first_id = blake2b(event_id + b"%d" % end, digest_size=16).digest()
+            parts.append(DeletedPart(end, 1, first_id, (SKIPPED_TYPE,)))
     appends: list[NewAppend] = []
-    for skipped in sorted({1, command.skip_to}):
-        if version < skipped <= command.skip_to:
-            first_id = blake2b(event_id + b"%d" % skipped, digest_size=16).digest()
-            number = log.tag(tag)[0] + len(appends) + 1 if tag else 0
-            part = Part(stream, skipped, 1, first_id, number, (SKIPPED_TYPE,), ())
-            appends.append(NewAppend(Append((part,)), ()))
+    number = log.tag(tag)[0] + 1 if tag else 0
+    for first_version, count, first_id, types in sorted(parts):
+        hollow = Part(stream, first_version, count, first_id, number, types, ())
+        appends.append(NewAppend(Append((hollow,)), ()))
+        number += count if tag else 0
     return appends
+
+
+def _unknown(parts: Sequence[DeletedPart], version: int, log: DecisionLog) -> list[DeletedPart]:
+    """The parts after `version` whose ids are free. An id must keep pointing to the append that has it."""
+    by_id: dict[bytes, DeletedPart] = {}
+    for part in parts:
+        place = log.place_of_append(part.first_id)
+        if part.first_version > version and (place is None or log.has_expired(place)):
+            by_id[part.first_id] = part
+    return list(by_id.values())
 
 
 def _decide_marks(request: AppendRequest, log: DecisionLog) -> DuplicateIds | ExpectationFailed | None:

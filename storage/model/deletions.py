@@ -120,6 +120,9 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
     """How many versions earlier records have archived. It counts a version again if it is erased again."""
     errors_only: bool = False
     """Whether an erased event loses only its error (`stored_errors`), as in the streams of a group."""
+    remembered_from_us: int = 0
+    """The deduplication window begins no earlier than this. An import with the original times dates a
+    record by the events around it (`deleted_parts.Remembered`)."""
 
     @property
     def removals(self) -> Removals:
@@ -365,6 +368,7 @@ def applied(command: Deletion, state: DeletionState, version: int) -> DeletionSt
         erasure_archive.chosen(erased) if archives else (),
         count if first <= version else 0,
         errors_only,
+        state.remembered_from_us,
     )
 
 

@@ -27,7 +27,7 @@ repeats work.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -189,8 +189,10 @@ class Scavenge:
                 if piece.index <= self._bound
                 and (not forgets or piece.timestamp_us <= self._forget_until_us)
             ]
-            for piece in due:
-                yield from self._collect(piece, indexes, forgets=forgets)
+            for at, piece in enumerate(due):
+                if not (yield from self._collect(piece, indexes, forgets=forgets)):
+                    due = due[:at]
+                    break
                 done = piece.first_version
             if due and forgets:
                 self._expired = DeletionView(self._store, self._partition, due[-1].index)
@@ -202,13 +204,18 @@ class Scavenge:
             if not due:
                 return
 
-    def _collect(self, piece: StreamSlice, indexes: set[int], *, forgets: bool) -> Iterator[None]:
-        """Add the indexes of the entries that the deletion record at `piece` affects."""
+    def _collect(
+        self, piece: StreamSlice, indexes: set[int], *, forgets: bool
+    ) -> Generator[None, None, bool]:
+        """Add the indexes of the entries that the deletion record at `piece` affects. Returns False if it
+        is too early to forget them."""
         entry = self._entry(piece.index)
         chunks = entry.chunks(entry.located_parts()[piece.part])
         if not chunks:  # a later record supersedes it
-            return
+            return True
         command, state = record_in(chunks[0])
+        if forgets and state.remembered_from_us > self._forget_until_us:
+            return False
         previous, previous_index = state_at(self._store, self._partition, command.stream, piece.index - 1)
         if forgets:
             indexes.update({previous_index, piece.index} - {0})  # its own entry may hold an earlier record
@@ -225,6 +232,7 @@ class Scavenge:
                 indexes.update(piece.index for piece in slices if piece.first_version <= last)
                 version = slices[-1].first_version + slices[-1].count if slices else last + 1
                 yield
+        return True
 
     def _collect_timers(self, name: str, index: int, indexes: set[int]) -> Iterator[None]:
         """Add the indexes of a stream's timer records up to the deletion at `index`."""

@@ -7,12 +7,12 @@ one append added to a stream or tag, and an `EventSequence` looks slices up by v
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from allsource.storage.interface import Storage
 from allsource.storage.model.answers import StreamInfo
-from allsource.storage.model.deletions import state_at
-from allsource.storage.model.entry import Place, is_filler
+from allsource.storage.model.deletions import DeletionView
+from allsource.storage.model.entry import Part, Place, is_filler
 from allsource.storage.model.log import StreamHead, StreamSlice, TagSlice
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import deletions_stream
@@ -72,17 +72,30 @@ def was_deleted_by(log: Storage, partition: int, place: Place, until_us: int) ->
     """
     if not log.has_deletions or partition >= log.partition_count:
         return False
-    records = deletions_stream(partition, log.partition_count)
-    head = log.head(partition, records)
-    if head is None or head.index <= place.index:
-        return False
-    sequence = StreamSequence(log, partition, records)
-    newest = newest_slice(sequence, head.version, lambda record: is_until(record, until_us))
-    if newest is None or newest.index <= place.index:
+    if not (index := last_record_by(log, partition, until_us, place.index)):
         return False
     parts = log.entries_at(partition, [place.index])[0].appends[place.ordinal].parts
-    ends = {part.stream: part.last_version for part in parts if not is_filler(part)}
-    return all(
-        last < state_at(log, partition, stream, newest.index)[0].first_version
-        for stream, last in ends.items()
-    )
+    return are_expired(parts, DeletionView(log, partition, index), until_us)
+
+
+def last_record_by(log: Storage, partition: int, until_us: int, index_min: int = 0) -> int:
+    """The log index of the newest deletion record that is dated `until_us` or earlier, or 0 if there is
+    none from `index_min` on."""
+    records = deletions_stream(partition, log.partition_count)
+    head = log.head(partition, records)
+    if head is None or head.index < index_min:
+        return 0
+    sequence = StreamSequence(log, partition, records)
+    newest = newest_slice(sequence, head.version, lambda record: is_until(record, until_us))
+    return 0 if newest is None or newest.index < index_min else newest.index
+
+
+def are_expired(parts: Sequence[Part], expired: DeletionView, until_us: int) -> bool:
+    """Whether the deduplication window of an append with these parts began at `until_us` or earlier.
+    `expired` is the view as of `last_record_by` that time."""
+    for part in parts:
+        if not is_filler(part):
+            state = expired.state_of(part.stream)
+            if part.last_version >= state.first_version or state.remembered_from_us > until_us:
+                return False
+    return True

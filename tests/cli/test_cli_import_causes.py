@@ -5,9 +5,8 @@ import asyncio
 import pytest
 
 from allsource.storage.model.partition import partition_of
-from tests.storage.timer_contract import timer
-from tests.support import timer_handlers
 from tests.support.timer_handlers import command
+from tests.support.transferred_timers import handle_all, pending, set_by_another
 from tests.support.transfers import starting
 
 pytestmark = pytest.mark.long
@@ -17,23 +16,6 @@ pytestmark = pytest.mark.long
 def start(tmp_path, capsys):
     with starting(tmp_path, capsys) as start:
         yield start
-
-
-def handle_all(cluster, *group, **mode):
-    async def run():
-        async with cluster.node.client() as client:
-            await timer_handlers.handle_all(client, *group, **mode)
-
-    asyncio.run(run())
-
-
-def set_by_another(cluster, *orders):
-    for order in orders:
-        cluster.db.append(order, [], timers=[timer("t", data="other")])
-
-
-def pending(cluster):
-    return {each.stream: each.event.data.decode().strip('"') for each in cluster.db.scan_timers()}
 
 
 @pytest.mark.parametrize(
@@ -142,25 +124,3 @@ def test_an_unordered_import_into_other_partitions_says_that_it_cannot_place_can
     handle_all(source)
     source.export()
     assert "may cancel" in target.load("--unordered")
-
-
-def test_import_warns_if_a_handler_may_repeat_an_append_with_deleted_events(start):
-    source = start()
-    source.db.append("in-a", command("Close", "a"))
-    handle_all(source)
-    set_by_another(source, "a")
-    source.add("a", 1, 2)
-    source.export()
-    assert "may cancel" not in start().load()
-    source.db.truncate("a", before=2)
-    source.export()
-    assert "whose events were deleted. Start such a group at the end" in start().load()
-
-
-def test_import_warns_of_deleted_outputs_in_a_stream_without_pending_timers(start):
-    source = start()
-    source.db.append("in-a", [command("Open", "a"), command("Pay", "a")])
-    handle_all(source)
-    source.db.delete("a")
-    source.export()
-    assert "whose events were deleted" in start().load()

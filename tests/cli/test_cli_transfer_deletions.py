@@ -40,7 +40,7 @@ def plain(*numbers):
 
 def as_74fe1e89_writes(lines):
     header, *rest = lines
-    kept = [one for one in rest if "deletion" not in one]
+    kept = [one for one in rest if not {"deletion", "deleted_events"} & one.keys()]
     old = [{key: one[key] for key in ("cursor", "count")} if "cursor" in one else one for one in kept]
     return [{**header, "whole_streams": False}, *old]
 
@@ -97,7 +97,7 @@ def test_a_billion_truncated_versions_take_no_room_and_reach_no_subscriber(sourc
     source.db.truncate("{t}s", 2)
     source.export()
     lines = source.lines()
-    lines[2]["version"] = lines[3]["deletion"]["first_version"] = first
+    lines[3]["version"] = lines[4]["deletion"]["first_version"] = first
     source.write(lines)
     assert target.load() == "1 event imported, deletions applied to 1 stream"
     info = target.db.stream_info("{t}s")

@@ -6,7 +6,10 @@ their statistics have their own size limit.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from allsource.cluster.protocol.requests import (
+    DeletedPage,
     FindEventId,
     FindEvents,
     FoundPage,
@@ -15,6 +18,7 @@ from allsource.cluster.protocol.requests import (
     LogRead,
     MarkState,
     PartitionPage,
+    ReadDeleted,
     ReadLag,
     ReadMark,
     ReadPartition,
@@ -26,10 +30,14 @@ from allsource.cluster.protocol.requests import (
     TagPage,
     TimersPage,
 )
+from allsource.config.schema import Limits
+from allsource.storage.interface import Storage
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.timer_causes import exported
 from allsource.storage.model.timer_records import ended_in, remembers_timers
 from allsource.storage.reading.backlog import Backlog
+from allsource.storage.reading.deleted import DeletedScan
+from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.ids import IdLookup
 from allsource.storage.reading.reader import LogReader
 from allsource.storage.reading.timers import TimersAsOf, as_of_position, timer_page
@@ -44,6 +52,7 @@ Found = (
     | StatsPage
     | Lag
     | TimersPage
+    | DeletedPage
 )
 
 STREAMS_MAX: int = 500
@@ -51,7 +60,18 @@ STREAMS_MAX: int = 500
 
 
 class Pages(LogReader):
-    """The read engine, with the reads that only the native protocol defines."""
+    """The read engine, with the reads that only the native protocol defines. `window_start_us` returns
+    the time at which the deduplication window begins now."""
+
+    def __init__(
+        self,
+        log: Storage,
+        entries: RecentEntries,
+        limits: Limits,
+        window_start_us: Callable[[], int] = lambda: 0,
+    ) -> None:
+        super().__init__(log, entries, limits)
+        self._window_start_us = window_start_us
 
     def answer(self, request: LogRead, partition: int, bound: int) -> Found:
         """The result of a read as of log index `bound`. Raises `NotFound` or `Corrupt`."""
@@ -65,6 +85,8 @@ class Pages(LogReader):
             return self._stats(request, bound)
         if isinstance(request, ReadTimers):
             return self._timers(request, bound)
+        if isinstance(request, ReadDeleted):
+            return self._deleted(request, bound)
         if isinstance(request, ReadLag):
             return self._lag(request, bound)
         if isinstance(request, FindEventId):
@@ -124,6 +146,14 @@ class Pages(LogReader):
             if index > after and (after or remembers_timers(each))
         ]
         return TimersPage(partition, last, pending, next_after, tuple(fired), point.whole_index)
+
+    def _deleted(self, request: ReadDeleted, bound: int) -> DeletedPage:
+        partition, first, last, tag, prefix, prefixes, _, _ = request
+        if (deletions := self.deletions.at(partition, bound)) is None:
+            return DeletedPage(partition, (), 0)
+        scan = DeletedScan(self._log, partition, bound, deletions, self._window_start_us())
+        parts, next_from = scan.page(tag, prefixes or prefix, max(first, 1), last)
+        return DeletedPage(partition, tuple(parts), next_from)
 
     def _stats(self, request: ReadStats, bound: int) -> StatsPage:
         infos, next_after, _ = self.streams(request.partition, "", request.after, STREAMS_MAX, bound)

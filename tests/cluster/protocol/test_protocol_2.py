@@ -20,6 +20,7 @@ from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
     ChunkSlice,
+    DeletedPage,
     FindEventId,
     GroupHeartbeat,
     Lag,
@@ -27,6 +28,7 @@ from allsource.cluster.protocol.requests import (
     OnBehalf,
     PartitionPage,
     PassOn,
+    ReadDeleted,
     ReadLag,
     ReadPartition,
     ReadStream,
@@ -278,16 +280,17 @@ def test_every_sample_survives_the_translation() -> None:
             request = request._replace(limit=min(request.limit, 2**24 - 1))
         has_timers = isinstance(request, AppendRequest) and (request.timers or request.firing)
         has_timers = has_timers or any(
-            getattr(request, field, ()) for field in ("fired_timers", "repeated_timers", "cause")
+            getattr(request, field, ())
+            for field in ("fired_timers", "repeated_timers", "cause", "remembered")
         )
-        is_new = has_timers or isinstance(request, FindEvents | FindEventId | ReadTimers)
+        is_new = has_timers or isinstance(request, FindEvents | FindEventId | ReadTimers | ReadDeleted)
         if is_new or getattr(request, "query", None) is not None:
             with pytest.raises(UpgradeRequired):
                 Connection().request(request)
         elif not isinstance(request, ReadLag) and getattr(request, "token", "") != "3:99":
             assert Connection().request(request)[1] == request
     for result in RESULTS:
-        if isinstance(result, FoundPage | TimersPage):
+        if isinstance(result, FoundPage | TimersPage | DeletedPage):
             continue
         if getattr(result, "labels", ()):  # an older reader gets the events without them
             assert Connection().reply(result)[1] == result._replace(labels=())

@@ -36,6 +36,7 @@ from allsource.cluster.protocol.requests import (
     AppendResult,
     ChunkSlice,
     ClusterView,
+    DeletedPage,
     DescribeCluster,
     FindEventId,
     GroupHeartbeat,
@@ -48,6 +49,7 @@ from allsource.cluster.protocol.requests import (
     PassOn,
     Ping,
     Pong,
+    ReadDeleted,
     ReadLag,
     ReadMark,
     ReadPartition,
@@ -66,6 +68,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.cluster.protocol.session import DiallerEvent
 from allsource.storage.model.answers import Removals, StreamInfo
 from allsource.storage.model.chunks import ZSTD, Chunk, pack_events
+from allsource.storage.model.deleted_parts import DeletedPart, Remembered
 from allsource.storage.model.entry import CONFIG, EVENTS, NOOP, Configuration, Entry, Mark, make_entry
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -191,6 +194,8 @@ REQUESTS: list[Request] = [
     AppendRequest((), repeated_timers=(("order-1", "payment"),)),
     ReadTimers(3, at_position=9, fired_after=0),
     AppendRequest((), cause=Cause(b"consumer", point_of(7, 1, 2), point_of(8, 1, 5), 3, False, True, True)),
+    AppendRequest((), remembered=Remembered((DeletedPart(4, 2, bytes(16), ("A", "B")),), 7)),
+    ReadDeleted(3, 1, 9, "t", "o", ("oa", "ob")),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)
@@ -233,6 +238,7 @@ RESULTS: list[Result | AllsourceError] = [
         3, 9, (("order-1", (StoredTimer("payment", 5, (bytes(16), "T", b"1", b"", 0), ("a",)),)),), "a"
     ),
     TimersPage(3, 9, (), "", (("order-1", (b"8 bytes!",), (bytes(24),), b"a digest", 4, bytes(26)),), 12),
+    DeletedPage(3, (("order-1", DeletedPart(4, 2, bytes(16), ("A", "B"))),), 9),
 ]
 
 

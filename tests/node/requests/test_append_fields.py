@@ -16,6 +16,7 @@ from allsource.node.admission.users import User
 from allsource.node.requests.context import RequestContext
 from allsource.storage.model.append import AppendRequest, StreamCheck, append_part, may_change_timers
 from allsource.storage.model.append_fields import cost_of, held_bytes, is_plain, options_in, wire_bytes
+from allsource.storage.model.deleted_parts import DeletedPart, Remembered
 from allsource.storage.model.packing import pack
 from allsource.storage.model.timers import Cause, FiredTimers, Firing, cancellations_of, timers_of
 from tests.node.users import grant
@@ -58,6 +59,8 @@ FIELDS = {
     ),
     "repeated_timers": Field(tuple(("other", name) for name in NAMES), None, False),
     "cause": Field(Cause(bytes(8), bytes(18), bytes(18), 1), None, False),
+    # It is valid only in a deletion that skips versions, which needs the grants.
+    "remembered": Field(Remembered((DeletedPart(1, 32, bytes(16), tuple(NAMES)),) * 9, 7), None, False),
 }
 
 

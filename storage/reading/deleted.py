@@ -1,0 +1,118 @@
+"""Lists the deleted appends that a retry would still meet, for `export`.
+
+The result does not depend on scavenging: a deleted part keeps its head until the deduplication window has
+passed, and the deletion records tell when that is (`committed.was_deleted_by`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from allsource.storage.interface import Storage
+from allsource.storage.model.deleted_parts import SKIPPED_TYPE, DeletedPart
+from allsource.storage.model.deletions import INTACT, DeletionView
+from allsource.storage.model.entry import Entry, Part, Place
+from allsource.storage.model.partition import SYSTEM_PREFIX
+from allsource.storage.model.prefixes import Prefix
+from allsource.storage.reading.committed import are_expired, last_record_by
+
+WORK_BYTES = 2 << 20
+"""The entry memory that one page examines."""
+PARTS_MAX = 1000
+STREAMS_MAX = 100
+"""The streams with deletions that one page examines. The state of each can cost a read of another entry."""
+_SLICES_AT_ONCE = 64
+
+
+class _Found(NamedTuple):
+    number: int
+    part: Part
+    entry: Entry
+    ordinal: int
+
+
+class DeletedScan:
+    """One page of a partition, as of the committed log index `bound`. Raises `Corrupt`."""
+
+    def __init__(
+        self, log: Storage, partition: int, bound: int, deletions: DeletionView, window_start_us: int
+    ) -> None:
+        self._log, self._partition, self._bound = log, partition, bound
+        self._deletions, self._window_start_us = deletions, window_start_us
+        self._expired = DeletionView(log, partition, last_record_by(log, partition, window_start_us))
+        self._has_expired: dict[Place, bool] = {}
+        self._work = 0
+        self._next = 0
+        """The number at which the scan has run out of work, or 0."""
+
+    def page(
+        self, tag: str, prefix: Prefix, first: int, last: int
+    ) -> tuple[list[tuple[str, DeletedPart]], int]:
+        """The stream and the deleted events of each part that begins at the positions `first` to `last`,
+        or at these numbers of a tag. Also returns the number at which to continue, or 0."""
+        rows: list[tuple[str, DeletedPart]] = []
+        streams: set[str] = set()
+        for found in self._of_tag(tag, first) if tag else self._of_partition(first):
+            stream = found.part.stream
+            if found.number > last:
+                return rows, 0
+            if len(rows) >= PARTS_MAX or len(streams) >= STREAMS_MAX:
+                return rows, found.number
+            is_wanted = found.number >= first and stream[:1] != SYSTEM_PREFIX and stream.startswith(prefix)
+            if is_wanted and self._deletions.state_of(stream) is not INTACT:
+                streams.add(stream)
+                if (deleted := self._remembered(found)) is not None:
+                    rows.append((stream, deleted))
+        return rows, self._next if self._next <= last else 0
+
+    def _remembered(self, found: _Found) -> DeletedPart | None:
+        part, place = found.part, Place(found.entry.index, found.ordinal)
+        events = min(part.count, self._deletions.state_of(part.stream).first_version - part.first_version)
+        if events <= 0 or part.types == (SKIPPED_TYPE,):
+            return None
+        if place not in self._has_expired:
+            parts = found.entry.appends[found.ordinal].parts
+            self._has_expired[place] = are_expired(parts, self._expired, self._window_start_us)
+        if self._has_expired[place] or self._log.place_of_append(self._partition, part.first_id) != place:
+            return None
+        return DeletedPart(part.first_version, events, part.first_id, part.types)
+
+    def _of_partition(self, position: int) -> Iterator[_Found]:
+        index = self._log.index_of_position(self._partition, position)
+        while index is not None and index <= self._bound:
+            for entry in self._log.entries(self._partition, index, self._bound, WORK_BYTES // 32):
+                position, index = entry.first_position, entry.index + 1
+                for part, ordinal in _parts_of(entry):
+                    yield _Found(position, part, entry, ordinal)
+                    position += part.count
+                if self._is_spent(entry):
+                    self._next = entry.next_position
+                    return
+
+    def _of_tag(self, tag: str, number: int) -> Iterator[_Found]:
+        log, partition = self._log, self._partition
+        entry: Entry | None = None
+        parts: list[tuple[Part, int]] = []
+        while slices := log.tag_slices(partition, tag, number, forward=True, slices_max=_SLICES_AT_ONCE):
+            for piece in slices:
+                if piece.index > self._bound:
+                    return
+                if entry is None or entry.index != piece.index:
+                    if entry is not None and self._is_spent(entry):
+                        self._next = piece.first_number
+                        return
+                    (entry,) = log.entries_at(partition, [piece.index])
+                    parts = _parts_of(entry)
+                part, ordinal = parts[piece.part]
+                yield _Found(piece.first_number, part, entry, ordinal)
+                number = piece.first_number + piece.count
+
+    def _is_spent(self, examined: Entry) -> bool:
+        self._work += examined.memory_bytes
+        return self._work >= WORK_BYTES
+
+
+def _parts_of(entry: Entry) -> list[tuple[Part, int]]:
+    """Each part, with the ordinal of its append."""
+    return [(part, ordinal) for ordinal, append in enumerate(entry.appends) for part in append.parts]
