@@ -19,6 +19,7 @@ Modules
     finding        the request and the pages of `find`, and their merge across partitions
     timers         events that are appended when they are due
     timer_records  how a partition stores timers
+    timer_causes   which changes of timers a handler has made before; timer_stamps orders them
     timed_append   what an append does to timers
     append         the request to append, and the checks that it is well formed
     decision       decides whether an append is accepted, and with which versions

@@ -17,7 +17,7 @@ from allsource.storage.model.deleted_parts import Remembered
 from allsource.storage.model.labels import Condition
 from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import tag_of
-from allsource.storage.model.timers import KEY_BYTES, CancelTimer, FiredTimers, SetTimer
+from allsource.storage.model.timers import KEY_BYTES, CancelTimer, Cause, FiredTimers, SetTimer
 
 ITEM_BYTES = 256
 """Approximate memory of a part, a mark or a check, without its data."""
@@ -103,6 +103,11 @@ def _of_fired(fired: FiredTimers) -> Cost:
     return Cost(label_bytes([[fired.stream]]) + (KEY_BYTES + 2) * count, ITEM_BYTES + NAME_BYTES * count)
 
 
+def _of_cause(cause: Cause) -> Cost:
+    count = len(cause.before) + len(cause.after)
+    return Cost(9 * count, NAME_BYTES * count)
+
+
 def _of_remembered(remembered: Remembered) -> Cost:
     parts = remembered.parts
     overhead = ITEM_BYTES * len(parts) + NAME_BYTES * sum([len(part.types) for part in parts])
@@ -154,7 +159,7 @@ FIELDS = {
     ),
     # These only describe the changes of timers.
     "repeated_timers": Field(_of_names, None, protocol_3="recognize a repeated batch"),
-    "cause": Field(None, None, protocol_3="recognize a repeated batch"),
+    "cause": Field(_of_cause, None, protocol_3="recognize a repeated batch"),
     # Its parts need a deletion that skips versions, and its time a `timestamp_us`. Those need the grants.
     "remembered": Field(_of_remembered, None, protocol_3="import the ids of deleted events"),
 }

@@ -38,6 +38,7 @@ from allsource.storage.model.timer_records import (
     newest,
 )
 from allsource.storage.model.timer_scan import Pausing, StepEnds, TimerScan
+from allsource.storage.model.timer_stamps import stamp_of
 from allsource.storage.model.timers import (
     TIMER_BYTES_MAX,
     Firing,
@@ -292,8 +293,13 @@ def _key_of(request: AppendRequest) -> bytes:
     """A caller repeats an append with the same events, here those of its timers. One that has none is
     repeated by the client library, or by a handler for the same cause."""
     cancelled: list[object] = [each[:2] if request.timers else each for each in request.cancelled_timers]
-    if request.cause is not None and not request.timers:
-        cancelled = [request.cause[:4], *[each[:2] for each in request.cancelled_timers]]
+    if (cause := request.cause) is not None and not request.timers:
+        cancelled = [
+            cause.consumer,
+            stamp_of(cause).call,
+            cause.step,
+            *[each[:2] for each in request.cancelled_timers],
+        ]
     timers = [timer._replace(chunks=()) for timer in request.timers]
     events = [unpack_chunks(timer.chunks) for timer in request.timers]
     # The keys that 0.4 has stored must stay valid, also those of its imports.

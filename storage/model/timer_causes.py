@@ -9,9 +9,7 @@ belong to a later event, that timer is *displaced*, and is set again when the ha
 
 A consumer is a group in one partition, or an ordered group with batches. A group that changes between
 these, or whose events are imported into another cluster, is a new consumer. The `Reach` of its other rows
-then shows which cancellations it has made.
-
-The rows are a string of fixed-size values, oldest first, as in `timer_history`.
+then shows which cancellations it has made. `timer_stamps` compares the causes of one consumer.
 """
 
 from __future__ import annotations
@@ -20,24 +18,26 @@ import struct
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from hashlib import blake2b
+from itertools import islice
 from typing import NamedTuple
 
-from allsource.storage.model.timer_history import offset_of
-from allsource.storage.model.timers import GROUP_KEY_BYTES, HISTORY_MAX, KEY_BYTES, POINT_BYTES, Cause
+import msgspec
 
-_STAMP = struct.Struct(f">{POINT_BYTES}s{POINT_BYTES}sI")
-_STATE = f"{KEY_BYTES + 1}s"
-_ROW = struct.Struct(
-    f">{KEY_BYTES}s{_STAMP.size}s{KEY_BYTES}s{_STAMP.size}s{POINT_BYTES}s{_STATE}{_STATE}{KEY_BYTES}s"
-)
-_NEVER = bytes(_STAMP.size)
+from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.packing import pack
+from allsource.storage.model.timer_stamps import NEVER, Stamp
+from allsource.storage.model.timers import GROUP_KEY_BYTES, HISTORY_MAX, KEY_BYTES, POINT_BYTES, point_of
+
+Rows = dict[bytes, bytes]
+"""The packed rows of a stream by their keys, oldest first."""
+
 NO_TIMER = bytes(KEY_BYTES)
 _NO_NAME = bytes(KEY_BYTES)
 _NO_STATE = bytes(KEY_BYTES + 1)
 _REACH = struct.Struct(f">{GROUP_KEY_BYTES}sH{POINT_BYTES}s")
 
 ALL_PARTITIONS = 0x7FFF
-"""The partition of an ordered group, and of any group after an import into other partitions."""
+"""The partition of an ordered group with batches, and of a group after an import into other partitions."""
 _IMPORTED = 0x8000
 """Added to the partition in the key of a row that an import or a restore has made, so that it is the own
 row of no consumer."""
@@ -90,9 +90,8 @@ class Reach(NamedTuple):
     def position(self) -> int:
         return _event_at(self.point)[2]
 
-    def cancellation(self, cause: Cause) -> Action:
-        """The action for a cancellation by another consumer of the group."""
-        own = _partition_in(cause.consumer)
+    def cancellation(self, cause: Stamp, own: int) -> Action:
+        """The action for a cancellation by another consumer of the group, whose partition is `own`."""
         if own == ALL_PARTITIONS != self.partition and cause.first != cause.last:
             return Action.DIVIDE if cause.first <= self.point else Action.MAKE  # its partitions are unknown
         if self._covers(cause.last):
@@ -100,23 +99,23 @@ class Reach(NamedTuple):
         return Action.DIVIDE if self._covers(cause.first) else Action.MAKE
 
     def _covers(self, point: bytes) -> bool:
-        timestamp_us, partition, _ = _event_at(point)
+        timestamp_us, partition, position = _event_at(point)
         if partition == self.event_partition:
-            return point <= self.point
+            return timestamp_us <= self.timestamp_us and position <= self.position
         return self.partition == ALL_PARTITIONS and timestamp_us <= self.timestamp_us
 
 
 class Row(NamedTuple):
-    """The last changes that one consumer made to one name. A stamp is a packed `Cause`."""
+    """The last changes that one consumer made to one name."""
 
     key: bytes
-    changed: bytes = _NEVER
+    changed: Stamp = NEVER
     """The stamp of the last change."""
     timer: bytes = NO_TIMER
     """The digest of the timer that this change has set."""
-    cancelled: bytes = _NEVER
+    cancelled: Stamp = NEVER
     """The stamp of the latest cancellation, even if that found no timer."""
-    displaced_for: bytes = bytes(POINT_BYTES)
+    displaced_for: bytes = b""
     """The newest event of the call that had set the next one."""
     displaced: bytes = _NO_STATE
     """The `Current.state` of the latest timer of this consumer that was displaced."""
@@ -125,8 +124,12 @@ class Row(NamedTuple):
     upgrade."""
     name_key: bytes = _NO_NAME
     """Unknown in an imported row."""
+    frontier: Stamp = NEVER
+    """Covers the events of all changes."""
+    is_interim: bool = False
+    """Whether `timer` was set for events that the consumer had got before, so a later one may end it."""
 
-    def cancellation(self, cause: Cause, current: Current, *, has_events: bool) -> Action:
+    def cancellation(self, cause: Stamp, current: Current, *, has_events: bool) -> Action:
         """The action for a cancellation that may be a repetition. `has_events` says that its append has new
         events, besides those that an earlier delivery has stored."""
         if not current.exists or self.is_after(cause, current):
@@ -135,74 +138,89 @@ class Row(NamedTuple):
             return Action.MAKE if cause.first == cause.last else Action.DIVIDE
         if not cause.is_in_order:  # only the key of the append can show that it was made
             return Action.MAKE
-        if not _follows(cause, self.cancelled):
-            return Action.SKIP if _is_covered(cause, self.cancelled) else Action.DIVIDE
+        if not cause.follows(self.cancelled):
+            return Action.SKIP if cause.is_covered_by(self.cancelled) else Action.DIVIDE
         return Action.SKIP if current.has_fired and self.is_before(cause, current) else Action.MAKE
 
-    def may_end_own(self, cause: Cause, current: Current) -> bool:
+    def may_end_own(self, cause: Stamp, current: Current) -> bool:
         """Whether the consumer has set the current timer, and a change with this cause may follow that."""
-        return current.digest == self.timer and not _precedes(cause, self.changed)
+        return current.digest == self.timer and not cause.precedes(self.changed)
 
-    def is_after(self, cause: Cause, current: Current) -> bool:
+    def is_after(self, cause: Stamp, current: Current) -> bool:
         """Whether the consumer has set the current timer, and a change with this cause follows that."""
-        return current.digest == self.timer and _follows(cause, self.changed)
+        return current.digest == self.timer and cause.follows(self.changed)
 
-    def may_be_after(self, cause: Cause, current: Current) -> bool:
+    def may_be_after(self, cause: Stamp, current: Current) -> bool:
         """`is_after`, or the consumer has set the current timer since its last cancellation, and that may
         have been for a later event."""
-        is_undone = cause.is_in_order and self.cancelled == _NEVER and not _precedes(cause, self.changed)
+        is_undone = cause.is_in_order and self.cancelled == NEVER and not cause.precedes(self.changed)
         return self.is_after(cause, current) or (is_undone and current.digest == self.timer)
 
-    def is_before(self, cause: Cause, current: Current) -> bool:
+    def is_before(self, cause: Stamp, current: Current) -> bool:
         """Whether the consumer has set the current timer, and a change with this cause may precede that."""
-        return cause.is_in_order and current.digest == self.timer and _is_covered(cause, self.changed)
+        return cause.is_in_order and current.digest == self.timer and cause.is_covered_by(self.changed)
 
-    def owed(self, cause: Cause, digests: Collection[bytes]) -> Current | None:
+    def mixes(self, cause: Stamp) -> bool:
+        """Whether the batch of an ordered group may have a new event before one that has cancelled."""
+        return bool(cause.after) and cause.overlaps(self.cancelled) and not cause.is_within(self.cancelled)
+
+    def outdates(self, cause: Stamp, current: Current) -> bool:
+        """Whether the repetition of another timer ends the current one, which it has replaced in effect."""
+        is_interim = self.is_interim and current.is_pending and cause.overlaps(self.frontier)
+        return is_interim and self.is_after(cause, current)
+
+    def owed(self, cause: Stamp, digests: Collection[bytes]) -> Current | None:
         """The displaced timer with one of these digests, as it was then, unless this cause is too early."""
-        for state in () if _precedes(cause, self.changed) else (self.displaced, self.displaced_other):
+        for state in () if cause.precedes(self.changed) else (self.displaced, self.displaced_other):
             if state[:-1] in digests:
                 return Current(state[:-1], not state[-1], bool(state[-1]))
         return None
 
-    def seen_again(self, cause: Cause, digests: Collection[bytes], current: Current) -> Row:
+    def seen_again(self, cause: Stamp, digests: Collection[bytes], current: Current) -> Row:
         """The row after the repetition of a timer. If that is the current one, this shows which changes
         follow it: in a batch that is cut differently, or in a stream that lacks the row."""
         if not current.exists or current.digest not in digests:
             return self
-        is_cut_again = _STAMP.unpack(self.changed)[:2] != (cause.first, cause.last)
-        if current.digest != self.timer or (is_cut_again and not _follows(cause, self.changed)):
-            return self._replace(changed=_stamp_of(cause), timer=current.digest)
+        is_cut_again = cause.call != self.changed.call and not cause.follows(self.changed)
+        if is_cut_again and not self.changed.overlaps(self.cancelled):
+            # The timer was set after the cancellation, which an ordered group may now get after it.
+            is_cut_again = not cause.overlaps(self.cancelled)
+        if current.digest != self.timer or is_cut_again:
+            return self._replace(changed=cause.replacing(self.changed), timer=current.digest)
         return self
 
-    def after_change(self, cause: Cause, before: Current, digest: bytes = NO_TIMER) -> Row:
+    def after_change(self, cause: Stamp, before: Current, digest: bytes = NO_TIMER) -> Row:
         """The row after the timer with this digest was set, or else after a cancellation."""
-        row = self._replace(changed=_stamp_of(cause), timer=digest)
-        if digest == NO_TIMER and not _is_covered(cause, self.cancelled):
-            row = row._replace(cancelled=row.changed)
-        elif digest != NO_TIMER and not _follows(cause, self.cancelled):  # it must be made again
-            row = row._replace(cancelled=_NEVER)
+        row = self._replace(changed=cause.replacing(self.changed), timer=digest)
+        if cause.call != self.changed.call:
+            is_interim = cause.is_in_order and cause.is_within(self.frontier)
+            row = row._replace(frontier=cause.including(self.frontier), is_interim=is_interim)
+        if digest == NO_TIMER and not cause.is_covered_by(self.cancelled):
+            row = row._replace(cancelled=row.changed.including(self.cancelled))
+        elif digest != NO_TIMER and not cause.follows(self.cancelled):  # it must be made again
+            row = row._replace(cancelled=NEVER)
         if not before.exists or digest == before.digest:
             return row
         if before.digest != self.timer:
             return row._replace(displaced_other=before.state)
-        if self.is_before(cause, before) and (last := _STAMP.unpack(self.changed)[1]) >= self.displaced_for:
-            return row._replace(displaced=before.state, displaced_for=last)
+        if self.is_before(cause, before) and self.changed.last >= self.displaced_for:
+            return row._replace(displaced=before.state, displaced_for=self.changed.last)
         return row
 
     def settled(self, owed: Current | None = None) -> Row:
         """The row without this displaced timer, by default without any."""
         row = self
         if owed is None or owed.state == self.displaced:
-            row = row._replace(displaced=_NO_STATE, displaced_for=bytes(POINT_BYTES))
+            row = row._replace(displaced=_NO_STATE, displaced_for=b"")
         if owed is None or owed.state == self.displaced_other:
             row = row._replace(displaced_other=_NO_STATE)
         return row
 
 
-def consumer_of(group: str, partition: int | None) -> bytes:
-    """The `Cause.consumer` of a group. `partition` is None if the group is ordered."""
+def consumer_of(group: str, partition: int) -> bytes:
+    """The `Cause.consumer` of a group."""
     digest = blake2b(group.encode(), digest_size=GROUP_KEY_BYTES).digest()
-    return digest + (ALL_PARTITIONS if partition is None else partition).to_bytes(2)
+    return digest + partition.to_bytes(2)
 
 
 def _partition_in(key: bytes) -> int:
@@ -214,54 +232,43 @@ def _event_at(point: bytes) -> tuple[int, int, int]:
     return int.from_bytes(point[:8]), int.from_bytes(point[8:10]), int.from_bytes(point[10:])
 
 
-def _stamp_of(cause: Cause) -> bytes:
-    return _STAMP.pack(cause.first, cause.last, cause.step)
+_decode = msgspec.msgpack.Decoder(Row).decode
 
 
-def _follows(cause: Cause, stamp: bytes) -> bool:
-    """Whether the handler makes this change after the other one, however the batches are cut."""
-    first, last, step = _STAMP.unpack(stamp)
-    return bool(cause.first > last or ((cause.first, cause.last) == (first, last) and cause.step > step))
+def _unpacked(row: bytes) -> Row:
+    try:
+        return _decode(row)
+    except ValueError as error:
+        raise Corrupt(f"unreadable timer record: {error}") from error
 
 
-def _precedes(cause: Cause, stamp: bytes) -> bool:
-    """Whether the handler makes this change before the other one, however the batches are cut."""
-    first, last, step = _STAMP.unpack(stamp)
-    return bool(cause.last < first or ((cause.first, cause.last) == (first, last) and cause.step <= step))
-
-
-def _is_covered(cause: Cause, stamp: bytes) -> bool:
-    """Whether the change may precede the other one, and has no event that is newer than all of its."""
-    return not _follows(cause, stamp) and cause.last <= _STAMP.unpack(stamp)[1]
-
-
-def row_in(rows: bytes, cause: Cause, name_key: bytes) -> Row:
+def row_in(rows: Rows, consumer: bytes, name_key: bytes) -> Row:
     """The row of a name and a consumer, or an empty one."""
-    group, partition = cause.consumer[:GROUP_KEY_BYTES], cause.consumer[GROUP_KEY_BYTES:]
+    group, partition = consumer[:GROUP_KEY_BYTES], consumer[GROUP_KEY_BYTES:]
     row = _row_of(rows, blake2b(group + name_key, digest_size=GROUP_KEY_BYTES).digest() + partition)
     return row._replace(name_key=name_key)
 
 
-def _row_of(rows: bytes, key: bytes) -> Row:
-    at = offset_of(rows, key, _ROW.size)
-    return Row(key) if at < 0 else Row(*_ROW.unpack_from(rows, at))
+def _row_of(rows: Rows, key: bytes) -> Row:
+    return _unpacked(rows[key]) if key in rows else Row(key)
 
 
-def _reaches_of(rows: Iterable[Row]) -> Iterator[Reach]:
+def _reaches_of(rows: Iterable[Row], partition: int = ALL_PARTITIONS) -> Iterator[Reach]:
+    """The reach of an ordered group is exact for one `partition`. For all, it goes by timestamps."""
     for row in rows:
-        if row.cancelled != _NEVER:
-            yield Reach(row.key[:GROUP_KEY_BYTES], _partition_in(row.key), _STAMP.unpack(row.cancelled)[1])
+        key, stamp = row.key[:GROUP_KEY_BYTES], row.cancelled
+        if partition < len(stamp.after):
+            point = point_of(_event_at(stamp.newest)[0], partition, stamp.after[partition])
+            yield Reach(key, partition, point)
+        elif stamp != NEVER:
+            yield Reach(key, _partition_in(row.key), stamp.newest)
 
 
-def cancellation_by_others(rows: bytes, own: Row, cause: Cause) -> Action:
+def cancellation_by_others(rows: Rows, own: Row, cause: Stamp) -> Action:
     """The action for a cancellation, by what the group has done as other consumers than that of `own`."""
-    others, key = [], own.key[:GROUP_KEY_BYTES]
-    at = rows.find(key)
-    while at >= 0:
-        if not at % _ROW.size and not rows.startswith(own.key, at):
-            others.append(Row(*_ROW.unpack_from(rows, at)))
-        at = rows.find(key, at + 1)
-    actions = {reach.cancellation(cause) for reach in _reaches_of(others)}
+    prefix, partition = own.key[:GROUP_KEY_BYTES], _partition_in(own.key)
+    others = [_unpacked(rows[key]) for key in rows if key.startswith(prefix) and key != own.key]
+    actions = {reach.cancellation(cause, partition) for reach in _reaches_of(others, partition)}
     return next((each for each in (Action.SKIP, Action.DIVIDE) if each in actions), Action.MAKE)
 
 
@@ -275,38 +282,39 @@ def reaches_in(packed: bytes) -> list[Reach]:
     return [Reach(*each) for each in _REACH.iter_unpack(packed[: len(packed) - len(packed) % _REACH.size])]
 
 
-def exported(rows: bytes) -> bytes:
+def exported(rows: Rows) -> bytes:
     """The packed reaches of all rows."""
-    return packed_reaches(_reaches_of(Row(*each) for each in _ROW.iter_unpack(rows)))
+    return packed_reaches(_reaches_of(map(_unpacked, rows.values())))
 
 
-def salvaged(rows: bytes, is_settled: Callable[[bytes], bool]) -> bytes:
+def salvaged(rows: Rows, is_settled: Callable[[bytes], bool]) -> bytes:
     """The packed reaches that a restore can take from later rows: those of the names that have not changed
     since. A later cancellation of such a name has found no timer, so it may count as made."""
-    every = (Row(*each) for each in _ROW.iter_unpack(rows))
+    every = map(_unpacked, rows.values())
     return packed_reaches(
         _reaches_of(row for row in every if row.name_key == _NO_NAME or is_settled(row.name_key))
     )
 
 
-def with_imported(rows: bytes, reaches: bytes) -> bytes:
+def with_imported(rows: Rows, reaches: bytes) -> Rows:
     """The rows with these packed reaches. None becomes shorter."""
     new: dict[bytes, Row] = {}
     for group_key, partition, point in reaches_in(reaches):
         key = group_key + (partition | _IMPORTED).to_bytes(2)
         row = new.get(key) or _row_of(rows, key)
-        new[key] = row._replace(cancelled=max(row.cancelled, _STAMP.pack(point, point, 0)))
-    return with_rows(rows, list(new.values())) if new else rows
+        new[key] = row._replace(cancelled=Stamp(newest=max(row.cancelled.newest, point)))
+    return with_rows(rows, list(new.values()))
 
 
-def with_rows(rows: bytes, new: Sequence[Row]) -> bytes:
+def with_rows(rows: Rows, new: Sequence[Row]) -> Rows:
     """The rows with new ones, which replace those of their keys."""
-    for row in new:
-        if (at := offset_of(rows, row.key, _ROW.size)) >= 0:
-            rows = rows[:at] + rows[at + _ROW.size :]
-    return (rows + b"".join([_ROW.pack(*row) for row in new]))[-HISTORY_MAX * _ROW.size :]
+    rows = dict(rows)
+    for row in new[-HISTORY_MAX:]:
+        rows.pop(row.key, None)
+        rows[row.key] = pack(row)
+    return rows if len(rows) <= HISTORY_MAX else dict(islice(rows.items(), len(rows) - HISTORY_MAX, None))
 
 
-def without_displaced(rows: bytes) -> bytes:
+def without_displaced(rows: Rows) -> Rows:
     """The rows after a deletion, which no displaced timer outlasts."""
-    return b"".join([_ROW.pack(*Row(*each).settled()) for each in _ROW.iter_unpack(rows)])
+    return {key: pack(_unpacked(row).settled()) for key, row in rows.items()}

@@ -18,7 +18,7 @@ from allsource.storage.model.timer_records import NOWHERE, StoredTimer, StreamTi
 from allsource.storage.model.timers import Cause, FiredTimers, SetTimer
 
 BATCH_OVERLAPS = "batch_overlaps"
-"""The `reason` of a conflict whose cancellation may belong to the events of an earlier, shorter batch."""
+"""The `reason` of a conflict whose change may belong to the events of an earlier, shorter batch."""
 
 
 @dataclass(slots=True)
@@ -74,16 +74,11 @@ class Asked:
         for name, timer in self.new.items():
             if name in made:
                 plan.repeat(timer)
-            else:
-                plan.set(timer, cancels=name in cancelled)
+            elif not plan.set(timer, cancels=name in cancelled):
+                return _overlap(timers.stream, name)
         for name in cancelled:
             if name not in self.new and not plan.cancel(name, is_known=name in made):
-                return EventIdConflict(
-                    f"a shorter batch may have cancelled timer {name!r} of stream {timers.stream!r}. Let"
-                    " this error leave the handler, which then gets the events one at a time",
-                    stream=timers.stream,
-                    reason=BATCH_OVERLAPS,
-                )
+                return _overlap(timers.stream, name)
         return plan
 
     def is_behind(self, timers: StreamTimers) -> bool:
@@ -128,6 +123,15 @@ class Asked:
                 is_made = changed_at == original and (name in pending or life.has_fired or key in fired)
             if changed_at <= original and not is_made:
                 yield name
+
+
+def _overlap(stream: str, name: str) -> EventIdConflict:
+    return EventIdConflict(
+        f"a shorter batch may have cancelled timer {name!r} of stream {stream!r}. Let this error leave the"
+        " handler, which then gets the events one at a time",
+        stream=stream,
+        reason=BATCH_OVERLAPS,
+    )
 
 
 def _differs(timer: SetTimer, pending: StoredTimer, life: Life) -> bool:

@@ -14,6 +14,7 @@ from allsource.storage.model.timer_records import (
     key_of,
     life_of,
 )
+from allsource.storage.model.timer_stamps import stamp_of
 from allsource.storage.model.timers import Cause, SetTimer
 
 
@@ -25,7 +26,9 @@ class Plan:
     ) -> None:
         """`new` has all timers that the append sets in the stream."""
         self._inherited = set(inherited_among(timers, new))
-        self._timers, self._cause, self._has_events = timers, cause, has_events
+        self._timers, self._has_events = timers, has_events
+        self._consumer, self._cause = cause.consumer, stamp_of(cause)
+        self._may_repeat = cause.is_partial or not has_events
         self._pending, self._fired = {timer.name for timer in timers.pending}, set(timers.fired)
         self.cancelled: list[str] = []
         self.new: list[SetTimer] = []
@@ -34,15 +37,19 @@ class Plan:
     def _state(self, name: str) -> tuple[Row, Current]:
         key = key_of(name)
         current = Current(identity_of(self._timers, key), name in self._pending, key in self._fired)
-        return row_in(self._timers.causes, self._cause, key), current
+        return row_in(self._timers.causes, self._consumer, key), current
 
-    def set(self, timer: SetTimer, *, cancels: bool) -> None:
-        """Take a timer that the stream does not remember. With `cancels`, the append also cancels it."""
+    def set(self, timer: SetTimer, *, cancels: bool) -> bool:
+        """Take a timer that the stream does not remember. With `cancels`, the append also cancels it.
+        Returns False if the batch must be divided."""
         row, current = self._state(timer.name)
+        if row.mixes(self._cause):
+            return False
         if cancels and not (self._may_repeat and row.is_before(self._cause, current)):
             self.cancelled.append(timer.name)
         self.new.append(timer)
         self.rows.append(row.after_change(self._cause, current, digest_of(life_of(timer))))
+        return True
 
     def repeat(self, timer: SetTimer) -> bool:
         """Take a timer that was set before. Returns whether that changes anything."""
@@ -52,6 +59,10 @@ class Plan:
         if timer.name in self._inherited:  # the history has only its name
             digests.append(digest_of(Life(life.name_key)))
         if (owed := row.owed(self._cause, digests)) is None:
+            if current.digest not in digests and row.outdates(self._cause, current):
+                self.cancelled.append(timer.name)
+                self.rows.append(row.after_change(self._cause, current, digests[0]))
+                return True
             if (seen := row.seen_again(self._cause, digests, current)) != row:
                 self.rows.append(seen)
             return seen != row
@@ -89,7 +100,3 @@ class Plan:
         """Whether the name has a pending timer that the consumer may have set before this append."""
         row, current = self._state(name)
         return current.is_pending and row.may_be_after(self._cause, current)
-
-    @property
-    def _may_repeat(self) -> bool:
-        return self._cause.is_partial or not self._has_events

@@ -123,7 +123,7 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The digests of the last timers that left the history, oldest first. They outlast a deletion."""
     imported: bytes = b""
     """The digests of what imports stored last, oldest first. No other change displaces them."""
-    causes: bytes = b""
+    causes: timer_causes.Rows = {}
     """What handlers changed last (`timer_causes`)."""
     inherited: bytes = b""
     """The timers that were pending in the last record without a history, as rows of `_INHERITED`."""
@@ -693,7 +693,7 @@ def _abridged(timers: StreamTimers, room: int) -> bytes:
     newest = b"".join(map(_digest_of, settings_in(timer_history.newest(timers.history, _ABRIDGED_MAX))))
     former = (timers.former + newest)[-KEY_BYTES * min(count, TIMERS_MAX) :]
     imported = timers.imported[max(0, len(timers.imported) + len(former) - KEY_BYTES * count) :]
-    timers = replace(without_history(timers), causes=b"", inherited=b"", originals=b"", copies=b"")
+    timers = replace(without_history(timers), causes={}, inherited=b"", originals=b"", copies=b"")
     timers = replace(timers, salvaged=None)
     return pack(replace(timers, former=former, imported=imported))
 

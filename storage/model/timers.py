@@ -36,6 +36,7 @@ GROUP_KEY_BYTES = 6
 """The size of a group's digest. With two bytes for a partition, it has `KEY_BYTES`."""
 
 Point = Annotated[bytes, Meta(min_length=POINT_BYTES, max_length=POINT_BYTES)]
+Positions = Annotated[tuple[Natural, ...], Meta(max_length=1024)]
 NameKeys = Annotated[
     tuple[Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)], ...],
     Meta(max_length=FIRED_MAX),
@@ -110,6 +111,9 @@ class Cause(NamedTuple):
     """Whether the append lacks events that an earlier delivery has stored."""
     is_stored: bool = False
     """Whether it only repeats the timers of an append whose events were found stored."""
+    before: Positions = ()
+    after: Positions = ()
+    """For an ordered group with batches, its position in each partition before and after the call."""
 
 
 def point_of(timestamp_us: int, partition: int, position: int) -> bytes:

@@ -10,7 +10,7 @@ from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.errors import EventIdConflict, NotFound, UpgradeRequired
 from allsource.storage.model.events import Event
-from allsource.storage.model.timer_causes import consumer_of
+from allsource.storage.model.timer_causes import ALL_PARTITIONS, consumer_of
 from allsource.storage.model.timer_changes import BATCH_OVERLAPS
 from allsource.storage.model.timers import Cause, point_of
 
@@ -19,14 +19,15 @@ Send = Callable[[AppendRequest], Awaitable[AppendResult]]
 
 class HandlerCall:
     """One call of a group's handler. It covers the appends inside its `with` block, also those of other
-    tasks. `partition` is None if the handler gets batches with events of several partitions. `is_in_order`
-    is that of `Cause`."""
+    tasks. `partition` is the one that the consumer handles. An ordered group with batches handles all, and
+    passes its position in each instead. `is_in_order` is that of `Cause`."""
 
     __slots__ = (
-        "_consumer",
+        "_cause",
         "_events",
+        "_group",
         "_is_in_order",
-        "_span",
+        "_partition",
         "_steps",
         "_token",
         "is_running",
@@ -34,11 +35,11 @@ class HandlerCall:
     )
 
     def __init__(
-        self, group: str, partition: int | None, events: Sequence[Event], is_in_order: bool = True
+        self, group: str, partition: int | Sequence[int], events: Sequence[Event], is_in_order: bool = True
     ) -> None:
+        self._group, self._partition, self._events = group, partition, events
         self._is_in_order = is_in_order
-        self._consumer, self._events = (group, partition), events
-        self._span: tuple[bytes, bytes, bytes] | None = None
+        self._cause: Cause | None = None
         self._steps = 0
         self.is_running = True
         self.must_divide = False
@@ -54,11 +55,23 @@ class HandlerCall:
 
     def next_cause(self) -> Cause:
         """The cause of the handler's next append that changes timers."""
-        if self._span is None:
-            points = [point_of(each.timestamp_us, each.partition, each.position) for each in self._events]
-            self._span = consumer_of(*self._consumer), min(points), max(points)
+        self._cause = self._cause or self._first_cause()
         self._steps += 1
-        return Cause(*self._span, self._steps, self._is_in_order)
+        return self._cause._replace(step=self._steps)
+
+    def _first_cause(self) -> Cause:
+        events, partition = self._events, self._partition
+        points = [point_of(each.timestamp_us, each.partition, each.position) for each in events]
+        consumer = consumer_of(self._group, partition if isinstance(partition, int) else ALL_PARTITIONS)
+        cause = Cause(consumer, min(points), max(points), 0, self._is_in_order)
+        if isinstance(partition, int):
+            return cause
+        before, after = list(partition), list(partition)
+        for each in events:
+            after[each.partition] = each.position
+        for each in reversed(events):
+            before[each.partition] = each.position - 1
+        return cause._replace(before=tuple(before), after=tuple(after))
 
 
 _CALL: ContextVar[HandlerCall | None] = ContextVar("allsource.handler_call", default=None)

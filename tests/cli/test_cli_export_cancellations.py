@@ -51,9 +51,9 @@ async def test_a_filtered_export_searches_no_event_twice(monkeypatch):
 def test_a_repeated_cancellation_without_a_timer_evicts_no_imported_row():
     point = point_of(5, 0, 1)
     cause = Cause(consumer_of("g", 0), point, point, 1, True)
-    reach = Reach(row_in(b"", cause, key_of("t")).key[:6], 0, point)
+    reach = Reach(row_in({}, cause.consumer, key_of("t")).key[:6], 0, point)
     plan = Plan(
-        StreamTimers("s", causes=with_imported(b"", packed_reaches([reach]))), cause, (), has_events=False
+        StreamTimers("s", causes=with_imported({}, packed_reaches([reach]))), cause, (), has_events=False
     )
     assert plan.cancel("t", is_known=False)
     assert plan.rows == []

@@ -15,7 +15,8 @@ def command(type_, order):
 
 
 async def deliver(client, events, group, *, is_ordered, is_batch):
-    call = HandlerCall(group, None if is_ordered else events[0].partition, events)
+    positions = [0] * len((await client.cluster())["partitions"])
+    call = HandlerCall(group, positions if is_ordered else events[0].partition, events)
     with call, batch_handler() if is_batch else nullcontext(), suppress(EventIdConflict):
         for each in events:
             if each.type == "Close":

@@ -11,7 +11,6 @@ consumer          keeps this process in the group, and takes the partitions that
 prefetch          bounds the events that a member has fetched and not handled
 partition_worker  handles one partition, from its `claim` to its release
 ordered_worker    passes the events of all partitions to their workers in one order
-late_events       finds those whose timestamps step back
 attempts          retries the handler; parking keeps dead letters
 isolation         runs one handler call alone in the process, to find the event that crashes it
 failures          records why a member stopped; log has its logger

@@ -472,12 +472,9 @@ class Consumer(Generic[_H]):
 
         def call_of(events: list[Event], context: Context) -> HandlerCall:
             is_in_order = options.concurrency == 1 and type(context) is not ReplayContext
-            if not (options.ordered and options.batch):
-                # Positions order the calls, whatever the clocks say.
-                return HandlerCall(context.group, context.partition, events, is_in_order)
-            if isinstance(worker := self._held.get(0), OrderedWorker):
-                is_in_order = is_in_order and not worker.late.has_any(events)
-            return HandlerCall(context.group, None, events, is_in_order)
+            if options.batch and isinstance(worker := self._held.get(0), OrderedWorker):
+                return HandlerCall(context.group, worker.positions, events, is_in_order)
+            return HandlerCall(context.group, context.partition, events, is_in_order)
 
         async def batch(events: list[Event], context: Context) -> None:
             with batch_handler(), call_of(events, context) as call:

@@ -20,7 +20,6 @@ from itertools import groupby
 from operator import attrgetter
 
 from allsource.client.consuming.last_commit import LastCommit
-from allsource.client.consuming.late_events import LateEvents
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Context, Handle, Options
 from allsource.client.consuming.partition_worker import PartitionWorker
@@ -64,7 +63,6 @@ class OrderedWorker:
         ]
         self.cut = StoredCut(access.store, options.group, self._partitions)
         self._replays: asyncio.Queue[Event] = asyncio.Queue()
-        self.late = LateEvents(access.store, options.selection, ())
 
     @property
     def fenced_by(self) -> int:
@@ -75,6 +73,11 @@ class OrderedWorker:
     def behind(self) -> int:
         """The positions that were read and are not handled."""
         return sum(partition.behind for partition in self._partitions)
+
+    @property
+    def positions(self) -> list[int]:
+        """The position up to which each partition is handled."""
+        return [partition.progress.position for partition in self._partitions]
 
     def report_handled(self, partition: int, position: int) -> None:
         """See `HandledPositions.report`."""
@@ -164,7 +167,6 @@ class OrderedWorker:
         cursor = {partition.source: partition.progress.position + 1 for partition in partitions}
         after = write_cursor(cursor, {partition.source: partition.lineage for partition in partitions})
         selection = options.selection._replace(ordered=True)
-        self.late = LateEvents(self._access.store, selection, [first - 1 for first in cursor.values()])
         events = OrderedSubscription(
             self._access.feed, selection, after=after, on_deleted=options.on_deleted
         )
@@ -188,8 +190,6 @@ class OrderedWorker:
             count = pluralize(delivery.deleted, "deleted event")
             LOG.get().warning("group %s: passing over %s", self._options.group, count)
         wanted = [event for event in delivery.events if not is_bookkeeping(event.stream, event.type)]
-        if self._options.batch:
-            await persist(lambda: self.late.begin(wanted), self._given_up)
         size = max(self._options.batch, 1)
         for at in range(0, len(wanted), size):
             if not await self._handle(wanted[at : at + size]):

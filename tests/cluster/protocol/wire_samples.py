@@ -193,7 +193,12 @@ REQUESTS: list[Request] = [
     ),
     AppendRequest((), repeated_timers=(("order-1", "payment"),)),
     ReadTimers(3, at_position=9, fired_after=0),
-    AppendRequest((), cause=Cause(b"consumer", point_of(7, 1, 2), point_of(8, 1, 5), 3, False, True, True)),
+    AppendRequest(
+        (),
+        cause=Cause(
+            b"consumer", point_of(7, 1, 2), point_of(8, 1, 5), 3, False, True, True, (0, 1), (0, 5)
+        ),
+    ),
     AppendRequest((), remembered=Remembered((DeletedPart(4, 2, bytes(16), ("A", "B")),), 7)),
     ReadDeleted(3, 1, 9, "t", "o", ("oa", "ob")),
 ]

@@ -58,7 +58,9 @@ FIELDS = {
         FiredTimers("other", (bytes(8),) * 1000, (bytes(8),) * 1000, 1, (), bytes(8000)), "append", False
     ),
     "repeated_timers": Field(tuple(("other", name) for name in NAMES), None, False),
-    "cause": Field(Cause(bytes(8), bytes(18), bytes(18), 1), None, False),
+    "cause": Field(
+        Cause(bytes(8), bytes(18), bytes(18), 1, before=(2**40,) * 1024, after=(2**40,) * 1024), None, False
+    ),
     # It is valid only in a deletion that skips versions, which needs the grants.
     "remembered": Field(Remembered((DeletedPart(1, 32, bytes(16), tuple(NAMES)),) * 9, 7), None, False),
 }

@@ -5,6 +5,7 @@ delivery ends at any append, and the second has other batches.
 """
 
 import asyncio
+import random
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from itertools import count, pairwise, product
@@ -23,6 +24,7 @@ from allsource.storage.subscriptions.outputs import batch_handler
 
 OPEN, CLOSE, NOTE = "OCN"
 STREAMS = count()
+SEEDS = 1500
 
 
 class Crash(Exception):
@@ -40,14 +42,22 @@ class Handler:
         self.appends_left = -1
         self.too_late = set()
         self.group, self.partition, self.is_in_order = "g", 0, True
+        self.positions = {}
+
+    def where(self):
+        """The partition. None stands for an ordered group, which passes its positions."""
+        return (
+            [self.positions.get(each, 0) for each in range(3)] if self.partition is None else self.partition
+        )
 
     async def deliver(self, batches):
         for events in batches:
             marker = batch_handler() if self.is_batch else nullcontext()
-            call = HandlerCall(self.group, self.partition, events, self.is_in_order)
+            call = HandlerCall(self.group, self.where(), events, self.is_in_order)
             with marker, call, suppress(EventIdConflict):
                 for some in [events] if self.nets else [[each] for each in events]:
                     await self.handle(some)
+                self.positions.update({each.partition: each.position for each in events})
                 continue
             assert call.must_divide
             assert len(events) > 1
@@ -72,7 +82,7 @@ class Handler:
 
     def event_for(self, event, type_):
         id_ = uuid5(event.uuid, self.stream + type_) if self.has_stable_ids else uuid4()
-        return NewEvent.json(type_, event.position, id=id_)
+        return NewEvent.json(type_, event.version, id=id_)
 
     async def pending(self):
         return [int(each.event.data) for each in await self.store.timers(self.stream)]
@@ -216,6 +226,15 @@ async def test_a_batch_may_be_divided_retried_and_joined_again(store):
                 assert await handler.pending() == pending_after(events), (describe(cut[:done], last), done)
 
 
+async def test_a_shorter_batch_leaves_no_timer_after_another_writer_has_cancelled_the_last(store):
+    for cut in cuts_of(events := events_of(OPEN * 3)):
+        handler = Handler(store, "", nets=True)
+        await handler.deliver([events])
+        await store.append(handler.stream, [], cancel_timers=["t"])
+        await handler.deliver(cut)
+        assert await handler.pending() == [], describe(cut)
+
+
 async def test_a_cancellation_out_of_order_is_made_once(store):
     """As with `concurrency`, or in the replay of a parked event."""
     handler, (first, second, third) = Handler(store, "", is_batch=False), events_of(CLOSE * 3)
@@ -292,3 +311,71 @@ async def test_an_ordered_group_makes_the_cancellations_of_a_partition_that_was_
     handler.partition = None
     await handler.deliver([[behind, ahead]])
     assert await handler.pending() == []
+
+
+def skewed_events(rng, skews):
+    """Events of three partitions whose clocks differ, in the order in which they are appended."""
+    offsets, positions = [rng.choice(skews) for _ in range(3)], [0, 0, 0]
+    for number in range(1, rng.randint(3, 9)):
+        partition = rng.randrange(3)
+        positions[partition] += 1
+        event = Event("in", number, 0, 0, 0, UUID(int=number).bytes, rng.choice("OOCCN"), b"", b"", 0)
+        yield event._replace(
+            partition=partition,
+            position=positions[partition],
+            timestamp_us=10 * number + offsets[partition],
+        )
+
+
+def by_time(events):
+    return sorted(events, key=lambda each: (each.timestamp_us, each.partition, each.position))
+
+
+class Deliveries:
+    """Models what a group has got. Two events that it got in both orders may take effect in either."""
+
+    def __init__(self):
+        self.handled, self.seen, self.pairs = [], set(), set()
+        self.has_other_timer = False
+
+    def add(self, event):
+        self.pairs.update((each, event) for each in (self.handled if event in self.seen else self.seen))
+        self.has_other_timer &= event in self.seen or event.type == NOTE
+        self.handled.append(event)
+        self.seen.add(event)
+
+    def outcomes(self):
+        changes = {each for each in self.seen if each.type != NOTE}
+        if self.has_other_timer or not changes:
+            return [[99] if self.has_other_timer else []]
+        last = [one for one in changes if all((each, one) in self.pairs for each in changes - {one})]
+        return [[each.version] if each.type == OPEN else [] for each in last]
+
+
+@pytest.mark.parametrize(("outputs", "nets"), [("", False), (OPEN, False), (CLOSE, False), ("", True)])
+async def test_an_ordered_group_makes_each_change_once_whatever_the_clocks_say(store, outputs, nets):
+    """Events arrive while the group works, its members are replaced, and another writer sets the timer.
+    A member gets the events that are stored by then in the order of their timestamps. A handler that
+    `nets` would omit the change of a late event, so its clocks agree."""
+    for seed in range(SEEDS):
+        rng, handler, model = random.Random(seed), Handler(store, outputs, nets), Deliveries()
+        handler.partition = None
+        coming, stored, trace = list(skewed_events(rng, [0] if nets else [0, 25, 45])), [], []
+        while coming or len(model.handled) < len(stored):
+            choice = rng.random()
+            if choice < 0.35 and coming:
+                stored.append(coming.pop(0))
+            elif 0.35 <= choice < 0.42 and not nets:
+                await store.append(
+                    handler.stream, [], timers=[Timer("t", timedelta(1), NewEvent.json("D", 99))]
+                )
+                model.has_other_timer, trace = True, [*trace, "other"]
+            elif 0.42 <= choice < 0.6:
+                del model.handled[rng.randint(0, len(model.handled)) :]
+                handler.positions = {each.partition: each.position for each in model.handled}
+            elif batch := by_time(set(stored) - set(model.handled))[: rng.randint(1, 4)]:
+                await handler.deliver([batch])
+                trace.append(" ".join(f"{each.type}{each.partition}@{each.timestamp_us}" for each in batch))
+                for each in batch:
+                    model.add(each)
+        assert await handler.pending() in model.outcomes(), f"seed {seed}: {trace}"

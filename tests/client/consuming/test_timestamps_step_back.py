@@ -7,9 +7,7 @@ from uuid import uuid4, uuid5
 import pytest
 
 from allsource import EventIdConflict, NewEvent, Timer, TimerFired
-from allsource.client.consuming.late_events import LateEvents
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.subscriptions import Selection
 from allsource.storage.model.times import as_datetime
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running
@@ -57,11 +55,16 @@ async def test_an_ordered_group_cancels_for_an_event_whose_timestamp_steps_back(
             assert not await pending(client)
 
 
-async def test_a_reset_keeps_a_timer_that_an_event_with_an_earlier_timestamp_has_set(client):
+@pytest.mark.parametrize("batch", [0, 5])
+async def test_a_reset_keeps_a_timer_that_an_event_with_an_earlier_timestamp_has_set(client, batch):
     handled = asyncio.Queue()
 
-    @client.consumer("g", types=["Open", "Close"], ordered=True)
-    async def handle(event, context):
+    @client.consumer("g", types=["Open", "Close"], ordered=True, batch=batch)
+    async def handle(events, context):
+        for event in events if batch else [events]:
+            await change(event)
+
+    async def change(event):
         due = Timer("t", timedelta(days=1), NewEvent.json("Due", {}, id=uuid5(event.uuid, "due")))
         await client.append(
             ORDER, [], **{"Open": {"timers": [due]}, "Close": {"cancel_timers": ["t"]}}[event.type]
@@ -79,19 +82,35 @@ async def test_a_reset_keeps_a_timer_that_an_event_with_an_earlier_timestamp_has
         await client.append_many([(SLOW, NewEvent.json("Open", {}), "any")], timestamp=earlier)
         await next_type()
         await client.group("g").reset("beginning")
-        assert [await next_type(), await next_type()] == ["Open", "Close"]
+        assert await next_type() == "Open"
+        while await next_type() != "Close":  # a batch is divided, and its first event handled again
+            pass
     assert await pending(client) == ["t"]
 
 
-@pytest.mark.parametrize(("type_", "is_late"), [("Close", True), ("Other", False)])
-async def test_a_successor_knows_the_newest_event_that_was_handled(client, type_, is_late):
-    await client.append(SLOW, NewEvent.json("Close", {}))
-    await client.append(FAST, [NewEvent.json(type_, {}), *(NewEvent.json("Other") for _ in range(200))])
-    await client.append(ORDER, NewEvent.json("Close", {}))
-    events = [(await client.read_stream(stream)).events[0] for stream in (SLOW, ORDER)]
-    late = LateEvents(client, Selection(types=("Close",)), [201, 0, 0])
-    await late.begin(events)
-    assert [late.has_any([event]) for event in events] == [is_late, False]
+async def test_a_batch_with_a_late_event_does_not_cancel_again_after_a_reset(client):
+    handled = asyncio.Queue()
+
+    @client.consumer("g", types=["Close"], ordered=True, batch=5)
+    async def close(events, context):
+        for event in events:
+            await client.append(ORDER, [], cancel_timers=["t"])
+            handled.put_nowait(event.stream)
+
+    async def next_stream():
+        return await asyncio.wait_for(handled.get(), DEADLINE_S)
+
+    async with running(close):
+        await caught_up(client)
+        closed = await client.append(FAST, NewEvent.json("Close", {}))
+        await next_stream()
+        earlier = as_datetime(closed.timestamp_us - 1)
+        await client.append_many([(SLOW, NewEvent.json("Close", {}), "any")], timestamp=earlier)
+        await next_stream()
+        await client.append(ORDER, [], timers=[timer("t")])
+        await client.group("g").reset("beginning")
+        assert [await next_stream(), await next_stream()] == [SLOW, FAST]
+    assert await pending(client) == ["t"]
 
 
 async def test_two_outcomes_with_one_id_exclude_each_other_after_the_timer_is_set_again(node, client):
