@@ -8,7 +8,6 @@ erased one: that row gives the event's id again, after the id that preceded it t
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -23,8 +22,9 @@ from allsource.cli.transfer.deletions import COPY_KEY_BYTES, copy_key
 from allsource.cli.transfer.events import NO_ID, Derivation, derived_id, text_for_id
 from allsource.cli.transfer.foreign import CLOCK, KEYS, joined_time, scalars, text_of_value, time_in
 from allsource.cli.transfer.lines import Stored
+from allsource.cli.transfer.loose_times import possible_times
 from allsource.client import Event, InvalidRequest, NewEvent
-from allsource.storage.model.times import as_datetime
+from allsource.storage.model.times import as_datetime, read_time
 
 _TRIED = 4
 """Of many rows and events with equal content, this many at each end are compared with all of the others."""
@@ -33,7 +33,6 @@ _LOOKED_BACK = 1 << 16
 _RUN = 3
 """So many different rows without a time, in the order of stored events, are taken for those events."""
 _NOT_NAMED = KEYS.keys() - {"stream", "type", "timestamp"}
-_OFFSET = re.compile(r"[-+]\d\d:?\d\d\b")
 _Item = TypeVar("_Item")
 
 
@@ -211,8 +210,8 @@ class OtherReading:
         self._is_unwrapped = False
         self._wrapped: set[bytes] = set()
         """The ids of the events whose data is the whole row."""
-        self._tried: dict[tuple[str, int | None], set[bytes]] = {}
-        """By type and schema version: what other options can have derived an id from."""
+        self._tried: dict[tuple[str, int | None], tuple[set[bytes], str]] = {}
+        """By type and schema version: what other options can have derived an id from, and `_unread`."""
 
     @property
     def is_found(self) -> bool:
@@ -245,8 +244,11 @@ class OtherReading:
         if json.dumps(event.type, ensure_ascii=False).encode() not in self._values:
             return False
         if (key := (event.type, version_in(event.metadata))) not in self._tried:
-            self._tried[key] = self._texts_with(event, self._times(event))
-        texts = self._tried[key] | self._texts_with(event, set(self._kept_times(event)))
+            self._tried[key] = self._texts_with(event, self._times(event)), self._unread(event)
+        texts, unread = self._tried[key]
+        # Without its year in the row, the event is rather an equal row of another time.
+        if unread and f"{(moment := as_datetime(event.timestamp_us)):%y}" in unread:
+            texts = texts | self._texts_with(event, [_in_json(moment)])
         return event.id in starmap(derived_id, product({NO_ID, bytes(self._ids[-16:])}, texts))
 
     @cached_property
@@ -290,22 +292,22 @@ class OtherReading:
         yield from values
         if not unexplained:
             yield b"null"  # any other field would have made the whole row the data
+        # Otherwise the same options can have read such a time in another row, as 02.01. for 01.02.
+        if self._is_wrapped or not unexplained:
+            yield from map(_in_json, possible_times(list(map(text_of_value, values))))
         clocks = [value for value in values if CLOCK.fullmatch(text_of_value(value).strip())][:_TRIED]
         yield from starmap(joined_time, product(values, clocks))
         if self.item.timestamp_us:
-            yield _in_json(as_datetime(self.item.timestamp_us))
+            moment = as_datetime(self.item.timestamp_us)
+            yield _in_json(moment)
+            for clock in map(text_of_value, clocks):  # with --date and --time-format
+                with suppress(ValueError):
+                    yield _in_json(read_time(f"{moment:%Y-%m-%d} {clock}"))
 
-    def _kept_times(self, event: Event) -> Iterator[bytes]:
-        """The event's own time, if only a `--time-format` of other options can have read it in the row."""
-        texts, moment = self._unexplained(event), as_datetime(event.timestamp_us)
-        if len(texts) > self._is_wrapped:  # the present options can have read it in another row
-            return
-        for text in texts or map(text_of_value, self._values):
-            if f"{moment:%y}" in text:
-                yield _in_json(moment)
-                for offset in _OFFSET.findall(text):
-                    with suppress(ValueError):
-                        yield _in_json(moment.astimezone(datetime.strptime(offset, "%z").tzinfo))
+    def _unread(self, event: Event) -> str:
+        """The values that may have the event's own time, in a form that `possible_times` does not know."""
+        texts = self._unexplained(event) if self._is_wrapped else []
+        return "" if possible_times(texts) else " ".join(texts)
 
 
 def _in_json(moment: datetime) -> bytes:

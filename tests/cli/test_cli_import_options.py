@@ -133,6 +133,13 @@ def test_an_import_that_left_no_mark_is_recognized_by_its_kept_times(cli, monkey
     assert cli.load(rows(time, time), *read_as(time_format))[0] == 0
 
 
+@pytest.mark.parametrize(("time", "time_format"), [("01.06.2024", DAY_FIRST), ("Jun 1 2024", "%b %d %Y")])
+def test_an_import_that_left_no_mark_is_recognized_by_a_usual_format(cli, monkeypatch, time, time_format):
+    monkeypatch.setattr(InputMark, "note", lambda *_: None)
+    assert cli.load(rows(time), *read_as(time_format, "--new-times"))[0] == 0
+    assert "earlier options" in refused(cli, rows(time), *NAMED)
+
+
 def test_whole_rows_with_times_need_no_mark(cli, monkeypatch):
     monkeypatch.setattr(InputMark, "note", lambda *_: None)
     text = rows("01.01.2024", "02.01.2024", note="x")
