@@ -9,6 +9,7 @@
 - `reading` combines them as the options say.
 - `sorting` orders the input by time, and `checking` checks it before the first write.
 - `repeats` recognizes the rows that an earlier import has stored under other ids (pure).
+  `input_mark` records the options that have read them, and `loose_times` guesses a time without that.
 - `reused_ids` finds the ids that an export has twice.
 - `causes` stores an export in the order of causes and effects.
 - `events` turns imported objects into events with ids, and `completeness` detects missing lines (pure).
@@ -16,6 +17,7 @@
   them (pure). `wrapped` finds an array of events under a key (pure).
 - `storing` appends imported events in order, once, at their original versions.
 - `deletions` applies the input's deletions, and `deleted` finds the events that the cluster has deleted.
+  `deleted_ids` reads the ids of deleted events for an export.
 - `timers` carries pending timers through an export and an import.
 - `destination` retries the calls of an import, and `records` reads a cluster's deletion records.
 - `progress` reports progress on standard error.

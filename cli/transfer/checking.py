@@ -25,7 +25,7 @@ from allsource.cli.records import Place, Record
 from allsource.cli.transfer.completeness import Completeness
 from allsource.cli.transfer.deletions import COPY_KEY_BYTES, copy_key
 from allsource.cli.transfer.destination import CALL_S, Destination, Head, at_line
-from allsource.cli.transfer.events import NO_ID, EventReader
+from allsource.cli.transfer.events import NO_ID, Derivation, EventReader
 from allsource.cli.transfer.input_mark import InputMark, RereadRows
 from allsource.cli.transfer.lines import Stored, header_in, section_end_in
 from allsource.cli.transfer.repeats import (
@@ -76,7 +76,11 @@ _OTHER_READING = (
     " --date, --time-format, --encoding or --schema-version, so these options would store it twice. Repeat"
     " the earlier options, with --new-times if the cluster cannot take the times. If they cannot read the"
     " new events, import only those, from a file of their own. To replace the imported events, delete their"
-    " streams first"
+    " streams first, and add --new-times. The original times then need another cluster"
+)
+_PIPE_REREAD = (
+    "this input was imported with other options, and this pipe cannot be checked to its end. Repeat the"
+    " earlier options, or import it from a file"
 )
 _UNREADABLE = (
     "this input was imported with other options, so these may store its events twice. Repeat the earlier"
@@ -204,7 +208,7 @@ class InputCheck:
         self._reader = new_reader()
         self._newest = newest
         self._mark = mark
-        mark.replaces = is_unused
+        self._marked_rows = 0
         self._may_be_imported = not is_unused
         self._bytes_max = event_bytes_max
         self._latest_us = time.time_ns() // 1000 + CLOCK_TOLERANCE_US
@@ -279,8 +283,7 @@ class InputCheck:
             if (item := reader.read(record, fields, in_export=self._in_export)) is not None:
                 self._add_event(item)
                 self._sample(item, record, fields)
-                if reader.derivation is not None:
-                    self._mark.note(record, item.stream)
+                self._marked_rows += not self._in_export and self._mark.note(record, reader.derivation)
             completeness.event()
 
     def _end_export(self) -> None:
@@ -309,8 +312,10 @@ class InputCheck:
 
     def _sample(self, item: Stored, record: Record, fields: Fields) -> None:
         if len(self._samples) < _SAMPLES and item.stream not in self._samples and not self._in_export:
-            text = self._reader.derivation.text if self._reader.derivation else b""
-            self._samples[item.stream] = OtherReading(item, record, fields, text)
+            reading = OtherReading(
+                item, record, fields, self._reader.derivation, self._reader.has_time_format
+            )
+            self._samples[item.stream] = reading
 
     def _add_time(self, item: Stored) -> None:
         if item.timestamp_us > self._latest_us:
@@ -327,8 +332,9 @@ class InputCheck:
             _add_to(self._doubtful, item)
         self._last[partition] = item
 
-    async def end(self, destination: Destination, again: _Batches) -> None:
-        """The input has ended. `again` yields it for each further pass."""
+    async def end(self, destination: Destination, again: _Batches, *, is_whole: bool = True) -> None:
+        """The input has ended, or else its beginning. `again` yields it for each further pass."""
+        self._mark.checked_rows = self._marked_rows if is_whole else None
         self._end_export()
         try:
             self._completeness.end()
@@ -338,6 +344,8 @@ class InputCheck:
             await for_each(self._samples.values(), partial(_check_options, destination))
             if await self._mark.has_other_options(destination):
                 await self._check_reread(destination, again)
+                if not is_whole:
+                    raise InvalidRequest(_PIPE_REREAD)
         if self._decrease is not None:
             raise self._decrease
         await for_each(self._doubtful, partial(self._check_stream, destination))
@@ -369,8 +377,10 @@ class InputCheck:
             except InvalidRequest as error:
                 self._overtaken = self._overtaken or at_line(first.place, error)
 
-    async def _derived_rows(self, again: _Batches) -> AsyncIterator[tuple[Row, Record, Fields]]:
-        """Read the rows with derived ids once more."""
+    async def _rows(
+        self, again: _Batches
+    ) -> AsyncIterator[tuple[Stored, Derivation | None, Record, Fields]]:
+        """Read the rows once more."""
         reader = self._new_reader()
         for records in again():
             for record in records:
@@ -383,23 +393,23 @@ class InputCheck:
                     or reader.is_deletion(fields, in_export=False)
                 ):
                     continue
-                if (item := reader.read(record, fields)) is not None and reader.derivation is not None:
-                    yield Row(item, reader.derivation), record, fields
+                if (item := reader.read(record, fields)) is not None:
+                    yield item, reader.derivation, record, fields
             await asyncio.sleep(0)  # for signals and the client's connections
 
     async def _collect(self, again: _Batches, file: IO[bytes]) -> None:
         """Write the rows of the suspect streams to the file."""
-        async for row, _, _ in self._derived_rows(again):
-            if row.item.stream in self._suspects:
-                self._suspects[row.item.stream].append(file.tell())
-                pickle.dump(row, file)
+        async for item, derivation, _, _ in self._rows(again):
+            if derivation is not None and item.stream in self._suspects:
+                self._suspects[item.stream].append(file.tell())
+                pickle.dump(Row(item, derivation), file)
 
     async def _check_reread(self, destination: Destination, again: _Batches) -> None:
         """Raise `InvalidRequest` if the earlier options may have given a row another id."""
         rows = RereadRows()
-        async for row, record, fields in self._derived_rows(again):
-            if not is_reserved(row.item.stream):
-                rows.add(row.item, record, fields)
+        async for item, _, record, fields in self._rows(again):
+            if not is_reserved(item.stream):
+                rows.add(item, record, fields)
 
         async def check(stream: str) -> None:
             try:
@@ -410,7 +420,6 @@ class InputCheck:
                 raise at_line(place, InvalidRequest(_OTHER_READING.format(stream=stream)))
 
         await for_each(rows.streams, check)
-        self._mark.replaces = not rows.has_stored
 
     async def _check_ids(self, destination: Destination, file: IO[bytes], stream: str) -> None:
         """Raise `InvalidRequest` if the stream has or had a missing row under another id."""

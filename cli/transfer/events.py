@@ -135,6 +135,10 @@ class EventReader:
         self._recent: _Seen = {}
         self._older: _Seen = {}
 
+    @property
+    def has_time_format(self) -> bool:
+        return self._names is not None and self._names.time_format is not None
+
     def read(self, record: Record, fields: Fields, *, in_export: bool = False) -> Stored | None:
         """The event; None if it repeats an earlier one with its id. Raises `InvalidRequest`."""
         self.derivation, given, versions = None, fields, self.schema_versions

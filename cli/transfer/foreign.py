@@ -34,7 +34,12 @@ _DIGIT_FORMATS = {
 _SECOND_TIME = re.compile(r":\d\d[\d.Z]*(\s+\d\d?|\s*[-+](1[5-9]|2\d)):\d\d")
 """A time that follows another one would be read as its offset."""
 _ZONE_NAME = re.compile(r"\b(?:[A-Z]{2,4}T|MSK|MES?Z)\b")
-_USE_OFFSET = "replace the name with the offset, such as +0200, and read that with %z in --time-format"
+_ONLY_NEW_ROWS = "If release 0.4 has imported this file, first remove the rows that it has stored"
+"""That release took such times, and an edited row gets another id."""
+_USE_OFFSET = (
+    "replace the name with the offset, such as +0200, and read that with %z in --time-format."
+    f" {_ONLY_NEW_ROWS}"
+)
 CLOCK = re.compile(r"\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?(?:[AP]M|Z|UTC|[-+][\d:]+))?", re.IGNORECASE)
 """A time of day."""
 
@@ -197,7 +202,8 @@ def time_in(fields: Fields, key: str) -> int:
     if time_format := _date_format_of(text.strip()):
         raise InvalidRequest(
             f"the time {shown_json(raw)} can be a date or a Unix time. For a date, pass --time with a"
-            f" --time-format such as '{time_format}'. For a Unix time, add .0 to the number"
+            f" --time-format such as '{time_format}'. For a Unix time, add .0 to the number."
+            f" {_ONLY_NEW_ROWS}"
         )
     try:
         number = Decimal(text)

@@ -14,25 +14,27 @@ from collections.abc import Callable
 from contextlib import aclosing, suppress
 from hashlib import blake2b
 
-from allsource.cli.event_fields import Fields, event_of
+from allsource.cli.event_fields import Fields, event_of, id_in
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.deletions import COPY_KEY_BYTES, copy_key
 from allsource.cli.transfer.destination import CALL_S, Destination
-from allsource.cli.transfer.events import NO_ID
+from allsource.cli.transfer.events import NO_ID, Derivation
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.reading import Reading
 from allsource.cli.transfer.repeats import is_derived
 from allsource.client import AccessDenied, InvalidRequest, Mark, MarkRefused
 from allsource.storage.model.append import AppendRequest
-from allsource.storage.model.partition import partition_of
+from allsource.storage.model.append_fields import UNDATED_US
 
 _SEVERAL = 1
 """In place of a digest of options: the stored rows may come from different ones."""
-_VARIABLE = re.compile(rb'\\[tnr]|["\\]|[^!-~]')
-"""What options can change in a row's text: the spaces and quotes around a cell, and all that is not ASCII.
-Marks are named without these, so this must not change."""
-_ROW = struct.Struct("<16s4q")
-"""An id, the hashes of the whole row and of its `data`, and a place."""
+_UNKNOWN_ROWS = 1 << 62
+_PADDING = re.compile(rb'\\[tnr]|["\\\s]')
+"""The spaces and quotes around a cell, which depend on the options. Marks are named without these, so this
+must not change."""
+_NOT_ASCII = bytes(range(128, 256))
+_ROW = struct.Struct("<16s5q")
+"""An id, the hashes of the whole row, of its `data` and of its own `id`, and a place."""
 _NOT_RECORDED = (
     "cannot record the options of this import: {reason}. If you import this input again, repeat them: with"
     " others, its events may be stored twice"
@@ -40,23 +42,25 @@ _NOT_RECORDED = (
 
 
 class InputMark:
-    """The mark of one input. Its position is a digest of the options."""
+    """The marks of one input. The position of one is a digest of options that give every stored row its
+    id. That of the other is the most rows that the input has had: a shorter one cannot vouch for them."""
 
     def __init__(self, reading: Reading, warn: Callable[[str], object], *, keep_times: bool) -> None:
         self._options = _SEVERAL + 1 + int.from_bytes(_digest(reading.options.encode(), 7))
-        self._has_format = reading.names is not None and reading.names.time_format is not None
-        self._warn = warn
-        self._keep_times = keep_times
-        self._first: tuple[Record, str] | None = None
-        """The first row with a derived id, in the order before `--sort`, and its stream."""
+        self._reading, self._warn, self._keep_times = reading, warn, keep_times
+        self._first: Record | None = None
+        """The first row whose id can depend on the options, in the order before `--sort`."""
         self._is_recorded = False
-        self.replaces = False
-        """Whether the check has found no row of the input in the cluster, so earlier options are void."""
+        self.checked_rows: int | None = None
+        """How many such rows the input has, if the check has seen all of them."""
 
-    def note(self, record: Record, stream: str) -> None:
-        """Take a row with a derived id."""
-        if self._first is None or record.place < self._first[0].place:
-            self._first = record, stream
+    def note(self, record: Record, derivation: Derivation | None) -> bool:
+        """Take a row that is not of an export. Returns whether options can change its id."""
+        if derivation is None and self._reading.names is None:
+            return False
+        if self._first is None or record.place < self._first.place:
+            self._first = record
+        return True
 
     @property
     def is_due(self) -> bool:
@@ -72,31 +76,45 @@ class InputMark:
     async def record(self, destination: Destination) -> None:
         self._is_recorded = True
         try:
-            partition, mark = await self._read(destination)
-            is_new = self.replaces or mark.position in (0, self._options)
-            if (position := self._options if is_new else _SEVERAL) == mark.position:
-                return
-            request = AppendRequest(
-                (),
-                marks=(Mark(mark.name, position, mark.generation + 1),),
-                partition=partition,
-                timestamp_us=1 if self._keep_times else None,  # leaves the partition's time as it is
+            partition, *old = await self._read(destination)
+            options, rows = (mark.position for mark in old)
+            is_alone = options in (0, self._options) or (self.checked_rows or 0) >= rows
+            positions = (
+                self._options if is_alone else _SEVERAL,
+                max(rows, self.checked_rows or _UNKNOWN_ROWS),
             )
-            with suppress(MarkRefused):  # a lost attempt has moved it
-                await destination.retrying(destination.client._append_reserved, request, CALL_S)
+            if positions != (options, rows):
+                new = zip(old, positions, strict=True)
+                marks = tuple(Mark(mark.name, position, mark.generation + 1) for mark, position in new)
+                await self._move(destination, AppendRequest((), marks=marks, partition=partition))
         except (AccessDenied, InvalidRequest) as error:
-            if self._has_format:  # `OtherReading` finds other changes without a mark
-                is_old = self._keep_times and isinstance(error, InvalidRequest)
+            # `OtherReading` finds other changes without a mark.
+            if self._reading.reader().has_time_format or self._reading.encoding:
+                is_old = isinstance(error, InvalidRequest)
                 self._warn(_NOT_RECORDED.format(reason="a node runs 0.4" if is_old else error.message))
 
-    async def _read(self, destination: Destination) -> tuple[int, Mark]:
-        """The mark is in the partition of the first row, whose time the import advances anyway."""
+    async def _move(self, destination: Destination, request: AppendRequest) -> None:
+        """The partition keeps its time if its leader allows that, so that it can still take history."""
+        append = destination.client._append_reserved
+        with suppress(MarkRefused):  # a lost attempt has moved them
+            try:
+                await destination.retrying(append, request._replace(timestamp_us=UNDATED_US), CALL_S)
+            except (AccessDenied, InvalidRequest):
+                if self._keep_times:
+                    raise
+                await destination.retrying(append, request, CALL_S)
+
+    async def _read(self, destination: Destination) -> tuple[int, Mark, Mark]:
+        """The partition and the marks. They depend on the bytes of the row, and not on its encoding."""
         assert self._first is not None
-        record, stream = self._first
-        name = "import:" + _digest(stream.encode() + b"\n" + _VARIABLE.sub(b"", record.text), 12).hex()
-        partition = partition_of(stream, destination.partitions)
-        mark = await destination.retrying(destination.client.read_mark, partition, name, timeout_s=CALL_S)
-        return partition, Mark(name, mark.position, mark.generation)
+        digest = _digest(_PADDING.sub(b"", self._reading.as_in_file(self._first.text)), 12)
+        partition, client = int.from_bytes(digest) % destination.partitions, destination.client
+
+        async def read(name: str) -> Mark:
+            mark = await destination.retrying(client.read_mark, partition, name, timeout_s=CALL_S)
+            return Mark(name, mark.position, mark.generation)
+
+        return partition, await read(f"import:{digest.hex()}"), await read(f"import:{digest.hex()}/rows")
 
 
 class RereadRows:
@@ -104,35 +122,37 @@ class RereadRows:
 
     def __init__(self) -> None:
         self.streams: dict[str, bytearray] = {}
-        self.has_stored = False
-        """Whether `first_stored_otherwise` has met a row under its present id."""
 
     def add(self, item: Stored, record: Record, given: Fields) -> None:
         whole = data = _hash(record.text)
         if "data" in given:
             with suppress(InvalidRequest):  # no options store it as an event
                 data = _hash(event_of({**given, "type": b'"T"'}, NO_ID).data)
-        packed = _ROW.pack(item.event.id, whole, data, *item.place)
+        own_id = None
+        with suppress(InvalidRequest):
+            own_id = id_in(given)
+        packed = _ROW.pack(item.event.id, whole, data, hash(own_id), *item.place)
         self.streams.setdefault(item.stream, bytearray()).extend(packed)
 
     async def first_stored_otherwise(self, destination: Destination, stream: str) -> Place | None:
-        """The first row that the stream lacks, although one of its other events has the row's data, or is
-        erased."""
+        """The first row that the stream lacks, although one of its other events has the row's data or its
+        `id`, or is erased."""
         if (head := await destination.head(stream)) is None:
             return None
         rows = list(_ROW.iter_unpack(self.streams[stream]))
-        numbers = {row[0][:COPY_KEY_BYTES]: number for number, row in enumerate(rows)}
-        numbers |= {copy_key(stream, row[0]): number for number, row in enumerate(rows)}
+        numbers = {row[0]: number for number, row in enumerate(rows)}
+        copies = {copy_key(stream, row[0]): number for number, row in enumerate(rows)}
         found, others = set[int](), set[int | None]()
         async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
             async for event in events:
-                if (number := numbers.get(event.id[:COPY_KEY_BYTES])) is not None:
+                if (number := numbers.get(event.id, copies.get(event.id[:COPY_KEY_BYTES]))) is not None:
                     found.add(number)
                 elif is_derived(event.id):
                     others.add(None if event.erased else _hash(event.data))
-        self.has_stored |= bool(found)
-        for number, (_, whole, data, line, item) in enumerate(rows):
-            if number not in found and not others.isdisjoint((None, whole, data)):
+                else:
+                    others.add(hash(event.id))
+        for number, (_, whole, data, own_id, line, item) in enumerate(rows):
+            if number not in found and not others.isdisjoint((None, whole, data, own_id)):
                 return Place(line, item)
         return None
 
@@ -142,4 +162,4 @@ def _digest(text: bytes, size: int) -> bytes:
 
 
 def _hash(text: bytes) -> int:
-    return hash(_VARIABLE.sub(b"", text))
+    return hash(_PADDING.sub(b"", text).translate(None, _NOT_ASCII))

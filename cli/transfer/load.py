@@ -473,7 +473,6 @@ class Import:
     async def _store_held(self, client: Client, held: HeldPipe, splitter: Splitter) -> None:
         destination = await _destination(client)
         if await is_unused(destination):
-            self._input_mark.replaces = True
             return
         check = InputCheck(
             self._reading.reader,
@@ -643,14 +642,13 @@ class Import:
         self._completeness.event()
         if event is not None:
             part.add(event)
-            self._note_derived(record, event.stream)
+            if part.header is None:
+                self._note_row(record)
 
-    def _note_derived(self, record: Record, stream: str) -> None:
-        """Note a row with a derived id, and warn at the first after the checked part of a pipe."""
-        if self._reader.derivation is None:
-            return
-        self._input_mark.note(record, stream)
-        if self._is_unchecked:
+    def _note_row(self, record: Record) -> None:
+        """Note a row, and warn at the first with a derived id after the checked part of a pipe."""
+        self._input_mark.note(record, self._reader.derivation)
+        if self._is_unchecked and self._reader.derivation is not None:
             self._is_unchecked = False
             _warn(f"{record.place}: {_PIPE_UNCHECKED}")
 

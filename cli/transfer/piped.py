@@ -63,7 +63,11 @@ class HeldPipe:
                 if check.is_done:
                     break
                 await asyncio.sleep(0)  # for signals and the client's connections
-        await check.end(destination, lambda: [islice(chain.from_iterable(self._batches()), check.records)])
+        await check.end(
+            destination,
+            lambda: [islice(chain.from_iterable(self._batches()), check.records)],
+            is_whole=self.has_ended,
+        )
 
     def _batches(self) -> Iterator[Iterator[Record]]:
         splitter = Splitter(self._bytes_max)

@@ -198,13 +198,16 @@ def _follows(event: Event, previous: bytes) -> bool:
 class OtherReading:
     """Looks for one row among the events of its stream, as other options would have read it. That finds
     the imports for which there is no `InputMark`, such as those of 0.4. `given` are the row's own fields,
-    and `text` is what its id was derived from, or empty."""
+    and `has_format` says that the present options have a `--time-format`."""
 
-    def __init__(self, item: Stored, record: Record, given: Fields, text: bytes) -> None:
+    def __init__(
+        self, item: Stored, record: Record, given: Fields, derivation: Derivation | None, has_format: bool
+    ) -> None:
         self.item = item
         self._whole = record.text
         self._given = given
-        self._text = text
+        self._text = derivation.text if derivation else b""
+        self._has_format = has_format
         self._ids = bytearray(NO_ID)
         """`NO_ID` and the derived ids in the stream."""
         self._is_unwrapped = False
@@ -293,7 +296,7 @@ class OtherReading:
         if not unexplained:
             yield b"null"  # any other field would have made the whole row the data
         # Otherwise the same options can have read such a time in another row, as 02.01. for 01.02.
-        if self._is_wrapped or not unexplained:
+        if self._is_wrapped or not (unexplained and self._has_format):
             yield from map(_in_json, possible_times(list(map(text_of_value, values))))
         clocks = [value for value in values if CLOCK.fullmatch(text_of_value(value).strip())][:_TRIED]
         yield from starmap(joined_time, product(values, clocks))

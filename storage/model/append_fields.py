@@ -23,6 +23,8 @@ ITEM_BYTES = 256
 """Approximate memory of a part, a mark or a check, without its data."""
 NAME_BYTES = 64
 """Approximate memory of a label or an event type, without its characters."""
+UNDATED_US = 1
+"""As the `timestamp_us` of an append of marks alone, it leaves the partition's time as it is."""
 
 
 class Grant(Enum):
@@ -118,6 +120,14 @@ def _names_in(field: str) -> Callable[[AppendRequest], Iterable[str]]:
     return lambda request: dict.fromkeys([item[0] for item in getattr(request, field)])
 
 
+def _unless_undated(request: AppendRequest) -> Iterable[str]:
+    return (
+        ()
+        if request.timestamp_us == UNDATED_US and not (request.parts or request.timer_streams())
+        else ("",)
+    )
+
+
 def _tags(request: AppendRequest) -> Iterable[str]:
     return filter(None, [tag_of(part.stream) for part in request.parts])
 
@@ -141,7 +151,7 @@ FIELDS = {
     "expected_tag": Field(None, None, is_conditional=True),
     "marks": Field(_of_named, Grant.MOVE_MARK, _names_in("marks"), is_conditional=True),
     "partition": Field(None, None, is_plain=True),
-    "timestamp_us": Field(None, Grant.ADMINISTER),
+    "timestamp_us": Field(None, Grant.ADMINISTER, _unless_undated),
     "after_us": Field(None, None, is_plain=True),
     "labels": Field(_of_names, None, format_4="labels", protocol_3="store labels"),
     # The outcome of a condition or a check reveals what a read would.

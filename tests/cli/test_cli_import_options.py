@@ -1,5 +1,7 @@
 """`allsource import` remembers the options that read an input, so other options store no row twice."""
 
+from uuid import UUID
+
 import pytest
 
 from allsource.cli.transfer import checking, piped
@@ -64,7 +66,7 @@ def test_monthly_files_may_have_equal_data(cli, more):
     assert len(cli.events()) == 10
 
 
-def test_options_that_gave_the_same_ids_are_both_checked_from_then_on(cli):
+def test_options_that_gave_some_rows_the_same_ids_are_checked_for_the_others(cli):
     same, both = rows("01.01.2024"), rows("01.01.2024", "02.01.2024")
     assert cli.load(both, *read_as(DAY_FIRST))[0] == 0
     assert cli.load(same, *read_as(MONTH_FIRST)) == (0, "0 events imported, 1 was there already\n")
@@ -109,6 +111,61 @@ def test_another_encoding_is_refused_if_it_changes_a_stored_row(cli):
     assert "earlier options" in refused(cli, text, *options, "--encoding", "windows-1251")
 
 
+def test_another_encoding_is_refused_if_it_changes_the_first_stream(cli):
+    text = "who,what\nDvořák,T\nsmith,Ř\n".encode("windows-1250")
+    assert cli.load(text, *NAMED, "--encoding", "windows-1252")[0] == 0
+    assert "earlier options" in refused(cli, text, *NAMED, "--encoding", "windows-1250")
+
+
+def test_files_that_differ_only_in_other_scripts_are_not_confused(cli):
+    assert cli.load("who,what,n\ns,T,Привет\n".encode("cp1251"), *NAMED, "--encoding", "cp1251")[0] == 0
+    assert cli.load("who,what,n\ns,T,Заказ\n".encode(), *NAMED)[0] == 0
+
+
+def test_options_that_have_passed_the_check_take_a_grown_file(cli):
+    options = read_as(DAY_FIRST, "--new-times")
+    assert cli.load(rows("01.01.2023"), *options)[0] == 0
+    assert cli.load(rows("01.01.2024"), *options)[0] == 0
+    for text in (rows("01.01.2024"), rows("01.01.2024", "02.01.2024")):
+        assert cli.load(text, *options, "--encoding", "windows-1252")[0] == 0
+    assert len(cli.events()) == 3
+
+
+def test_a_trial_with_the_first_row_does_not_vouch_for_the_others(cli):
+    first, other = rows("02.01.2024"), rows("03.01.2024", who="other")
+    assert cli.load(first + other, *read_as(MONTH_FIRST, "--new-times"))[0] == 0
+    remove(cli, "delete")
+    assert cli.load(first, *read_as(DAY_FIRST, "--new-times"))[0] == 0
+    assert "'other'" in refused(cli, first + other, *read_as(DAY_FIRST, "--new-times"))
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["to own ids", "from own ids"])
+def test_options_that_decide_whether_a_row_has_its_own_id_are_checked(cli, order):
+    text = b"".join(rows(f"2024-01-0{n}", id=str(UUID(int=n)), data=n) for n in (1, 2, 3))
+    one, other = [NAMED, (*NAMED, "--time", "at", "--new-times")][::order]
+    assert cli.load(text, *one)[0] == 0
+    remove(cli, "truncate", 2)
+    assert "earlier options" in refused(cli, text, *other)
+
+
+def test_a_pipe_with_other_options_must_be_checked_to_its_end(cli, monkeypatch):
+    text = rows("01.01.2024", "02.01.2024")
+    assert cli.load(text, *read_as(DAY_FIRST, "--new-times"))[0] == 0
+    monkeypatch.setattr(piped, "HELD_BYTES_MAX", 1)
+    status, printed = cli.pipe(rows("01.01.2024"), *read_as(MONTH_FIRST, "--new-times"))
+    assert (status, "from a file" in printed) == (1, True)
+
+
+def test_an_import_that_stores_nothing_leaves_the_partitions_undated(tmp_path, capsys):
+    with starting(tmp_path, capsys) as start:
+        target = start(ada=[grant("read", "consume")])
+        target.file.write_bytes(b"".join(rows("2024-01-01", who=f"s{n}") for n in range(40)))
+        superuser, target.user = target.user, "ada"
+        target.load(*NAMED, "--time", "at", "--new-times", status=1)
+        target.user = superuser
+        assert target.load(*NAMED, "--time", "at") == "40 events imported"
+
+
 def test_spaces_that_only_one_option_removes_hide_no_row(cli):
     text = b"who,what,state\ns, T, U\n"
     assert cli.load(text, *NAMED)[0] == 0
@@ -127,7 +184,7 @@ def test_base64_hides_no_row(cli):
 )
 def test_an_import_that_left_no_mark_is_recognized_by_its_kept_times(cli, monkeypatch, time, time_format):
     with monkeypatch.context() as as_in_0_4:
-        as_in_0_4.setattr(InputMark, "note", lambda *_: None)
+        as_in_0_4.setattr(InputMark, "note", lambda *_: False)
         assert cli.load(rows(time), *read_as(time_format))[0] == 0
     assert "earlier options" in refused(cli, rows(time), *NAMED)
     assert cli.load(rows(time, time), *read_as(time_format))[0] == 0
@@ -135,13 +192,14 @@ def test_an_import_that_left_no_mark_is_recognized_by_its_kept_times(cli, monkey
 
 @pytest.mark.parametrize(("time", "time_format"), [("01.06.2024", DAY_FIRST), ("Jun 1 2024", "%b %d %Y")])
 def test_an_import_that_left_no_mark_is_recognized_by_a_usual_format(cli, monkeypatch, time, time_format):
-    monkeypatch.setattr(InputMark, "note", lambda *_: None)
+    monkeypatch.setattr(InputMark, "note", lambda *_: False)
     assert cli.load(rows(time), *read_as(time_format, "--new-times"))[0] == 0
-    assert "earlier options" in refused(cli, rows(time), *NAMED)
+    for options in (NAMED, (*NAMED, "--time", "at", "--new-times")):
+        assert "earlier options" in refused(cli, rows(time), *options)
 
 
 def test_whole_rows_with_times_need_no_mark(cli, monkeypatch):
-    monkeypatch.setattr(InputMark, "note", lambda *_: None)
+    monkeypatch.setattr(InputMark, "note", lambda *_: False)
     text = rows("01.01.2024", "02.01.2024", note="x")
     assert cli.load(text, *read_as(DAY_FIRST, "--new-times"))[0] == 0
     assert "earlier options" in refused(cli, text, *read_as(MONTH_FIRST, "--new-times"))

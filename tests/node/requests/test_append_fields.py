@@ -15,7 +15,14 @@ from allsource.node.admission.authorization import refusal
 from allsource.node.admission.users import User
 from allsource.node.requests.context import RequestContext
 from allsource.storage.model.append import AppendRequest, StreamCheck, append_part, may_change_timers
-from allsource.storage.model.append_fields import cost_of, held_bytes, is_plain, options_in, wire_bytes
+from allsource.storage.model.append_fields import (
+    UNDATED_US,
+    cost_of,
+    held_bytes,
+    is_plain,
+    options_in,
+    wire_bytes,
+)
 from allsource.storage.model.deleted_parts import DeletedPart, Remembered
 from allsource.storage.model.packing import pack
 from allsource.storage.model.timers import Cause, FiredTimers, Firing, cancellations_of, timers_of
@@ -102,6 +109,15 @@ def test_a_node_of_protocol_2_gets_only_the_fields_that_it_knows(name: str) -> N
 def test_rate_limits_and_inboxes_count_the_data_of_a_field(name: str) -> None:
     request = with_field(name)
     assert wire_bytes(request) == cost_of(request).size >= 0.8 * (len(pack(request)) - 100)
+
+
+def test_only_marks_stay_undated_without_the_role_admin() -> None:
+    user = User("mover", grants=(grant("append", "consume"),))
+    marks = AppendRequest((), marks=(Mark("m", 1, 1),), timestamp_us=UNDATED_US)
+    others = marks._replace(parts=PLAIN.parts), marks._replace(timers=FIELDS["timers"].value)
+    assert refusal(user, marks) is None
+    for request in (*others, marks._replace(timestamp_us=7)):
+        assert refusal(user, request).details["role"] == "admin"
 
 
 def test_the_names_of_many_parts_are_charged() -> None:
