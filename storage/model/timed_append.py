@@ -173,20 +173,24 @@ class _Changes:
         every = self._asked(is_known=True)
         later = 0 if is_stored else timers.requests[::-1].index(key)
 
-        def examine(stream: str) -> tuple[bool, str]:
+        def examine(stream: str) -> tuple[bool, Rejected | None]:
             asked = every[stream]
             if not (asked.new or asked.cause) or asked.is_idle(stream, log):
-                return False, ""
+                return False, None
             record = newest(log, stream)[0]
+            if (overlap := asked.overlap(record)) is not None:
+                return False, overlap
             share = -1 if is_stored else _DIGESTS_MAX * len(asked.new) // max(1, len(request.timers))
-            return asked.is_behind(record), asked.moved_back(record, later * (stream == first), share)
+            moved = asked.moved_back(record, later * (stream == first), share)
+            return asked.is_behind(record), _moved_back(stream, moved) if moved else None
 
         found = yield from self.scan.examine("repetition", every, log, examine)
-        if behind := {stream: every[stream] for stream, (is_behind, _) in found.items() if is_behind}:
+        behind = {stream: every[stream] for stream, (is_behind, _) in found.items() if is_behind}
+        for stream, (_, error) in found.items():
+            if error is not None and (is_stored or not behind):
+                return ExpectationFailed(error, log.timers(stream)[1].index)
+        if behind:
             return (yield from self._changing(behind, NewAppend(Append(()), ()), b""))
-        for stream, (_, moved) in found.items():
-            if moved:
-                return ExpectationFailed(_moved_back(stream, moved), log.timers(stream)[1].index)
         return ExpectationFailed(NotFound(NOTHING_OWED), place.index) if is_stored else DuplicateIds(place)
 
     def _changing(

@@ -128,11 +128,13 @@ class Row(NamedTuple):
     """Covers the events of all changes."""
     is_interim: bool = False
     """Whether `timer` was set for events that the consumer had got before, so a later one may end it."""
+    is_undone: bool = False
+    """Whether `timer` was set after `cancelled`, for an event that may precede that."""
 
     def cancellation(self, cause: Stamp, current: Current, *, has_events: bool) -> Action:
         """The action for a cancellation that may be a repetition. `has_events` says that its append has new
         events, besides those that an earlier delivery has stored."""
-        if not current.exists or self.is_after(cause, current):
+        if not current.exists or self.ends_own(cause, current):
             return Action.MAKE
         if has_events:
             return Action.MAKE if cause.first == cause.last else Action.DIVIDE
@@ -148,13 +150,23 @@ class Row(NamedTuple):
 
     def is_after(self, cause: Stamp, current: Current) -> bool:
         """Whether the consumer has set the current timer, and a change with this cause follows that."""
-        return current.digest == self.timer and cause.follows(self.changed)
+        return (
+            current.digest == self.timer and cause.follows(self.changed) and not self._was_overtaken(cause)
+        )
 
     def may_be_after(self, cause: Stamp, current: Current) -> bool:
-        """`is_after`, or the consumer has set the current timer since its last cancellation, and that may
-        have been for a later event."""
-        is_undone = cause.is_in_order and self.cancelled == NEVER and not cause.precedes(self.changed)
-        return self.is_after(cause, current) or (is_undone and current.digest == self.timer)
+        """`ends_own`, or the row has no cancellation, and this one may follow the consumer's timer."""
+        is_first = cause.is_in_order and self.cancelled == NEVER and self.may_end_own(cause, current)
+        return is_first or self.ends_own(cause, current)
+
+    def ends_own(self, cause: Stamp, current: Current) -> bool:
+        """Whether a cancellation must end the consumer's own timer, even if it was made before."""
+        is_undone = self.is_undone and cause.is_in_order and self.may_end_own(cause, current)
+        return is_undone or self.is_after(cause, current)
+
+    def _was_overtaken(self, cause: Stamp) -> bool:
+        """Whether the last change was for a parked event, and was made after the consumer had got these."""
+        return cause.is_in_order and not self.changed.is_in_order and cause.overlaps(self.frontier)
 
     def is_before(self, cause: Stamp, current: Current) -> bool:
         """Whether the consumer has set the current timer, and a change with this cause may precede that."""
@@ -169,8 +181,11 @@ class Row(NamedTuple):
         is_interim = self.is_interim and current.is_pending and cause.overlaps(self.frontier)
         return is_interim and self.is_after(cause, current)
 
-    def owed(self, cause: Stamp, digests: Collection[bytes]) -> Current | None:
-        """The displaced timer with one of these digests, as it was then, unless this cause is too early."""
+    def owed(self, cause: Stamp, digests: Collection[bytes], current: Current) -> Current | None:
+        """The displaced timer with one of these digests, as it was then, unless this cause is too early, or
+        another writer has set the name since."""
+        if current.exists and current.digest != self.timer:
+            return None
         for state in () if cause.precedes(self.changed) else (self.displaced, self.displaced_other):
             if state[:-1] in digests:
                 return Current(state[:-1], not state[-1], bool(state[-1]))
@@ -185,7 +200,7 @@ class Row(NamedTuple):
         if is_cut_again and not self.changed.overlaps(self.cancelled):
             # The timer was set after the cancellation, which an ordered group may now get after it.
             is_cut_again = not cause.overlaps(self.cancelled)
-        if current.digest != self.timer or is_cut_again:
+        if current.digest != self.timer or (is_cut_again and not self._was_overtaken(cause)):
             return self._replace(changed=cause.replacing(self.changed), timer=current.digest)
         return self
 
@@ -195,10 +210,10 @@ class Row(NamedTuple):
         if cause.call != self.changed.call:
             is_interim = cause.is_in_order and cause.is_within(self.frontier)
             row = row._replace(frontier=cause.including(self.frontier), is_interim=is_interim)
+        is_undone = digest != NO_TIMER and cause.is_in_order and not cause.follows(self.cancelled)
+        row = row._replace(is_undone=is_undone)
         if digest == NO_TIMER and not cause.is_covered_by(self.cancelled):
             row = row._replace(cancelled=row.changed.including(self.cancelled))
-        elif digest != NO_TIMER and not cause.follows(self.cancelled):  # it must be made again
-            row = row._replace(cancelled=NEVER)
         if not before.exists or digest == before.digest:
             return row
         if before.digest != self.timer:

@@ -89,6 +89,18 @@ class Asked:
         names = [name for name in self.cancelled if name not in self.new]
         return any(map(plan.repeat, self.new.values())) or any(map(plan.follows_own_timer, names))
 
+    def overlap(self, timers: StreamTimers) -> Rejected | None:
+        """The error for a batch whose outputs are stored, if it has a change that may not have been made.
+        A longer batch has no further output if its new events only change timers."""
+        if self.cause is None or not self.cause.is_stored:
+            return None
+        plan = Plan(timers, self.cause, (), has_events=False)
+        known = timer_records.was_set(timers, self.new.values(), is_repetition=False)
+        for name in dict.fromkeys([*self.new, *self.cancelled]):
+            if name not in known and plan.may_be_new(name, is_set=name in self.new):
+                return _overlap(timers.stream, name)
+        return None
+
     def moved_back(self, timers: StreamTimers, later: int, digests_max: int) -> str:
         """The name of a timer that has been moved with the same event since this request, if any. The
         stream remembers `later` requests after it. This computes about `digests_max` digests at most."""
@@ -127,7 +139,7 @@ class Asked:
 
 def _overlap(stream: str, name: str) -> EventIdConflict:
     return EventIdConflict(
-        f"a shorter batch may have cancelled timer {name!r} of stream {stream!r}. Let this error leave the"
+        f"a shorter batch may have changed timer {name!r} of stream {stream!r}. Let this error leave the"
         " handler, which then gets the events one at a time",
         stream=stream,
         reason=BATCH_OVERLAPS,

@@ -28,6 +28,7 @@ class Plan:
         self._inherited = set(inherited_among(timers, new))
         self._timers, self._has_events = timers, has_events
         self._consumer, self._cause = cause.consumer, stamp_of(cause)
+        self._is_stored = cause.is_stored
         self._may_repeat = cause.is_partial or not has_events
         self._pending, self._fired = {timer.name for timer in timers.pending}, set(timers.fired)
         self.cancelled: list[str] = []
@@ -58,7 +59,7 @@ class Plan:
         digests = [digest_of(life)]
         if timer.name in self._inherited:  # the history has only its name
             digests.append(digest_of(Life(life.name_key)))
-        if (owed := row.owed(self._cause, digests)) is None:
+        if (owed := row.owed(self._cause, digests, current)) is None:
             if current.digest not in digests and row.outdates(self._cause, current):
                 self.cancelled.append(timer.name)
                 self.rows.append(row.after_change(self._cause, current, digests[0]))
@@ -70,7 +71,8 @@ class Plan:
             self.new.append(timer)
         elif current.is_pending and current.digest == row.timer:  # the fired timer has replaced this one
             self.cancelled.append(timer.name)
-        self.rows.append(row.settled(owed).after_change(self._cause, current, digests[0]))
+        row = row.settled(owed).after_change(self._cause, current, digests[0])
+        self.rows.append(row._replace(is_interim=False))
         return True
 
     def cancel(self, name: str, *, is_known: bool) -> bool:
@@ -99,4 +101,12 @@ class Plan:
     def follows_own_timer(self, name: str) -> bool:
         """Whether the name has a pending timer that the consumer may have set before this append."""
         row, current = self._state(name)
-        return current.is_pending and row.may_be_after(self._cause, current)
+        # A cancellation with events leaves no row if it finds no timer, so a missing row proves nothing.
+        follows = row.ends_own if self._is_stored else row.may_be_after
+        return current.is_pending and follows(self._cause, current)
+
+    def may_be_new(self, name: str, *, is_set: bool) -> bool:
+        """Whether a change that would have an effect may belong to a new event of the batch."""
+        row, current = self._state(name)
+        is_batch = self._cause.first != self._cause.last
+        return is_batch and (is_set or current.exists) and not self._cause.is_within(row.frontier)

@@ -110,7 +110,7 @@ class Cause(NamedTuple):
     is_partial: bool = False
     """Whether the append lacks events that an earlier delivery has stored."""
     is_stored: bool = False
-    """Whether it only repeats the timers of an append whose events were found stored."""
+    """Whether it only repeats the changes of an append whose events were found stored."""
     before: Positions = ()
     after: Positions = ()
     """For an ordered group with batches, its position in each partition before and after the call."""

@@ -93,7 +93,8 @@ async def with_cause(
     request: AppendRequest, send: Send, append: Callable[[Send], Awaitable[AppendResult]]
 ) -> AppendResult:
     """Run `append`, which sends a request that `has_cause` in one or more appends, and add the cause to
-    those. If events were found stored, the node has ignored their timers, so it is then told of them."""
+    those. If events were found stored, the node has ignored their changes of timers, so it is then told of
+    them."""
     call = _CALL.get()
     assert call is not None
     cause, count, was_stored = call.next_cause(), _event_count(request), False
@@ -103,19 +104,19 @@ async def with_cause(
         is_partial = _event_count(some) < count
         was_stored |= is_partial
         if some.timers or some.cancelled_timers:
-            try:
+            with suppress(UpgradeRequired):  # release 0.4 keeps no causes
                 return await send(some._replace(cause=cause._replace(is_partial=is_partial)))
-            except EventIdConflict as conflict:
-                call.must_divide |= conflict.details.get("reason") == BATCH_OVERLAPS
-                raise
-            except UpgradeRequired:  # release 0.4 keeps no causes
-                pass
         return await send(some)
 
-    result = await append(send_with_cause)
-    if request.timers and request.parts and (was_stored or result.duplicate):
-        with suppress(NotFound, UpgradeRequired):
-            await send(AppendRequest((), timers=request.timers, cause=cause._replace(is_stored=True)))
+    try:
+        result = await append(send_with_cause)
+        if request.parts and (was_stored or result.duplicate):
+            changes = AppendRequest((), timers=request.timers, cancelled_timers=request.cancelled_timers)
+            with suppress(NotFound, UpgradeRequired):
+                await send(changes._replace(cause=cause._replace(is_stored=True)))
+    except EventIdConflict as conflict:
+        call.must_divide |= conflict.details.get("reason") == BATCH_OVERLAPS
+        raise
     return result
 
 

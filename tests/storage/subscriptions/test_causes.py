@@ -152,7 +152,8 @@ async def test_a_delivery_that_ends_at_any_append_is_completed(store, outputs):
 
 
 @pytest.mark.parametrize(
-    ("outputs", "has_stable_ids"), [("", True), ("", False), (OPEN + CLOSE + NOTE, True)]
+    ("outputs", "has_stable_ids"),
+    [("", True), ("", False), (OPEN, True), (CLOSE, True), (NOTE, True), (OPEN + CLOSE + NOTE, True)],
 )
 async def test_the_last_change_of_each_batch_is_enough(store, outputs, has_stable_ids):
     for events, first, second in scenarios():
@@ -233,6 +234,28 @@ async def test_a_shorter_batch_leaves_no_timer_after_another_writer_has_cancelle
         await store.append(handler.stream, [], cancel_timers=["t"])
         await handler.deliver(cut)
         assert await handler.pending() == [], describe(cut)
+
+
+@pytest.mark.parametrize("partition", [0, None], ids=["one partition", "ordered"])
+@pytest.mark.parametrize("has_other", [False, True])
+async def test_a_reset_after_a_replay_of_parked_events_changes_nothing(store, partition, has_other):
+    for types, is_parked in product(product((OPEN, CLOSE), repeat=3), product((False, True), repeat=3)):
+        events = events_of(types)
+        for cut in cuts_of(events):
+            handler = Handler(store, "")
+            handler.partition = partition
+            for is_replay in (False, True):
+                handler.is_in_order = not is_replay
+                await handler.deliver(
+                    [[each] for each in events if is_parked[each.version - 1] == is_replay]
+                )
+            if has_other:
+                await store.append(
+                    handler.stream, [], timers=[Timer("t", timedelta(1), NewEvent.json("D", 99))]
+                )
+            before, handler.is_in_order = await handler.pending(), True
+            await handler.deliver(cut)
+            assert await handler.pending() == before, (describe(cut), is_parked)
 
 
 async def test_a_cancellation_out_of_order_is_made_once(store):
