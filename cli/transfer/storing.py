@@ -69,9 +69,8 @@ _SHARED_BYTES = 7
 _GENERATED_MIN = 8
 """So many such ids in a row are no coincidence, even if each is a hash with the same time before it."""
 _REUSED_ID = (
-    "If the source has reused the id of a deleted event, export into a new file, and import that into a"
-    " cluster without this stream. If the source still has both events, give this line a new id and"
-    " repeat the import"
+    "Give this line a new id, and repeat the import. Or, if this file has the data of a deleted event with"
+    " that id, export into a new file, and import that into a cluster without this stream"
 )
 _ONLY_MISSING = "to append the missing events, import only their lines"
 

@@ -118,7 +118,7 @@ def test_the_advice_works_for_an_id_of_two_partitions_that_become_one(start):
     for stream in ("out", "other"):
         source.db.append(stream, outputs(2))
     source.export()
-    assert "give this line a new id" in target.load(status=1)
+    assert "Give this line a new id" in target.load(status=1)
     source.write(
         [line | {"id": str(uuid4())} if line.get("stream") == "other" else line for line in source.lines()]
     )
