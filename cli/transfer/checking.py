@@ -76,11 +76,7 @@ _OTHER_READING = (
     " --date, --time-format, --encoding or --schema-version, so these options would store it twice. Repeat"
     " the earlier options, with --new-times if the cluster cannot take the times. If they cannot read the"
     " new events, import only those, from a file of their own. To replace the imported events, delete their"
-    " streams first, and add --new-times. The original times then need another cluster"
-)
-_PIPE_REREAD = (
-    "this input was imported with other options, and this pipe cannot be checked to its end. Repeat the"
-    " earlier options, or import it from a file"
+    " streams first, and add --new-times --undelete. The original times need another cluster"
 )
 _UNREADABLE = (
     "this input was imported with other options, so these may store its events twice. Repeat the earlier"
@@ -334,7 +330,7 @@ class InputCheck:
 
     async def end(self, destination: Destination, again: _Batches, *, is_whole: bool = True) -> None:
         """The input has ended, or else its beginning. `again` yields it for each further pass."""
-        self._mark.checked_rows = self._marked_rows if is_whole else None
+        self._mark.checked_rows, self._mark.is_unchecked = self._marked_rows, not is_whole
         self._end_export()
         try:
             self._completeness.end()
@@ -344,8 +340,6 @@ class InputCheck:
             await for_each(self._samples.values(), partial(_check_options, destination))
             if await self._mark.has_other_options(destination):
                 await self._check_reread(destination, again)
-                if not is_whole:
-                    raise InvalidRequest(_PIPE_REREAD)
         if self._decrease is not None:
             raise self._decrease
         await for_each(self._doubtful, partial(self._check_stream, destination))

@@ -68,7 +68,7 @@ class FieldNames:
         self.paths = {**({} if stream else {"stream": "stream"}), "type": "type", **paths}
         self._constants = {"stream": json.dumps(stream, ensure_ascii=False).encode()} if stream else {}
         self._given = paths
-        self.time_format = time_format
+        self.time_format, self.stream = time_format, stream
         self._wraps: bool | None = None
 
     @property

@@ -36,8 +36,12 @@ _NOT_ASCII = bytes(range(128, 256))
 _ROW = struct.Struct("<16s5q")
 """An id, the hashes of the whole row, of its `data` and of its own `id`, and a place."""
 _NOT_RECORDED = (
-    "cannot record the options of this import: {reason}. If you import this input again, repeat them: with"
-    " others, its events may be stored twice"
+    "cannot record the options of this import: {reason}. If another import of this input has other options,"
+    " before or after this one, its events may be stored twice"
+)
+_PIPE_REREAD = (
+    "this input was imported with other options, and this pipe cannot be checked to its end. Import it from"
+    " a file"
 )
 
 
@@ -51,8 +55,10 @@ class InputMark:
         self._first: Record | None = None
         """The first row whose id can depend on the options, in the order before `--sort`."""
         self._is_recorded = False
-        self.checked_rows: int | None = None
-        """How many such rows the input has, if the check has seen all of them."""
+        self.checked_rows = 0
+        """How many such rows the check has seen."""
+        self.is_unchecked = False
+        """Whether more may follow them, in a cluster that has events."""
 
     def note(self, record: Record, derivation: Derivation | None) -> bool:
         """Take a row that is not of an export. Returns whether options can change its id."""
@@ -74,16 +80,20 @@ class InputMark:
         return False
 
     async def record(self, destination: Destination) -> None:
+        """Raises `InvalidRequest` if other options may have stored rows that the check has not seen."""
         self._is_recorded = True
+        if self.is_unchecked and await self.has_other_options(destination):
+            raise InvalidRequest(_PIPE_REREAD)
         try:
             partition, *old = await self._read(destination)
             options, rows = (mark.position for mark in old)
-            is_alone = options in (0, self._options) or (self.checked_rows or 0) >= rows
-            positions = (
-                self._options if is_alone else _SEVERAL,
-                max(rows, self.checked_rows or _UNKNOWN_ROWS),
+            is_alone = options in (0, self._options) or self.checked_rows >= rows
+            most = (
+                max(rows, self.checked_rows)
+                if self.checked_rows and not self.is_unchecked
+                else _UNKNOWN_ROWS
             )
-            if positions != (options, rows):
+            if (positions := (self._options if is_alone else _SEVERAL, most)) != (options, rows):
                 new = zip(old, positions, strict=True)
                 marks = tuple(Mark(mark.name, position, mark.generation + 1) for mark, position in new)
                 await self._move(destination, AppendRequest((), marks=marks, partition=partition))

@@ -569,13 +569,20 @@ class Import:
                 if "allsource_export" not in fields:
                     self._read(record, fields, self._part)
                     if self._input_mark.is_due:
-                        await self._input_mark.record(await _destination(client))
+                        await self._record_options(client, self._part)
                 elif self._part.header is None:
                     raise InvalidRequest(f"{record.place}: the export's first line cannot be read")
         except InvalidRequest:
             await self._store()  # the events before an invalid line
             raise
         await self._store()
+
+    async def _record_options(self, client: Client, part: _Part) -> None:
+        try:
+            await self._input_mark.record(await _destination(client))
+        except InvalidRequest:
+            part.items = []  # the first row may be stored under another id too
+            raise
 
     async def _begin(self, client: Client, record: Record) -> _Part:
         try:

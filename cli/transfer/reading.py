@@ -94,7 +94,7 @@ class Reading(NamedTuple):
     @property
     def options(self) -> str:
         """The options on which a row's derived id can depend. Marks have a digest of this text."""
-        names = self.names and (sorted(self.names.paths.items()), self.names.time_format)
+        names = self.names and (sorted(self.names.paths.items()), self.names.time_format, self.names.stream)
         return json.dumps([self.encoding, names])
 
     def texts(self, file: BufferedReader, bytes_max: int, warn: Callable[[str], object]) -> Iterator[bytes]:

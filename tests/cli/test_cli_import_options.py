@@ -1,5 +1,6 @@
 """`allsource import` remembers the options that read an input, so other options store no row twice."""
 
+import asyncio
 from uuid import UUID
 
 import pytest
@@ -148,12 +149,34 @@ def test_options_that_decide_whether_a_row_has_its_own_id_are_checked(cli, order
     assert "earlier options" in refused(cli, text, *other)
 
 
-def test_a_pipe_with_other_options_must_be_checked_to_its_end(cli, monkeypatch):
+def test_a_trial_in_another_stream_does_not_vouch_for_the_first(cli):
+    def into(stream, time_format):
+        return "--stream-name", stream, *read_as(time_format, "--new-times")[2:]
+
+    text = lines({"what": "T", "at": "02.01.2024", "data": {}})
+    assert cli.load(text, *into("s", MONTH_FIRST))[0] == 0
+    assert cli.load(text, *into("trial", DAY_FIRST))[0] == 0
+    assert "earlier options" in refused(cli, text, *into("s", DAY_FIRST))
+
+
+def test_the_advice_replaces_rows_that_keep_their_ids(cli):
     text = rows("01.01.2024", "02.01.2024")
+    assert cli.load(text, *read_as(MONTH_FIRST))[0] == 0
+    assert "--new-times --undelete" in refused(cli, text, *read_as(DAY_FIRST))
+    remove(cli, "delete")
+    assert cli.load(text, *read_as(DAY_FIRST, "--new-times", "--undelete"))[0] == 0
+    assert len(cli.events()) == 2
+
+
+@pytest.mark.parametrize("is_held", [True, False], ids=["after a row", "before the first"])
+def test_a_pipe_with_other_options_must_be_checked_to_its_end(cli, monkeypatch, is_held):
+    text = rows("01.01.2024" if is_held else "03.01.2024", "02.01.2024")
     assert cli.load(text, *read_as(DAY_FIRST, "--new-times"))[0] == 0
     monkeypatch.setattr(piped, "HELD_BYTES_MAX", 1)
-    status, printed = cli.pipe(rows("01.01.2024"), *read_as(MONTH_FIRST, "--new-times"))
-    assert (status, "from a file" in printed) == (1, True)
+    if not is_held:
+        monkeypatch.setattr(piped.HeldPipe, "fill", lambda _: asyncio.sleep(0))
+    status, printed = cli.pipe(text.splitlines(True)[0], *read_as(MONTH_FIRST, "--new-times"))
+    assert (status, "from a file" in printed, len(cli.events())) == (1, True, 2)
 
 
 def test_an_import_that_stores_nothing_leaves_the_partitions_undated(tmp_path, capsys):
