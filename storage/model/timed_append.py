@@ -151,6 +151,9 @@ class _Changes:
             return repeated
         if key and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
             return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
+        is_batch = request.cause is not None and request.cause.is_batch
+        if is_batch and (overlap := (yield from self._overlap(isinstance(decision, DuplicateIds)))):
+            return overlap
         if isinstance(decision, DuplicateIds):
             return (yield from self._unmade(decision.place)) or decision
         if type(decision) is not NewAppend:
@@ -159,6 +162,20 @@ class _Changes:
 
     def _asked(self, *, is_known: bool = False) -> dict[str, Asked]:
         return self.scan.once(f"asked {is_known}", lambda: asked_in(self.request, is_known=is_known))
+
+    def _overlap(self, is_repeated: bool) -> Pausing[ExpectationFailed | None]:
+        """The rejection of a batch's append, if its events must be handled singly."""
+        log, every = self.log, self._asked()
+
+        def examine(stream: str) -> ExpectationFailed | None:
+            if every[stream].is_idle(stream, log):
+                return None
+            timers, place = newest(log, stream)
+            error = every[stream].overlap(timers, is_repeated=is_repeated)
+            return None if error is None else ExpectationFailed(error, place.index)
+
+        found = yield from self.scan.examine(f"overlap {is_repeated}", every, log, examine)
+        return next(filter(None, found.values()), None)
 
     def _repetition(self, key: bytes) -> Pausing[Decision | Draft | None]:
         """The decision for a request without events, if it repeats an earlier one."""
@@ -173,24 +190,20 @@ class _Changes:
         every = self._asked(is_known=True)
         later = 0 if is_stored else timers.requests[::-1].index(key)
 
-        def examine(stream: str) -> tuple[bool, Rejected | None]:
+        def examine(stream: str) -> tuple[bool, str]:
             asked = every[stream]
             if not (asked.new or asked.cause) or asked.is_idle(stream, log):
-                return False, None
+                return False, ""
             record = newest(log, stream)[0]
-            if (overlap := asked.overlap(record)) is not None:
-                return False, overlap
             share = -1 if is_stored else _DIGESTS_MAX * len(asked.new) // max(1, len(request.timers))
-            moved = asked.moved_back(record, later * (stream == first), share)
-            return asked.is_behind(record), _moved_back(stream, moved) if moved else None
+            return asked.is_behind(record), asked.moved_back(record, later * (stream == first), share)
 
         found = yield from self.scan.examine("repetition", every, log, examine)
-        behind = {stream: every[stream] for stream, (is_behind, _) in found.items() if is_behind}
-        for stream, (_, error) in found.items():
-            if error is not None and (is_stored or not behind):
-                return ExpectationFailed(error, log.timers(stream)[1].index)
-        if behind:
+        if behind := {stream: every[stream] for stream, (is_behind, _) in found.items() if is_behind}:
             return (yield from self._changing(behind, NewAppend(Append(()), ()), b""))
+        for stream, (_, moved) in found.items():
+            if moved:
+                return ExpectationFailed(_moved_back(stream, moved), log.timers(stream)[1].index)
         return ExpectationFailed(NotFound(NOTHING_OWED), place.index) if is_stored else DuplicateIds(place)
 
     def _changing(
@@ -236,7 +249,8 @@ class _Changes:
         sizes = yield from self.scan.examine("idle", list(every)[remembers:], log, size_if_idle)
         needed = first + [stream for stream, size in sizes.items() if size is None]
         idle = sorted([(size, stream) for stream, size in sizes.items() if size is not None])
-        leaves_rows = self.request.cause is not None and not self.request.parts
+        cause = self.request.cause  # the id of a single event's output identifies its cancellation
+        leaves_rows = cause is not None and (cause.is_batch or not self.request.parts)
         return [(name, False) for name in needed] + [(name, True) for _, name in idle if leaves_rows]
 
     def _unmade(self, original: Place) -> Pausing[ExpectationFailed | None]:

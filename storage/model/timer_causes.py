@@ -138,8 +138,10 @@ class Row(NamedTuple):
             return Action.MAKE
         if has_events:
             return Action.MAKE if cause.first == cause.last else Action.DIVIDE
-        if not cause.is_in_order:  # only the key of the append can show that it was made
-            return Action.MAKE
+        if self.yields(cause, current):
+            return Action.SKIP
+        if cause.is_parked or not (cause.is_in_order or self.cancelled.is_in_order):
+            return Action.MAKE  # only the key of the append can show that it was made
         if not cause.follows(self.cancelled):
             return Action.SKIP if cause.is_covered_by(self.cancelled) else Action.DIVIDE
         return Action.SKIP if current.has_fired and self.is_before(cause, current) else Action.MAKE
@@ -172,9 +174,15 @@ class Row(NamedTuple):
         """Whether the consumer has set the current timer, and a change with this cause may precede that."""
         return cause.is_in_order and current.digest == self.timer and cause.is_covered_by(self.changed)
 
-    def mixes(self, cause: Stamp) -> bool:
-        """Whether the batch of an ordered group may have a new event before one that has cancelled."""
-        return bool(cause.after) and cause.overlaps(self.cancelled) and not cause.is_within(self.cancelled)
+    def is_straddled_by(self, cause: Stamp) -> bool:
+        """Whether a batch has new events, and others that the consumer had got at an earlier change."""
+        return cause.overlaps(self.frontier) and not cause.is_within(self.frontier)
+
+    def yields(self, cause: Stamp, current: Current) -> bool:
+        """Whether a change is left out, because another writer has set the name since its events."""
+        is_next = cause.call == self.changed.call and cause.follows(self.changed)
+        is_others = current.exists and current.digest != self.timer
+        return is_others and cause.is_in_order and not is_next and cause.is_within(self.frontier)
 
     def outdates(self, cause: Stamp, current: Current) -> bool:
         """Whether the repetition of another timer ends the current one, which it has replaced in effect."""

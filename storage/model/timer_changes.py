@@ -11,14 +11,14 @@ from allsource.storage.model import timer_causes, timer_records
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.entry import Place
-from allsource.storage.model.errors import EventIdConflict, Rejected
+from allsource.storage.model.errors import InvalidRequest, Rejected
 from allsource.storage.model.timer_history import Life, life_in
 from allsource.storage.model.timer_plan import Plan
 from allsource.storage.model.timer_records import NOWHERE, StoredTimer, StreamTimers, TimerLog, key_of
 from allsource.storage.model.timers import Cause, FiredTimers, SetTimer
 
 BATCH_OVERLAPS = "batch_overlaps"
-"""The `reason` of a conflict whose change may belong to the events of an earlier, shorter batch."""
+"""The `reason` of an error for a change that may belong to the events of an earlier batch."""
 
 
 @dataclass(slots=True)
@@ -74,8 +74,8 @@ class Asked:
         for name, timer in self.new.items():
             if name in made:
                 plan.repeat(timer)
-            elif not plan.set(timer, cancels=name in cancelled):
-                return _overlap(timers.stream, name)
+            else:
+                plan.set(timer, cancels=name in cancelled)
         for name in cancelled:
             if name not in self.new and not plan.cancel(name, is_known=name in made):
                 return _overlap(timers.stream, name)
@@ -89,15 +89,16 @@ class Asked:
         names = [name for name in self.cancelled if name not in self.new]
         return any(map(plan.repeat, self.new.values())) or any(map(plan.follows_own_timer, names))
 
-    def overlap(self, timers: StreamTimers) -> Rejected | None:
-        """The error for a batch whose outputs are stored, if it has a change that may not have been made.
-        A longer batch has no further output if its new events only change timers."""
-        if self.cause is None or not self.cause.is_stored:
-            return None
+    def overlap(self, timers: StreamTimers, *, is_repeated: bool) -> Rejected | None:
+        """The error for a batch that must be divided. `is_repeated`: some of its outputs are stored. That
+        says nothing of its changes, because they can belong to other events."""
+        assert self.cause is not None
         plan = Plan(timers, self.cause, (), has_events=False)
-        known = timer_records.was_set(timers, self.new.values(), is_repetition=False)
+        new = self.new.values() if is_repeated else ()
+        known = timer_records.was_set(timers, new, is_repetition=False)
         for name in dict.fromkeys([*self.new, *self.cancelled]):
-            if name not in known and plan.may_be_new(name, is_set=name in self.new):
+            is_new_timer = name not in known if name in self.new else None
+            if plan.is_in_doubt(name, is_repeated=is_repeated, is_new_timer=is_new_timer):
                 return _overlap(timers.stream, name)
         return None
 
@@ -137,9 +138,10 @@ class Asked:
                 yield name
 
 
-def _overlap(stream: str, name: str) -> EventIdConflict:
-    return EventIdConflict(
-        f"a shorter batch may have changed timer {name!r} of stream {stream!r}. Let this error leave the"
+def _overlap(stream: str, name: str) -> InvalidRequest:
+    """It is no `EventIdConflict`, which a handler may take to mean that the event is handled."""
+    return InvalidRequest(
+        f"another batch may have changed timer {name!r} of stream {stream!r}. Let this error leave the"
         " handler, which then gets the events one at a time",
         stream=stream,
         reason=BATCH_OVERLAPS,

@@ -40,17 +40,15 @@ class Plan:
         current = Current(identity_of(self._timers, key), name in self._pending, key in self._fired)
         return row_in(self._timers.causes, self._consumer, key), current
 
-    def set(self, timer: SetTimer, *, cancels: bool) -> bool:
-        """Take a timer that the stream does not remember. With `cancels`, the append also cancels it.
-        Returns False if the batch must be divided."""
+    def set(self, timer: SetTimer, *, cancels: bool) -> None:
+        """Take a timer that the stream does not remember. With `cancels`, the append also cancels it."""
         row, current = self._state(timer.name)
-        if row.mixes(self._cause):
-            return False
+        if not self._has_events and row.yields(self._cause, current):
+            return
         if cancels and not (self._may_repeat and row.is_before(self._cause, current)):
             self.cancelled.append(timer.name)
         self.new.append(timer)
         self.rows.append(row.after_change(self._cause, current, digest_of(life_of(timer))))
-        return True
 
     def repeat(self, timer: SetTimer) -> bool:
         """Take a timer that was set before. Returns whether that changes anything."""
@@ -105,8 +103,9 @@ class Plan:
         follows = row.ends_own if self._is_stored else row.may_be_after
         return current.is_pending and follows(self._cause, current)
 
-    def may_be_new(self, name: str, *, is_set: bool) -> bool:
-        """Whether a change that would have an effect may belong to a new event of the batch."""
+    def is_in_doubt(self, name: str, *, is_repeated: bool, is_new_timer: bool | None) -> bool:
+        """Whether a batch's change may belong to an event that was handled, or to one that was not. With
+        `is_repeated`, some of its outputs are stored. `is_new_timer` is None for a cancellation."""
         row, current = self._state(name)
-        is_batch = self._cause.first != self._cause.last
-        return is_batch and (is_set or current.exists) and not self._cause.is_within(row.frontier)
+        has_effect = current.exists if is_new_timer is None else is_new_timer
+        return (is_repeated and has_effect) or row.is_straddled_by(self._cause)

@@ -32,6 +32,7 @@ class Stamp(NamedTuple):
     before: tuple[int, ...] = ()
     after: tuple[int, ...] = ()
     is_in_order: bool = True
+    is_parked: bool = False
 
     def follows(self, other: Stamp) -> bool:
         """Whether the handler makes this change after the other one, however the batches are cut."""
@@ -97,7 +98,7 @@ NEVER = Stamp()
 @lru_cache(maxsize=1)  # an append can have a thousand streams
 def stamp_of(cause: Cause) -> Stamp:
     """The stamp of a change that a handler asks for."""
-    _, first, last, step, is_in_order, _, _, before, after = cause
+    _, first, last, step, is_in_order, _, _, before, after, is_parked = cause
     spans = [each for each in enumerate(zip(before, after, strict=False)) if lt(*each[1])]
     call = blake2b(pack((first, last, spans)), digest_size=KEY_BYTES).digest()
-    return Stamp(call, step, first, last, last, before, after, is_in_order)
+    return Stamp(call, step, first, last, last, before, after, is_in_order, is_parked)

@@ -114,6 +114,12 @@ class Cause(NamedTuple):
     before: Positions = ()
     after: Positions = ()
     """For an ordered group with batches, its position in each partition before and after the call."""
+    is_parked: bool = False
+    """Whether the call replays a parked event, which later events have overtaken."""
+
+    @property
+    def is_batch(self) -> bool:
+        return self.first != self.last
 
 
 def point_of(timestamp_us: int, partition: int, position: int) -> bytes:

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import AppendRequest
-from allsource.storage.model.errors import EventIdConflict, NotFound, UpgradeRequired
+from allsource.storage.model.errors import InvalidRequest, NotFound, UpgradeRequired
 from allsource.storage.model.events import Event
 from allsource.storage.model.timer_causes import ALL_PARTITIONS, consumer_of
 from allsource.storage.model.timer_changes import BATCH_OVERLAPS
@@ -20,13 +20,14 @@ Send = Callable[[AppendRequest], Awaitable[AppendResult]]
 class HandlerCall:
     """One call of a group's handler. It covers the appends inside its `with` block, also those of other
     tasks. `partition` is the one that the consumer handles. An ordered group with batches handles all, and
-    passes its position in each instead. `is_in_order` is that of `Cause`."""
+    passes its position in each instead. The flags are those of `Cause`."""
 
     __slots__ = (
         "_cause",
         "_events",
         "_group",
         "_is_in_order",
+        "_is_parked",
         "_partition",
         "_steps",
         "_token",
@@ -35,10 +36,15 @@ class HandlerCall:
     )
 
     def __init__(
-        self, group: str, partition: int | Sequence[int], events: Sequence[Event], is_in_order: bool = True
+        self,
+        group: str,
+        partition: int | Sequence[int],
+        events: Sequence[Event],
+        is_in_order: bool = True,
+        is_parked: bool = False,
     ) -> None:
         self._group, self._partition, self._events = group, partition, events
-        self._is_in_order = is_in_order
+        self._is_in_order, self._is_parked = is_in_order and not is_parked, is_parked
         self._cause: Cause | None = None
         self._steps = 0
         self.is_running = True
@@ -63,7 +69,7 @@ class HandlerCall:
         events, partition = self._events, self._partition
         points = [point_of(each.timestamp_us, each.partition, each.position) for each in events]
         consumer = consumer_of(self._group, partition if isinstance(partition, int) else ALL_PARTITIONS)
-        cause = Cause(consumer, min(points), max(points), 0, self._is_in_order)
+        cause = Cause(consumer, min(points), max(points), 0, self._is_in_order, is_parked=self._is_parked)
         if isinstance(partition, int):
             return cause
         before, after = list(partition), list(partition)
@@ -114,8 +120,8 @@ async def with_cause(
             changes = AppendRequest((), timers=request.timers, cancelled_timers=request.cancelled_timers)
             with suppress(NotFound, UpgradeRequired):
                 await send(changes._replace(cause=cause._replace(is_stored=True)))
-    except EventIdConflict as conflict:
-        call.must_divide |= conflict.details.get("reason") == BATCH_OVERLAPS
+    except InvalidRequest as error:
+        call.must_divide |= error.details.get("reason") == BATCH_OVERLAPS
         raise
     return result
 

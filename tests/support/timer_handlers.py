@@ -4,7 +4,7 @@ it cancels the timer in an append with an event."""
 from contextlib import nullcontext, suppress
 from uuid import uuid5
 
-from allsource import EventIdConflict, NewEvent, Timer
+from allsource import InvalidRequest, NewEvent, Timer
 from allsource.storage.subscriptions.causes import HandlerCall
 from allsource.storage.subscriptions.outputs import batch_handler
 from tests.storage.timer_contract import NEVER
@@ -17,7 +17,7 @@ def command(type_, order):
 async def deliver(client, events, group, *, is_ordered, is_batch):
     positions = [0] * len((await client.cluster())["partitions"])
     call = HandlerCall(group, positions if is_ordered else events[0].partition, events)
-    with call, batch_handler() if is_batch else nullcontext(), suppress(EventIdConflict):
+    with call, batch_handler() if is_batch else nullcontext(), suppress(InvalidRequest):
         for each in events:
             if each.type == "Close":
                 await client.append(each.json(), [], cancel_timers=["t"])

@@ -61,6 +61,7 @@ _START_CHECK_S = 2.0
 SILENT_S = 5.0
 """A member without a response to its heartbeats for this long is not ready."""
 _PROBE_S = 0.5
+_OVERLAPS = "the batch overlaps an earlier one, so its events are handled singly"
 LEAVING_S = 2.0
 """The timeout of the last heartbeat. If it is lost, the other members wait for the session to expire."""
 
@@ -471,10 +472,10 @@ class Consumer(Generic[_H]):
         handler, options = self.handler, self._options
 
         def call_of(events: list[Event], context: Context) -> HandlerCall:
-            is_in_order = options.concurrency == 1 and type(context) is not ReplayContext
+            flags = options.concurrency == 1, type(context) is ReplayContext
             if options.batch and isinstance(worker := self._held.get(0), OrderedWorker):
-                return HandlerCall(context.group, worker.positions, events, is_in_order)
-            return HandlerCall(context.group, context.partition, events, is_in_order)
+                return HandlerCall(context.group, worker.positions, events, *flags)
+            return HandlerCall(context.group, context.partition, events, *flags)
 
         async def batch(events: list[Event], context: Context) -> None:
             with batch_handler(), call_of(events, context) as call:
@@ -482,9 +483,10 @@ class Consumer(Generic[_H]):
                     await handler(events, context)
                 except Exception as error:
                     if call.must_divide:
-                        why = "the batch overlaps an earlier one, so its events are handled singly"
-                        raise LastAttempt(why, context.attempt, parks=False) from error
+                        raise LastAttempt(_OVERLAPS, context.attempt, parks=False) from error
                     raise
+                if call.must_divide and options.table is None:  # a table's position may have moved
+                    raise LastAttempt(_OVERLAPS, context.attempt, parks=False)
 
         async def singly(events: list[Event], context: Context) -> None:
             with call_of(events, context):

@@ -15,7 +15,7 @@ import pytest
 
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.append import AppendRequest, append_part
-from allsource.storage.model.errors import EventIdConflict, TimerFired
+from allsource.storage.model.errors import InvalidRequest, TimerFired
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.timers import Firing, Timer
 from allsource.storage.repository import open_repository
@@ -42,7 +42,7 @@ class Handler:
         self.appends_left = -1
         self.too_late = set()
         self.group, self.partition, self.is_in_order = "g", 0, True
-        self.positions = {}
+        self.positions, self.is_parked = {}, False
 
     def where(self):
         """The partition. None stands for an ordered group, which passes its positions."""
@@ -53,8 +53,8 @@ class Handler:
     async def deliver(self, batches):
         for events in batches:
             marker = batch_handler() if self.is_batch else nullcontext()
-            call = HandlerCall(self.group, self.where(), events, self.is_in_order)
-            with marker, call, suppress(EventIdConflict):
+            call = HandlerCall(self.group, self.where(), events, self.is_in_order, self.is_parked)
+            with marker, call, suppress(InvalidRequest):
                 for some in [events] if self.nets else [[each] for each in events]:
                     await self.handle(some)
                 self.positions.update({each.partition: each.position for each in events})
@@ -172,9 +172,8 @@ async def test_a_replay_of_single_events_ends_with_the_same_timer(store, is_batc
         assert await handler.pending() == pending_after(events_of(types)), (types, length)
 
 
-@pytest.mark.parametrize(
-    ("outputs", "nets"), [("", False), (OPEN, False), (CLOSE, False), (OPEN + CLOSE + NOTE, True)]
-)
+@pytest.mark.parametrize("nets", [False, True], ids=["each change", "last change"])
+@pytest.mark.parametrize("outputs", ["", OPEN, CLOSE, NOTE, OPEN + CLOSE + NOTE], ids="[{}]".format)
 async def test_a_repeated_change_leaves_the_timer_of_another_writer(store, outputs, nets):
     for events, first, second in scenarios():
         handler = Handler(store, outputs, nets)
@@ -184,6 +183,45 @@ async def test_a_repeated_change_leaves_the_timer_of_another_writer(store, outpu
         await handler.deliver(second)
         expected = pending_after(events[first[-1][-1].position :], [99])
         assert await handler.pending() == expected, describe(first, second)
+
+
+@pytest.mark.parametrize("outputs", ["", OPEN, CLOSE, NOTE], ids="[{}]".format)
+async def test_the_last_change_of_a_batch_revives_no_cancelled_timer(store, outputs):
+    for events, first, second in scenarios():
+        handler = Handler(store, outputs, nets=True)
+        await handler.deliver(first)
+        await store.append(handler.stream, [], cancel_timers=["t"])
+        await handler.deliver(second)
+        assert await handler.pending() == pending_after(events[first[-1][-1].position :]), describe(
+            first, second
+        )
+
+
+async def test_a_call_that_continues_changes_the_timer_of_another_writer(store):
+    handler, events = Handler(store, ""), events_of(OPEN + CLOSE)
+    other = Timer("t", timedelta(1), NewEvent.json("Due", 99))
+    is_opened = asyncio.Event()
+
+    async def replace():
+        await is_opened.wait()
+        await store.append(handler.stream, [], timers=[other])
+
+    writer = asyncio.create_task(replace())
+    with batch_handler(), HandlerCall("g", 0, events):
+        await handler.handle(events[:1])
+        is_opened.set()
+        await writer
+        await handler.handle(events[1:])
+    assert await handler.pending() == []
+
+
+async def test_concurrency_repeats_no_cancellation_of_a_batch(store):
+    handler, events = Handler(store, ""), events_of(CLOSE + CLOSE)
+    await handler.deliver([events])
+    await store.append(handler.stream, [], timers=[Timer("t", timedelta(1), NewEvent.json("Due", 99))])
+    handler.is_batch = handler.is_in_order = False
+    await handler.deliver([events[1:], events[:1]])
+    assert await handler.pending() == [99]
 
 
 @pytest.mark.parametrize(("outputs", "nets"), [("", False), (OPEN, False), (CLOSE, False), ("", True)])
@@ -245,7 +283,7 @@ async def test_a_reset_after_a_replay_of_parked_events_changes_nothing(store, pa
             handler = Handler(store, "")
             handler.partition = partition
             for is_replay in (False, True):
-                handler.is_in_order = not is_replay
+                handler.is_parked = is_replay
                 await handler.deliver(
                     [[each] for each in events if is_parked[each.version - 1] == is_replay]
                 )
@@ -253,13 +291,13 @@ async def test_a_reset_after_a_replay_of_parked_events_changes_nothing(store, pa
                 await store.append(
                     handler.stream, [], timers=[Timer("t", timedelta(1), NewEvent.json("D", 99))]
                 )
-            before, handler.is_in_order = await handler.pending(), True
+            before, handler.is_parked = await handler.pending(), False
             await handler.deliver(cut)
             assert await handler.pending() == before, (describe(cut), is_parked)
 
 
 async def test_a_cancellation_out_of_order_is_made_once(store):
-    """As with `concurrency`, or in the replay of a parked event."""
+    """As in the replay of a parked event."""
     handler, (first, second, third) = Handler(store, "", is_batch=False), events_of(CLOSE * 3)
 
     async def set_and_deliver(event, *, fires=False):
@@ -270,7 +308,7 @@ async def test_a_cancellation_out_of_order_is_made_once(store):
         return await handler.pending()
 
     await handler.deliver([[third]])
-    handler.is_in_order = False
+    handler.is_parked = True
     assert await set_and_deliver(second) == []
     assert await set_and_deliver(second) == await set_and_deliver(third) == [99]
     await set_and_deliver(first, fires=True)
