@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -36,6 +36,7 @@ from allsource.node.http.idempotency import identity_of
 from allsource.node.http.identity import Identity
 from allsource.node.http.operations import Operation, Parameter, Returns
 from allsource.node.http.queries import TIMEOUTS, Query
+from allsource.node.http.receipts import ReceiptSlot, receipt_key
 from allsource.node.http.repeats import Repeats
 from allsource.node.http.submission import ServiceRoutes
 from allsource.storage.model.clock import with_after
@@ -44,10 +45,17 @@ from allsource.storage.model.errors import (
     EventIdConflict,
     InvalidRequest,
     Overloaded,
+    Rejected,
+    TimerFired,
     TooLarge,
     Unavailable,
+    UpgradeRequired,
+    WrongExpectedVersion,
 )
-from allsource.storage.model.partition import check_stream_id
+from allsource.storage.model.expected import ANY, NO_STREAM
+from allsource.storage.model.packing import pack
+from allsource.storage.model.partition import check_stream_id, partition_of
+from allsource.storage.model.receipts import ReceiptKey
 
 APPENDS_MAX = 1000
 
@@ -57,6 +65,7 @@ _BYTE_EFFORT = 2
 """The same for each byte of its body, which is decided in the same loop iteration as it is parsed."""
 _NAME_BYTES_MAX = 1024
 """The size limit of a stream id as written. A character may be a six-byte escape."""
+_RECEIPTS_AT_ONCE = 16
 _BEHIND_UNDECIDED = (
     "an earlier append to this stream must be retried; nothing was written, retry both in order"
 )
@@ -119,7 +128,7 @@ class BatchRoutes(ServiceRoutes):
 
     answered: Callable[[int], None]
     rejected: Repeats = field(default_factory=Repeats)
-    """The responses with a rejected append, which a copy could store after the later ones."""
+    """The responses with a rejected append. Receipts cover only the rejections that the batch can undo."""
 
     @Operation(
         "POST /v1/append/batch",
@@ -159,8 +168,10 @@ class BatchRoutes(ServiceRoutes):
 
         if (identity := identity_of(request)) is None:
             return await run(request)
+        counts = Counter([append.stream for append in appends if type(append.stream) is str])
         for number, append in enumerate(appends):
             append.identity = Identity(b"%b%d" % (identity.digest, number))
+            append.needs_receipt = type(append.stream) is str and counts[append.stream] > 1
         digest = await context.work(len(body.data) // 16, lambda: sha256(body.data).digest())
         # After a 5xx outcome, the caller needs a new attempt.
         return await self.rejected.once(request, run, digest, lambda: 400 <= max(statuses) < 500)
@@ -173,6 +184,8 @@ class _Append:
     stream: Any
     text: bytes
     identity: Identity | None = None
+    needs_receipt: bool = False
+    """Whether another append of the batch can make a copy of this one valid after it was rejected."""
     successor: _Append | None = None
     """The append that waits for this one's outcome."""
     conflicting: AppendRequest | None = None
@@ -249,17 +262,23 @@ class _Batch:
         """The appends that are ready or submitted."""
         self._changed = asyncio.Event()
         self._newest_us = 0
+        self._settling: list[asyncio.Task[None]] = []
+        self._receipts = asyncio.Semaphore(_RECEIPTS_AT_ONCE)
 
     async def run(self, first: list[_Append]) -> None:
         """Return when these appends and their successors have their outcomes."""
         self._ready.extend(first)
         self._unanswered = len(first)
-        while self._unanswered:
-            if self._ready:
-                await self._submit(self._ready.popleft())
-            else:
-                self._changed.clear()
-                await self._changed.wait()
+        try:
+            while self._unanswered:
+                if self._ready:
+                    await self._submit(self._ready.popleft())
+                else:
+                    self._changed.clear()
+                    await self._changed.wait()
+        finally:
+            for task in self._settling:
+                task.cancel()
         advance_clock(self._request, self._newest_us)
 
     async def _submit(self, append: _Append) -> None:
@@ -271,7 +290,7 @@ class _Batch:
         except AllsourceError as error:
             self._finish(append, error)
             return
-        reply = partial(self._answer, append, asked if self._compacts else None)
+        reply = partial(self._answer, append, asked if self._compacts or asked.receipt else None)
         await self._admission.submit(asked, left_ms, reply, check_again=self._caller.check_again)
 
     def _left_ms(self) -> int:
@@ -295,21 +314,48 @@ class _Batch:
         limits = self._routes.limits
         draft = self._read(append.text, limits.append_events_max)
         asked = request_of(draft, limits, self._routes.partitions, append.stream, append.identity)
+        if append.needs_receipt and append.identity is not None and (content := _conditions_of(asked)):
+            asked = asked._replace(receipt=receipt_key(append.identity, content))
         return with_after(asked, self._seen_us)
 
     def _answer(
-        self, append: _Append, comparable: AppendRequest | None, outcome: Result | AllsourceError
+        self, append: _Append, asked: AppendRequest | None, outcome: Result | AllsourceError
     ) -> None:
-        if comparable is not None and isinstance(outcome, EventIdConflict) and append.conflicting is None:
-            append.conflicting = comparable
-            self._ready.append(append)
-            self._changed.set()
-            return
-        if isinstance(outcome, AppendResult):
-            self._newest_us = max(self._newest_us, self._seen_us, outcome.timestamp_us)
-        self._finish(append, outcome)
+        """`asked` is kept only if it may be needed again."""
+        if asked is None:
+            self._finish(append, outcome)
+        elif self._compacts and isinstance(outcome, EventIdConflict) and append.conflicting is None:
+            append.conflicting = asked
+            self._again(append)
+        elif asked.receipt and isinstance(outcome, UpgradeRequired):  # the leader may run 0.4
+            append.needs_receipt, append.conflicting = False, None
+            self._again(append)
+        elif asked.receipt and isinstance(outcome, Rejected) and _may_become_valid(outcome):
+            self._settling.append(asyncio.create_task(self._settle(append, asked, asked.receipt, outcome)))
+        else:
+            self._finish(append, outcome)
+
+    def _again(self, append: _Append) -> None:
+        self._ready.append(append)
+        self._changed.set()
+
+    async def _settle(
+        self, append: _Append, asked: AppendRequest, key: ReceiptKey, error: Rejected
+    ) -> None:
+        """Make a rejection final before the stream's next append."""
+        routes = self._routes
+        slot = ReceiptSlot(
+            routes.own_submit(self._left_ms), partition_of(append.stream, routes.partitions), key
+        )
+        try:
+            async with self._receipts:
+                self._finish(append, await slot.settle(asked, error))
+        except AllsourceError as outcome:
+            self._finish(append, outcome)
 
     def _finish(self, append: _Append, outcome: Result | AllsourceError) -> None:
+        if isinstance(outcome, AppendResult):
+            self._newest_us = max(self._newest_us, self._seen_us, outcome.timestamp_us)
         append.outcome, successor = _rendered(append.stream, outcome), append.successor
         append.text, append.conflicting = b"", None
         if isinstance(outcome, AllsourceError) and (not outcome.definite or status_of(outcome) == 503):
@@ -323,6 +369,22 @@ class _Batch:
             self._ready.append(successor)
         if self._ready or not self._unanswered:
             self._changed.set()
+
+
+def _conditions_of(asked: AppendRequest) -> bytes:
+    """What the append expects of its stream. Empty if it expects nothing that an append can bring about."""
+    expected = [part.expected for part in asked.parts] + [check.expected for check in asked.checks]
+    versions = [each for each in expected if each not in (ANY, NO_STREAM)]
+    cancelled = [each.name for each in asked.cancelled_timers]
+    return pack((versions, cancelled)) if versions or cancelled else b""
+
+
+def _may_become_valid(error: Rejected) -> bool:
+    """Whether a later append can make the rejected one valid."""
+    if isinstance(error, WrongExpectedVersion):
+        expected = error.details["expected"]
+        return expected == "exists" or (isinstance(expected, int) and expected > error.details["actual"])
+    return isinstance(error, TimerFired)
 
 
 def _rendered(stream: str, outcome: Result | AllsourceError) -> AppendOutcome:

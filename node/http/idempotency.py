@@ -4,7 +4,7 @@ Proxies and HTTP libraries resend requests unasked, perhaps to another node. The
 writes therefore get ids that derive from its key, and the store recognizes them as it does any retry. A
 request that reads before it writes first looks for its last event, its *receipt* (`stored_event`).
 
-A removal that writes no such event stores its outcome in marks (`receipts`). Anything else, such as a
+A request that writes no such event stores its outcome in marks (`receipts`). Anything else, such as a
 checkpoint or a join, only its node can remember (`repeats`).
 """
 

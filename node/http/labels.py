@@ -39,7 +39,7 @@ from allsource.node.http.queries import (
     Query,
     parameters_of,
 )
-from allsource.node.http.receipts import Outcome, Receipt, ReceiptSlot
+from allsource.node.http.receipts import ReceiptSlot, receipt_key
 from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
 from allsource.storage.model import deletions, queries
 from allsource.storage.model.append import deletion_request
@@ -60,6 +60,7 @@ from allsource.storage.model.finding import (
     MergedFind,
     Search,
 )
+from allsource.storage.model.receipts import Outcome, Receipt
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.searches import LabelErasure
@@ -211,7 +212,9 @@ class LabelRoutes(ServiceRoutes):
         user = caller_of(request).user
         if identity is not None and (user.is_superuser or user.has("delete")):  # others erase nothing
             partition, labels = identity.number("partition") % self.partitions, sorted(search.labels)
-            slot = ReceiptSlot(self.own_submit(left_ms), partition, identity, ascii(labels).encode())
+            slot = ReceiptSlot(
+                self.own_submit(left_ms), partition, receipt_key(identity, ascii(labels).encode())
+            )
         erased = await self._erase(request, search, left_ms, slot, dry_run=body.dry_run)
         if slot is not None:
             await _store_receipt(slot, erased)

@@ -7,6 +7,7 @@ events: an empty body, `null` and `[]` are errors.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Annotated, Any
@@ -29,6 +30,7 @@ from allsource.node.http.bodies import (
     read_object,
 )
 from allsource.node.http.callers import caller_of
+from allsource.node.http.clock import advance_clock
 from allsource.node.http.cloudevents.incoming import (
     EFFORT,
     append_in,
@@ -41,7 +43,7 @@ from allsource.node.http.idempotency import identity_of, receipt_id
 from allsource.node.http.listener import INLINE_BYTES
 from allsource.node.http.operations import ORDERED_APPENDS, WITH_BODY, Operation, Parameter, Returns
 from allsource.node.http.queries import ID, STREAM, TIMEOUTS, Query, stream_of
-from allsource.node.http.receipts import Receipt, ReceiptSlot, foreseen_rejection
+from allsource.node.http.receipts import ReceiptSlot, receipt_key
 from allsource.node.http.repeats import Repeats
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
@@ -337,20 +339,17 @@ class WriteRoutes(ServiceRoutes):
             return await self.call(request, asked, AppendResult)
         left_ms = self.timer(request)
         partition = partition_of(command.stream, self.partitions)
-        slot = ReceiptSlot(self.own_submit(left_ms), partition, identity, command.encode())
-        foreseen = await foreseen_rejection(slot, command)
-        receipt = await slot.read()
-        caller.check_again()
-        if receipt is not None:
-            raise receipt.rejection(command)
+        slot = ReceiptSlot(self.own_submit(left_ms), partition, receipt_key(identity, command.encode()))
         try:
-            if foreseen is None:
-                return await self.call(request, asked, AppendResult, left_ms())
-            self.admission.audited(caller.user, request.remote or "", asked, lambda _: None)(foreseen)
-            raise foreseen
+            with suppress(UpgradeRequired):
+                return await self.call(request, asked._replace(receipt=slot.key), AppendResult, left_ms())
+            if (receipt := await slot.read()) is not None:  # the leader runs 0.4, and cannot look for it
+                raise receipt.rejection(command.stream, command.expected, [])
+            return await self.call(request, asked, AppendResult, left_ms())
         except (NotFound, WrongExpectedVersion, InvalidRequest) as error:
-            await slot.store(Receipt.of(error))
-            raise
+            result = await slot.settle(asked, error)
+        advance_clock(request, result.timestamp_us)
+        return result
 
     async def _append(self, request: web.Request, asked: AppendRequest) -> AppendResult:
         try:

@@ -24,6 +24,7 @@ Modules
     append         the request to append, and the checks that it is well formed
     decision       decides whether an append is accepted, and with which versions
     append_results the result of an append or of its retry
+    receipts       the stored rejections of keyed requests
     deletions      truncating, deleting and erasing: the commands, and their effect on readers
     erasure_archive the erased versions that no longer fit into a deletion record
     stored_errors  the errors in a group's streams, which go with their events

@@ -59,6 +59,7 @@ from allsource.storage.model.partition import (
     partition_of,
     tag_of,
 )
+from allsource.storage.model.receipts import ReceiptKey
 from allsource.storage.model.retention import Policies, policies_in, policy_chunks
 from allsource.storage.model.timers import (
     TIMERS_MAX,
@@ -83,6 +84,7 @@ _OptionalFiring = Firing | None
 _OptionalFired = FiredTimers | None
 _OptionalCause = Cause | None
 _OptionalRemembered = Remembered | None
+_OptionalReceipt = ReceiptKey | None
 """Aliases, because mypyc would reduce a union in a field's annotation to `type`."""
 
 
@@ -126,6 +128,7 @@ class AppendRequest(NamedTuple):
     which the condition's tuple does not hold. `repeated_timers` has the streams and names of
     those `timers` that a batch handler may have set with some of its events (`subscriptions.outputs`).
     `cause` is set if a handler makes the changes of timers. `remembered` is for an import's deletion.
+    If the `receipt` is stored, a request for one stream gets the rejection that it records.
     """
 
     parts: tuple[AppendPart, ...]
@@ -145,6 +148,7 @@ class AppendRequest(NamedTuple):
     repeated_timers: Annotated[tuple[tuple[str, str], ...], msgspec.Meta(max_length=TIMERS_MAX)] = ()
     cause: _OptionalCause = None
     remembered: _OptionalRemembered = None
+    receipt: _OptionalReceipt = None
 
     def data_bytes(self) -> int:
         """The size of the events of its parts on the wire, in bytes. `append_fields` sizes the rest."""

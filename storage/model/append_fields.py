@@ -172,6 +172,7 @@ FIELDS = {
     "cause": Field(_of_cause, None, protocol_3="recognize a repeated batch"),
     # Its parts need a deletion that skips versions, and its time a `timestamp_us`. Those need the grants.
     "remembered": Field(_of_remembered, None, protocol_3="import the ids of deleted events"),
+    "receipt": Field(None, None, is_conditional=True, protocol_3="recognize a rejected request"),
 }
 assert tuple(FIELDS) == AppendRequest._fields, "each field of an append needs a row, in the same order"
 

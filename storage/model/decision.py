@@ -88,6 +88,7 @@ from allsource.storage.model.partition import (
     SYSTEM_PREFIX,
     tag_of,
 )
+from allsource.storage.model.receipts import SLOTS, Receipt, ReceiptKey, key_reused
 from allsource.storage.model.timer_records import TimerLog
 
 _PART_OVERHEAD = 64
@@ -162,6 +163,7 @@ def decide(
     has_guards = (
         request.marks or request.expected_tag != ANY or request.checks or request.condition is not None
     )
+    has_guards = has_guards or request.receipt is not None
     if has_guards and (settled := _decide_guards(request, log, checked_to)) is not None:
         return settled
     decided: list[Part] = []
@@ -209,10 +211,42 @@ def _earliest_known(checked: Sequence[CheckedEvents], log: DecisionLog) -> Place
     return known
 
 
+def _decide_receipt(request: AppendRequest, key: ReceiptKey, log: DecisionLog) -> ExpectationFailed | None:
+    """The rejection of an earlier copy of the request, if that has left a receipt."""
+    for slot in range(SLOTS):
+        names = key.marks(slot)
+        if (first := log.mark(names[0])) is None or first.position != key.key:
+            continue
+        values = [mark.position for mark in map(log.mark, names[1:]) if mark is not None]
+        if len(values) < len(names) - 1:  # a restore into scavenged history has lost some
+            continue
+        if values[0] != key.content:
+            return ExpectationFailed(key_reused(), first.index)
+        stream, expected = _expectation_of(request)
+        cancelled = [each.name for each in request.cancelled_timers]
+        return ExpectationFailed(
+            Receipt(values[1], values[2]).rejection(stream, expected, cancelled), first.index
+        )
+    return None
+
+
+def _expectation_of(request: AppendRequest) -> tuple[str, int]:
+    """The stream of a deletion, or the first one of an append, with its expected version."""
+    if (command := deletion_in(request)) is not None:
+        return command.stream, command.expected
+    if request.parts:
+        return request.parts[0].stream, request.parts[0].expected
+    if request.checks:
+        return request.checks[0].stream, request.checks[0].expected
+    return "".join(request.timer_streams()[:1]), ANY
+
+
 def _decide_guards(
     request: AppendRequest, log: DecisionLog, checked_to: int
 ) -> DuplicateIds | ExpectationFailed | Unfinished | None:
     """The reason not to write that lies outside the append's own streams, if there is one."""
+    if request.receipt is not None and (rejected := _decide_receipt(request, request.receipt, log)):
+        return rejected
     if request.marks and (settled := _decide_marks(request, log)) is not None:
         return settled
     if request.expected_tag != ANY:

@@ -41,7 +41,7 @@ DELETION_MARKS = "$deleted/"
 TIMER_MARKS = "$timers/"
 """The prefix of the marks that index timers (`model.timer_records`)."""
 RECEIPT_MARKS = "allsource:receipts/"
-"""The prefix of the marks that hold the outcomes of removals over HTTP (`node.http.receipts`)."""
+"""The prefix of the marks that hold the outcomes of requests over HTTP (`receipts`)."""
 POLICY_STREAM = "$retention"
 """The stream of the retention policies (`model.retention`). It is hashed like an application's stream."""
 _CONTROL_STREAMS = (CONTROL_STREAM, AUDIT_STREAM)

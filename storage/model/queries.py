@@ -155,7 +155,7 @@ def append_of(
     if expected_tag is None and marks == ():  # the common case
         return new_tuple(
             AppendRequest,
-            (parts, ANY, (), -1, None, 0, (), None, (), (), (), None, None, None, (), None, None),
+            (parts, ANY, (), -1, None, 0, (), None, (), (), (), None, None, None, (), None, None, None),
         )
     tag = ANY if expected_tag is None else whole_number("expected_tag", expected_tag, 0)
     request = AppendRequest(parts, tag, marks_of(marks))

@@ -19,6 +19,7 @@ from allsource.client.consuming.consumer import (
     handled_position,
     has_group,
     has_start,
+    hold_back,
     is_delayed,
     is_releasing,
     release,
@@ -107,6 +108,15 @@ class HostedMember:
     def renew(self) -> None:
         """Start the lease again."""
         self._expires = self._now() + self.lease_ms / 1000
+
+    def hold_back(self) -> None:
+        """Take no partitions before the worker's first request. A copy of its join has no worker."""
+        hold_back(self._consumer, True)
+
+    def requested(self) -> None:
+        """Handle a request of the worker."""
+        hold_back(self._consumer, False)
+        self.renew()
 
     def observe(self, timestamp_us: int) -> None:
         """See `MemberStore.observe`."""

@@ -163,6 +163,8 @@ class WorkerRoutes:
             self._memory = self._memory or MemberMemory(context)
             member = self._start(caller, admission, self._memory, options, body.lease_ms)
             later = undo.pop_all()
+        if request.headers.get(KEY_HEADER):
+            member.hold_back()
         member.task.add_done_callback(lambda _: later.close())
         await member.until_started(timeout_ms / 1000, lambda: request.transport is not None)
         return respond(request, _lease(member), 201)
@@ -335,7 +337,7 @@ class WorkerRoutes:
         caller.check_again()
         if target.node == self.node or self.peers is None or FORWARDED_HEADER in request.headers:
             member = self._member(target.group, target.name)
-            member.renew()
+            member.requested()
             response = await serve(member)
         else:
             response = await self._forward(request, self.peers, target.node, target.body, timeout_s)

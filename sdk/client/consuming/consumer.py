@@ -225,6 +225,8 @@ class Consumer(Generic[_H]):
         self._failure: HandlerFailed | EventsDeleted | None = None
         self._is_running = False
         self._has_start = self._has_group = False
+        self._is_held_back = False
+        """Whether it asks for no partitions (`hold_back`)."""
         self._probed: object = None
         """Has `probe_database` for the handler's database, if the consumer has no table."""
         self._vitals = Vitals(options)
@@ -395,7 +397,7 @@ class Consumer(Generic[_H]):
             self.member,
             self.partitions,
             behind=behind,
-            leaves=self._stop.is_set() or not check.may_work,
+            leaves=self._stop.is_set() or self._is_held_back or not check.may_work,
             ordered=self._options.ordered,
             has_prefixes=bool(self._options.filter.prefixes),
         )
@@ -503,6 +505,13 @@ def has_start(consumer: Consumer[Any]) -> bool:
 def has_group(consumer: Consumer[Any]) -> bool:
     """Whether the member has found its group, or created it."""
     return consumer._has_group
+
+
+def hold_back(consumer: Consumer[Any], is_held_back: bool) -> None:
+    """Keep a member from taking partitions, or let it take them."""
+    if consumer._is_held_back != is_held_back:
+        consumer._is_held_back = is_held_back
+        consumer._wakeup.set()
 
 
 def waits_for(consumer: Consumer[Any]) -> str:

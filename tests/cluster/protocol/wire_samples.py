@@ -83,6 +83,7 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.finding import FindEvents, FoundPage, Scope
 from allsource.storage.model.identity import Identity
 from allsource.storage.model.labels import Match
+from allsource.storage.model.receipts import ReceiptKey
 from allsource.storage.model.timer_records import StoredTimer
 from allsource.storage.model.timers import CancelTimer, Cause, FiredTimers, Firing, SetTimer, point_of
 from tests.storage.logs import new_append
@@ -201,6 +202,7 @@ REQUESTS: list[Request] = [
     ),
     AppendRequest((), remembered=Remembered((DeletedPart(4, 2, bytes(16), ("A", "B")),), 7)),
     ReadDeleted(3, 1, 9, "t", "o", ("oa", "ob")),
+    AppendRequest((), receipt=ReceiptKey(7, 8, 9)),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)

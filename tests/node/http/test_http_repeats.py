@@ -6,7 +6,6 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable
 from itertools import count
-from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import aiohttp
@@ -21,18 +20,22 @@ from allsource.node.admission.authorization import refusal
 from allsource.node.admission.grants import Grant
 from allsource.node.admission.users import User
 from allsource.node.consumer_groups import coordinator
-from allsource.node.http import receipts, repeats, writes
+from allsource.node.http import receipts, repeats
 from allsource.node.http.callers import Caller
 from allsource.node.http.guards import preflight_response
 from allsource.node.http.identity import Identity
+from allsource.node.http.submission import ServiceRoutes
 from allsource.storage.model import groups
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import UpgradeRequired
 from allsource.storage.model.partition import RECEIPT_MARKS, partition_of
 from allsource.storage.model.priority import Priority, priority_of
+from allsource.storage.model.receipts import ReceiptKey
 from allsource.testing.node import MemoryNode
 from tests.support import cluster_routes, http_app
 from tests.support.doubling_proxy import doubling_proxy
+from tests.waiting import DEADLINE_S
 
 PARTITIONS = 2
 EVENT = {"type": "T", "data": 1}
@@ -348,13 +351,24 @@ REJECTED = [
 ]
 
 
-@pytest.mark.parametrize("is_foreseen", [True, False])
+@pytest.fixture(params=["0.5", "0.4"])
+def any_leader(request, monkeypatch):
+    """A leader of release 0.4 rejects an append with a receipt's key."""
+    call = ServiceRoutes.call
+
+    async def as_in_0_4(self, http_request, asked, *others):
+        if getattr(asked, "receipt", None):
+            raise UpgradeRequired("unknown field")
+        return await call(self, http_request, asked, *others)
+
+    if request.param == "0.4":
+        monkeypatch.setattr(ServiceRoutes, "call", as_in_0_4)
+
+
 @pytest.mark.parametrize(("events", "status", "method", "path", "body"), REJECTED)
 async def test_a_rejected_removal_stays_rejected_at_any_node(
-    scene, without_memory, monkeypatch, *, is_foreseen, events, status, method, path, body
+    scene, without_memory, any_leader, *, events, status, method, path, body
 ):
-    if not is_foreseen:  # as if the stream had changed after it was read
-        monkeypatch.setattr(writes, "foreseen_rejection", AsyncMock(return_value=None))
     if events:
         await scene.append()
     before = await scene.ends()
@@ -366,28 +380,92 @@ async def test_a_rejected_removal_stays_rejected_at_any_node(
     assert await scene.data() == [1] * (events + 1)
 
 
-@pytest.mark.parametrize("by_label", [False, True])
-async def test_a_copy_that_stalls_after_reading_the_receipt_spares_newer_events(
-    scene, without_memory, monkeypatch, by_label
-):
-    read = receipts.ReceiptSlot.read
-    asked = ("POST", "/v1/erasures", {"labels": [scene.name]}) if by_label else ("DELETE", scene.stream)
+def _overtake(monkeypatch, owner, name, overtake, *, is_after=False):
+    """Run `overtake` on the test's loop before or after the node's next call of a method."""
+    method, loop = getattr(owner, name), asyncio.get_running_loop()
 
-    loop = asyncio.get_running_loop()
+    async def overtaken(*arguments):
+        monkeypatch.setattr(owner, name, method)
+        result = await method(*arguments) if is_after else None
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(overtake(), loop))
+        return result if is_after else await method(*arguments)
+
+    monkeypatch.setattr(owner, name, overtaken)
+
+
+@pytest.mark.parametrize("by_label", [False, True])
+async def test_a_copy_that_stalls_spares_newer_events(scene, without_memory, monkeypatch, by_label):
+    asked = ("POST", "/v1/erasures", {"labels": [scene.name]}) if by_label else ("DELETE", scene.stream)
 
     async def overtake():
         await _keyed(scene, *asked)
         await scene.append(labels=[scene.name])
 
-    async def overtaken(slot):  # on the node's loop
-        monkeypatch.setattr(receipts.ReceiptSlot, "read", read)
-        receipt = await read(slot)
-        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(overtake(), loop))
-        return receipt
-
-    monkeypatch.setattr(receipts.ReceiptSlot, "read", overtaken)
+    where = (receipts.ReceiptSlot, "read") if by_label else (ServiceRoutes, "call")
+    _overtake(monkeypatch, *where, overtake, is_after=by_label)
     assert (await _keyed(scene, *asked))[0] == (200 if by_label else 404)
     assert await scene.data() == [1]
+
+
+async def test_a_removal_is_not_reported_as_rejected_if_its_copy_succeeds(
+    scene, without_memory, monkeypatch
+):
+    responses = []
+
+    async def overtake():
+        await scene.append()
+        responses.append(await _keyed(scene, "DELETE", scene.stream))
+
+    _overtake(monkeypatch, receipts.ReceiptSlot, "store", overtake)
+    first = await _keyed(scene, "DELETE", scene.stream)
+    assert first[0] == 200
+    assert [*responses, await _keyed(scene, "DELETE", scene.stream)] == [first, first]
+
+
+@pytest.mark.parametrize("query", ["", "?ordered=false"])
+@pytest.mark.parametrize("expected", [1, "exists"])
+@pytest.mark.parametrize("first", [{"events": [EVENT]}, {"timers": [TIMER]}], ids=["events", "timers"])
+async def test_a_batch_does_not_make_its_rejected_append_valid(
+    scene, without_memory, first, expected, query
+):
+    appends = [{**first, "expected_version": expected}, {"events": [EVENT]}]
+    body = {"appends": [{"stream": scene.name, "append": each} for each in appends]}
+    (_, first), (_, again) = [await _keyed(scene, "POST", f"/v1/append/batch{query}", body) for _ in "12"]
+    assert [each["status"] for each in first["outcomes"] + again["outcomes"]] == [409, 201, 409, 200]
+    assert first["outcomes"][0] == again["outcomes"][0]
+    assert (await scene.data(), await scene.timers()) == ([1], [])
+
+
+async def test_the_copy_of_a_batch_does_not_cancel_the_timer_that_it_has_set(scene, without_memory):
+    await scene.append(timers=[{**TIMER, "delay_ms": 0}])
+    async with scene.client.subscribe(stream=scene.name) as events:
+        async for event in events:
+            if event.version == 2:
+                break
+    appends = [{"events": [EVENT], "cancel_timers": ["t"]}, {"timers": [TIMER]}]
+    body = {"appends": [{"stream": scene.name, "append": each} for each in appends]}
+    for _ in range(2):
+        outcomes = (await _keyed(scene, "POST", "/v1/append/batch", body))[1]["outcomes"]
+        assert outcomes[0]["error"]["error"] == "timer_fired"
+    assert len(await scene.timers()) == 1
+
+
+async def test_the_copy_of_a_join_takes_no_partitions(scene, without_memory):
+    streams = [f"{scene.name}{n}" for n in range(8)]
+    assert {partition_of(each, PARTITIONS) for each in streams} == set(range(PARTITIONS))
+    options = {"prefixes": [scene.name], "lease_ms": 3_600_000}
+    joins = [(await _keyed(scene, "POST", f"{scene.group}/members", options))[1] for _ in range(2)]
+    copy, member = (f"{scene.group}/members/{each['member']}" for each in joins)
+    for stream in streams:
+        await scene.client.append(stream, NewEvent.json("T"))
+    handled = set()
+    async with asyncio.timeout(DEADLINE_S):
+        while len(handled) < len(streams):
+            if (fetched := await scene.ask("POST", f"{member}/fetch?wait=1s"))["batch"] is not None:
+                handled |= {event["stream"] for event in fetched["events"]}
+                await scene.ask("POST", f"{member}/ack", {"batch": fetched["batch"]})
+    for each in (copy, member):
+        await scene.ask("DELETE", each)
 
 
 @pytest.mark.parametrize("events", [0, 1])
@@ -427,12 +505,8 @@ async def test_receipts_outlast_a_restore_that_lacks_the_mark_of_their_ring(
     scene, without_memory, monkeypatch
 ):
     assert (await _keyed(scene, "DELETE", scene.stream))[0] == 404
-    names = receipts.ReceiptSlot._names
-    ring = receipts.ReceiptSlot._ring.fget
-    monkeypatch.setattr(receipts.ReceiptSlot, "_ring", property(lambda slot: f"{ring(slot)}-lost"))
-    monkeypatch.setattr(
-        receipts.ReceiptSlot, "_names", lambda *given: [each.replace("-lost", "") for each in names(*given)]
-    )
+    ring = ReceiptKey.ring_mark.fget
+    monkeypatch.setattr(ReceiptKey, "ring_mark", property(lambda key: f"{ring(key)}-lost"))
     assert (await _keyed(scene, "DELETE", f"{scene.stream}?expected_version=5"))[0] == 409
     await scene.append()
     assert (await _keyed(scene, "DELETE", scene.stream))[0] == 404

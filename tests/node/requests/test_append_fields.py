@@ -25,6 +25,7 @@ from allsource.storage.model.append_fields import (
 )
 from allsource.storage.model.deleted_parts import DeletedPart, Remembered
 from allsource.storage.model.packing import pack
+from allsource.storage.model.receipts import ReceiptKey
 from allsource.storage.model.timers import Cause, FiredTimers, Firing, cancellations_of, timers_of
 from tests.node.users import grant
 
@@ -70,6 +71,7 @@ FIELDS = {
     ),
     # It is valid only in a deletion that skips versions, which needs the grants.
     "remembered": Field(Remembered((DeletedPart(1, 32, bytes(16), tuple(NAMES)),) * 9, 7), None, False),
+    "receipt": Field(ReceiptKey(7, 8, 9), None, False),
 }
 
 
