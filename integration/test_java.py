@@ -64,7 +64,7 @@ def output_of(commands: str, programs: list[Path], node: MemoryNode, directory: 
 
 
 def test_the_program_of_the_guide_appends_and_reads(node: MemoryNode, tmp_path: Path) -> None:
-    (commands,), (program,), (shown,) = (fenced(GUIDE, kind) for kind in ("sh", "java", "text"))
+    (commands,), (program, _), (shown,) = (fenced(GUIDE, kind) for kind in ("sh", "java", "text"))
     (tmp_path / "Shop.java").write_text(here(program, node))
     assert output_of(commands, [tmp_path / "Shop.java"], node, tmp_path) == shown
 
@@ -74,14 +74,18 @@ def test_a_client_with_default_options_works(node: MemoryNode, tmp_path: Path, l
     without_options = fenced(GUIDE, "sh")[0].partition("\\\n")[0]
     commands = replaced(without_options, {"library native": f"library {library}"})
     setup = FILES / library / "Library.java"
-    remedy = re.search(rf"^\| `{library}` \| reads .* \| `(.*)` \|$", GUIDE, re.MULTILINE)
-    assert remedy
-    assert remedy[1] in setup.read_text()
-    assert output_of(commands, [FILES / "Calls.java", setup], node, tmp_path).splitlines() == [
+    remedies = re.findall(rf"^\| `{library}` \| .* \| `(.*)` \|$", GUIDE, re.MULTILINE)
+    assert remedies
+    assert [each for each in remedies if each not in setup.read_text()] == []
+    programs = [FILES / "Calls.java", setup]
+    if library == "okhttp-gson":
+        programs.append(tmp_path / "UnsetFields.java")
+        programs[-1].write_text(fenced(GUIDE, "java")[1])
+    assert output_of(commands, programs, node, tmp_path).splitlines() == [
         f"1 true {{n={LARGE}}} [{2**63 - 1}] null",
         "2 true [0.10000000000000000001, <a=b>] null null",
         "3 true AP8= null base64",
-        "4 true {none=null} null null" if library == "native" else "4 true {} null null",
+        "4 true {none=null} null null",
         f"wrong_expected_version {LARGE} 4",
         f"timer {LARGE}",
         "found 1",

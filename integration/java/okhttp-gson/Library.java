@@ -7,6 +7,7 @@ class Library {
     static DefaultApi connect(String address) {
         ApiClient client = new ApiClient().setBasePath(address).setReadTimeout(60_000);
         JSON.setGson(JSON.getGson().newBuilder().setObjectToNumberStrategy(ToNumberPolicy.BIG_DECIMAL).create());
+        JSON.setGson(JSON.getGson().newBuilder().serializeNulls().registerTypeAdapterFactory(new UnsetFields()).create());
         return new DefaultApi(client);
     }
 
