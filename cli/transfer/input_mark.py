@@ -29,9 +29,9 @@ from allsource.storage.model.append_fields import UNDATED_US
 _SEVERAL = 1
 """In place of a digest of options: the stored rows may come from different ones."""
 _UNKNOWN_ROWS = 1 << 62
-_PADDING = re.compile(rb'\\[tnr]|["\\\s]')
-"""The spaces and quotes around a cell, which depend on the options. Marks are named without these, so this
-must not change."""
+_PADDING = re.compile(rb'"Unnamed: \d+":"\d+",|\\[tnr]|["\\\s]')
+"""What depends on the options: a column of row numbers, and the spaces and quotes around a cell. Marks are
+named without these, so this must not change."""
 _NOT_ASCII = bytes(range(128, 256))
 _ROW = struct.Struct("<16s5q")
 """An id, the hashes of the whole row, of its `data` and of its own `id`, and a place."""

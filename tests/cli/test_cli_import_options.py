@@ -195,6 +195,12 @@ def test_spaces_that_only_one_option_removes_hide_no_row(cli):
     assert "earlier options" in refused(cli, text, "--stream", "who", "--type", "state")
 
 
+def test_a_column_that_only_one_option_keeps_hides_no_row(cli):
+    text = b",who,what\n2019,s,A\n2020,s,B\n"
+    assert cli.load(text, *NAMED)[0] == 0
+    assert "earlier options" in refused(cli, text, "--stream", "who", "--type", "Unnamed: 0")
+
+
 def test_base64_hides_no_row(cli):
     text = rows("2024-153", data="YQ==", encoding="base64")
     assert cli.load(text, *read_as("%Y-%j", "--new-times"))[0] == 0
