@@ -209,7 +209,8 @@ class Row(NamedTuple):
             # The timer was set after the cancellation, which an ordered group may now get after it.
             is_cut_again = not cause.overlaps(self.cancelled)
         if current.digest != self.timer or (is_cut_again and not self._was_overtaken(cause)):
-            return self._replace(changed=cause.replacing(self.changed), timer=current.digest)
+            changed, frontier = cause.replacing(self.changed), cause.including(self.frontier)
+            return self._replace(changed=changed, timer=current.digest, frontier=frontier)
         return self
 
     def after_change(self, cause: Stamp, before: Current, digest: bytes = NO_TIMER) -> Row:

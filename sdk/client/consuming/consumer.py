@@ -61,6 +61,10 @@ _START_CHECK_S = 2.0
 SILENT_S = 5.0
 """A member without a response to its heartbeats for this long is not ready."""
 _PROBE_S = 0.5
+_OVERLAP_CAUGHT = (
+    "the handler has caught an error with the reason batch_overlaps, so that append is not stored. Let the"
+    " error leave the handler"
+)
 _OVERLAPS = "the batch overlaps an earlier one, so its events are handled singly"
 LEAVING_S = 2.0
 """The timeout of the last heartbeat. If it is lost, the other members wait for the session to expire."""
@@ -489,6 +493,8 @@ class Consumer(Generic[_H]):
                     raise
                 if call.must_divide and options.table is None:  # a table's position may have moved
                     raise LastAttempt(_OVERLAPS, context.attempt, parks=False)
+                if call.must_divide:
+                    LOG.get().error("group %s: %s", context.group, _OVERLAP_CAUGHT)
 
         async def singly(events: list[Event], context: Context) -> None:
             with call_of(events, context):

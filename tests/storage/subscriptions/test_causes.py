@@ -364,6 +364,18 @@ async def test_a_group_that_changes_its_order_knows_its_cancellations(store, par
         assert await handler.pending() == expected, (describe(first, second), has_other)
 
 
+@pytest.mark.parametrize("partitions", [(0, None), (None, 0)], ids=["to ordered", "from ordered"])
+async def test_a_longer_batch_after_a_change_of_order_keeps_the_timer(store, partitions):
+    for types in product((OPEN, CLOSE, NOTE), repeat=3):
+        events = events_of(types)
+        for cut in cuts_of(events):
+            handler = Handler(store, "")
+            for handler.partition in partitions:
+                await handler.deliver([events[:2]])
+            await handler.deliver(cut)
+            assert await handler.pending() == pending_after(events), describe(cut)
+
+
 async def test_an_ordered_group_makes_the_cancellations_of_a_partition_that_was_behind(store):
     handler, (behind, ahead) = Handler(store, ""), events_of(CLOSE + CLOSE)
     handler.partition, ahead = 1, ahead._replace(partition=1)
