@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -36,7 +36,7 @@ from allsource.node.http.idempotency import identity_of
 from allsource.node.http.identity import Identity
 from allsource.node.http.operations import Operation, Parameter, Returns
 from allsource.node.http.queries import TIMEOUTS, Query
-from allsource.node.http.receipts import ReceiptSlot, receipt_key
+from allsource.node.http.receipts import ReceiptSlot, can_change, with_receipt
 from allsource.node.http.repeats import Repeats
 from allsource.node.http.submission import ServiceRoutes
 from allsource.storage.model.clock import with_after
@@ -46,14 +46,10 @@ from allsource.storage.model.errors import (
     InvalidRequest,
     Overloaded,
     Rejected,
-    TimerFired,
     TooLarge,
     Unavailable,
     UpgradeRequired,
-    WrongExpectedVersion,
 )
-from allsource.storage.model.expected import ANY, NO_STREAM
-from allsource.storage.model.packing import pack
 from allsource.storage.model.partition import check_stream_id, partition_of
 from allsource.storage.model.receipts import ReceiptKey
 
@@ -65,7 +61,8 @@ _BYTE_EFFORT = 2
 """The same for each byte of its body, which is decided in the same loop iteration as it is parsed."""
 _NAME_BYTES_MAX = 1024
 """The size limit of a stream id as written. A character may be a six-byte escape."""
-_RECEIPTS_AT_ONCE = 16
+RECEIPTS_MAX = 32
+"""The most rejections of one batch that are stored. Each takes a commit, and may displace another."""
 _BEHIND_UNDECIDED = (
     "an earlier append to this stream must be retried; nothing was written, retry both in order"
 )
@@ -128,7 +125,7 @@ class BatchRoutes(ServiceRoutes):
 
     answered: Callable[[int], None]
     rejected: Repeats = field(default_factory=Repeats)
-    """The responses with a rejected append. Receipts cover only the rejections that the batch can undo."""
+    """The responses with a rejected append. Only some rejections have a receipt."""
 
     @Operation(
         "POST /v1/append/batch",
@@ -168,10 +165,8 @@ class BatchRoutes(ServiceRoutes):
 
         if (identity := identity_of(request)) is None:
             return await run(request)
-        counts = Counter([append.stream for append in appends if type(append.stream) is str])
         for number, append in enumerate(appends):
             append.identity = Identity(b"%b%d" % (identity.digest, number))
-            append.needs_receipt = type(append.stream) is str and counts[append.stream] > 1
         digest = await context.work(len(body.data) // 16, lambda: sha256(body.data).digest())
         # After a 5xx outcome, the caller needs a new attempt.
         return await self.rejected.once(request, run, digest, lambda: 400 <= max(statuses) < 500)
@@ -184,8 +179,8 @@ class _Append:
     stream: Any
     text: bytes
     identity: Identity | None = None
-    needs_receipt: bool = False
-    """Whether another append of the batch can make a copy of this one valid after it was rejected."""
+    has_receipt: bool = True
+    """False once its leader has shown that it cannot look for one."""
     successor: _Append | None = None
     """The append that waits for this one's outcome."""
     conflicting: AppendRequest | None = None
@@ -263,7 +258,6 @@ class _Batch:
         self._changed = asyncio.Event()
         self._newest_us = 0
         self._settling: list[asyncio.Task[None]] = []
-        self._receipts = asyncio.Semaphore(_RECEIPTS_AT_ONCE)
 
     async def run(self, first: list[_Append]) -> None:
         """Return when these appends and their successors have their outcomes."""
@@ -314,8 +308,8 @@ class _Batch:
         limits = self._routes.limits
         draft = self._read(append.text, limits.append_events_max)
         asked = request_of(draft, limits, self._routes.partitions, append.stream, append.identity)
-        if append.needs_receipt and append.identity is not None and (content := _conditions_of(asked)):
-            asked = asked._replace(receipt=receipt_key(append.identity, content))
+        if append.identity is not None and append.has_receipt:
+            asked = with_receipt(asked, append.identity)
         return with_after(asked, self._seen_us)
 
     def _answer(
@@ -328,12 +322,15 @@ class _Batch:
             append.conflicting = asked
             self._again(append)
         elif asked.receipt and isinstance(outcome, UpgradeRequired):  # the leader may run 0.4
-            append.needs_receipt, append.conflicting = False, None
+            append.has_receipt, append.conflicting = False, None
             self._again(append)
-        elif asked.receipt and isinstance(outcome, Rejected) and _may_become_valid(outcome):
+        elif asked.receipt and isinstance(outcome, Rejected) and self._keeps(outcome):
             self._settling.append(asyncio.create_task(self._settle(append, asked, asked.receipt, outcome)))
         else:
             self._finish(append, outcome)
+
+    def _keeps(self, error: Rejected) -> bool:
+        return len(self._settling) < RECEIPTS_MAX and can_change(error)
 
     def _again(self, append: _Append) -> None:
         self._ready.append(append)
@@ -348,8 +345,7 @@ class _Batch:
             routes.own_submit(self._left_ms), partition_of(append.stream, routes.partitions), key
         )
         try:
-            async with self._receipts:
-                self._finish(append, await slot.settle(asked, error))
+            self._finish(append, await slot.settle(asked, error))
         except AllsourceError as outcome:
             self._finish(append, outcome)
 
@@ -369,22 +365,6 @@ class _Batch:
             self._ready.append(successor)
         if self._ready or not self._unanswered:
             self._changed.set()
-
-
-def _conditions_of(asked: AppendRequest) -> bytes:
-    """What the append expects of its stream. Empty if it expects nothing that an append can bring about."""
-    expected = [part.expected for part in asked.parts] + [check.expected for check in asked.checks]
-    versions = [each for each in expected if each not in (ANY, NO_STREAM)]
-    cancelled = [each.name for each in asked.cancelled_timers]
-    return pack((versions, cancelled)) if versions or cancelled else b""
-
-
-def _may_become_valid(error: Rejected) -> bool:
-    """Whether a later append can make the rejected one valid."""
-    if isinstance(error, WrongExpectedVersion):
-        expected = error.details["expected"]
-        return expected == "exists" or (isinstance(expected, int) and expected > error.details["actual"])
-    return isinstance(error, TimerFired)
 
 
 def _rendered(stream: str, outcome: Result | AllsourceError) -> AppendOutcome:

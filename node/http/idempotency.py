@@ -5,7 +5,7 @@ writes therefore get ids that derive from its key, and the store recognizes them
 request that reads before it writes first looks for its last event, its *receipt* (`stored_event`).
 
 A request that writes no such event stores its outcome in marks (`receipts`). Anything else, such as a
-checkpoint or a join, only its node can remember (`repeats`).
+checkpoint, only its node can remember (`repeats`).
 """
 
 from __future__ import annotations

@@ -16,7 +16,16 @@ from allsource.cluster.protocol.requests import AppendRequest, AppendResult, Mar
 from allsource.node.http.identity import Identity
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import MarkRefused, Overloaded, Rejected, UpgradeRequired
+from allsource.storage.model.errors import (
+    MarkRefused,
+    Overloaded,
+    Rejected,
+    TimerFired,
+    UpgradeRequired,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.expected import ANY, NO_STREAM
+from allsource.storage.model.packing import pack
 from allsource.storage.model.receipts import RINGS, SLOTS, Receipt, ReceiptKey, key_reused
 
 _ATTEMPTS = 32
@@ -26,6 +35,24 @@ def receipt_key(identity: Identity, content: bytes) -> ReceiptKey:
     """Only 32 bits of a keyed digest of `content` are stored."""
     check = int.from_bytes(blake2b(content, key=identity.digest, digest_size=4).digest())
     return ReceiptKey(identity.number("ring") % RINGS, identity.number("key"), check)
+
+
+def with_receipt(request: AppendRequest, identity: Identity) -> AppendRequest:
+    """An append to one stream, with the key of its receipt if it may get a rejection that `can_change`."""
+    expected = [part.expected for part in request.parts] + [check.expected for check in request.checks]
+    versions = [each for each in expected if each not in (ANY, NO_STREAM)]
+    if not (versions or request.cancelled_timers):
+        return request
+    content = pack((versions, [each.name for each in request.cancelled_timers]))
+    return request._replace(receipt=receipt_key(identity, content))
+
+
+def can_change(error: Rejected) -> bool:
+    """Whether a later append can make a rejected one valid."""
+    if isinstance(error, WrongExpectedVersion):
+        expected = error.details["expected"]
+        return expected == "exists" or (isinstance(expected, int) and expected > error.details["actual"])
+    return isinstance(error, TimerFired)
 
 
 @dataclass(frozen=True)
@@ -45,9 +72,13 @@ class ReceiptSlot:
         """Make the rejection of a request final, and raise it. Returns the result if a concurrent copy has
         committed first."""
         await self.store(Receipt.of(error))
-        with suppress(UpgradeRequired, type(error)):
+        try:
             return await call(self.submit, request._replace(receipt=self.key), AppendResult)
-        raise error
+        except UpgradeRequired:
+            raise error from None
+        except Rejected as final:  # a receipt lacks some details of the error
+            is_same = final.code == error.code and Receipt.of(final) == Receipt.of(error)
+            raise (error if is_same else final) from None
 
     async def store(self, receipt: Receipt) -> None:
         """Store the receipt, unless a concurrent copy has stored its own. The ring's mark moves in the same

@@ -43,7 +43,7 @@ from allsource.node.http.idempotency import identity_of, receipt_id
 from allsource.node.http.listener import INLINE_BYTES
 from allsource.node.http.operations import ORDERED_APPENDS, WITH_BODY, Operation, Parameter, Returns
 from allsource.node.http.queries import ID, STREAM, TIMEOUTS, Query, stream_of
-from allsource.node.http.receipts import ReceiptSlot, receipt_key
+from allsource.node.http.receipts import ReceiptSlot, can_change, receipt_key, with_receipt
 from allsource.node.http.repeats import Repeats
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
@@ -59,6 +59,7 @@ from allsource.storage.model.errors import (
     NotFound,
     OutcomeUnknown,
     Overloaded,
+    Rejected,
     StreamDeleted,
     TimerFired,
     UpgradeRequired,
@@ -185,7 +186,9 @@ class WriteRoutes(ServiceRoutes):
     async def append(self, request: web.Request) -> web.Response:
         """Append events to one stream atomically."""
         stream, expected = stream_of(request), Query(request).expected()
-        result = await self._append(request, await self._read_append(request, stream, expected))
+        result = await self._append_once(
+            request, stream, await self._read_append(request, stream, expected)
+        )
         return respond(request, responses.appended_to_stream(stream, result), _status(result))
 
     @Operation(
@@ -347,6 +350,24 @@ class WriteRoutes(ServiceRoutes):
                 raise receipt.rejection(command.stream, command.expected, [])
             return await self.call(request, asked, AppendResult, left_ms())
         except (NotFound, WrongExpectedVersion, InvalidRequest) as error:
+            result = await slot.settle(asked, error)
+        advance_clock(request, result.timestamp_us)
+        return result
+
+    async def _append_once(self, request: web.Request, stream: str, asked: AppendRequest) -> AppendResult:
+        """A rejected append needs a receipt if a later one can make its copy valid."""
+        identity = identity_of(request)
+        if identity is None or (key := (keyed := with_receipt(asked, identity)).receipt) is None:
+            return await self._append(request, asked)
+        left_ms = self.timer(request)
+        try:
+            return await self._append(request, keyed)
+        except UpgradeRequired:  # the leader may run 0.4
+            return await self._append(request, asked)
+        except Rejected as error:
+            if not can_change(error):
+                raise
+            slot = ReceiptSlot(self.own_submit(left_ms), partition_of(stream, self.partitions), key)
             result = await slot.settle(asked, error)
         advance_clock(request, result.timestamp_us)
         return result

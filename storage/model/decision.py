@@ -213,6 +213,8 @@ def _earliest_known(checked: Sequence[CheckedEvents], log: DecisionLog) -> Place
 
 def _decide_receipt(request: AppendRequest, key: ReceiptKey, log: DecisionLog) -> ExpectationFailed | None:
     """The rejection of an earlier copy of the request, if that has left a receipt."""
+    if log.mark(key.ring_mark) is None:
+        return None
     for slot in range(SLOTS):
         names = key.marks(slot)
         if (first := log.mark(names[0])) is None or first.position != key.key:

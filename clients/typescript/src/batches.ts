@@ -15,6 +15,8 @@ export interface Attempt {
   url: string;
   stream: string;
   body: string;
+  /** The request key, if the append needs one. */
+  key: string | undefined;
   /** The header of that name. A function can return another token for each call. */
   authorization: string | undefined;
   /** The timestamp that the append must follow, or 0. */
@@ -25,7 +27,8 @@ export interface Attempt {
 }
 
 /** A request with several attempts. */
-export interface BatchRequest extends Pick<Attempt, "url" | "body" | "authorization" | "after" | "limitMs"> {
+export interface BatchRequest
+  extends Pick<Attempt, "url" | "body" | "key" | "authorization" | "after" | "limitMs"> {
   signal: AbortSignal;
 }
 
@@ -127,7 +130,8 @@ export class Batcher {
     const after = Math.max(...group.map(({ after }) => after));
     const limitMs = BATCH_SHARE * (Math.min(...group.map(({ end }) => end)) - performance.now());
     const body = `{"appends":[${items.join(",")}]}`;
-    const posted = this.#post({ url, body, authorization, after, limitMs, signal });
+    const key = group.find((attempt) => attempt.key)?.key;
+    const posted = this.#post({ url, body, key, authorization, after, limitMs, signal });
     const response = await within(Infinity, signal, posted); // a `fetch` may ignore its signal
     if (!response) throw new Error("every call has given up");
     if (LACKS_ROUTE.has(response.status)) this.#aloneUntil.set(url, performance.now() + TRY_AGAIN_MS);

@@ -66,6 +66,8 @@ export interface Write {
   eventIds: readonly string[];
   /** Whether it stores events now. Only then does a node recognize an earlier attempt by its ids. */
   hasEvents: boolean;
+  /** Whether a later append can make it valid after a rejection. */
+  isConditional?: boolean;
   /** Whether a second attempt is harmless if the first has committed. */
   isRepeatable: boolean;
   /** The stream of an append that can be sent in a batch. */
@@ -181,7 +183,7 @@ export class Transport {
     convert: (result: Result<R>, isDuplicate: boolean) => T,
   ): Promise<T> {
     const request = { ...prepare(route, params), write };
-    if (write.hasEvents) request.key = undefined; // their ids identify it
+    if (write.hasEvents && !write.isConditional) request.key = undefined; // their ids identify it
     const send = async (options: CallOptions): Promise<T> => {
       try {
         const { value, status } = await this.#send(request, options, reader(route));
@@ -308,7 +310,7 @@ export class Transport {
     const { body, write: { stream } = {} } = request;
     // A signal may hide a deadline, which another append of a batch could make this one miss.
     if (!mayShare || signal || !this.#batcher || stream === undefined || body === null) return alone();
-    const attempt = { url, stream, body, authorization, after, limitMs, end };
+    const attempt = { url, stream, body, key: request.key, authorization, after, limitMs, end };
     return this.#batcher.send(attempt, alone) as Promise<Success<T> | Failure>;
   }
 
@@ -366,12 +368,14 @@ export class Transport {
   async #postBatch({
     url,
     body,
+    key,
     authorization,
     after,
     limitMs,
     signal,
   }: BatchRequest): Promise<BatchResponse> {
     const headers = this.#headers(body, authorization, after);
+    if (key) headers["x-allsource-request-key"] = key;
     const init = { method: BATCH.method, headers, body, signal, redirect: "manual" } as const;
     const response = await this.#fetch(url, BATCH.target, limitMs, init);
     return {
@@ -412,7 +416,7 @@ export class Transport {
   }
 }
 
-type Terms = Omit<Attempt, "url" | "stream" | "body"> & { signal: AbortSignal | undefined };
+type Terms = Omit<Attempt, "key" | "url" | "stream" | "body"> & { signal: AbortSignal | undefined };
 
 function isSuccess({ status }: FetchResponse): boolean {
   return status >= 200 && status <= 299;

@@ -186,7 +186,11 @@ function writeOf(parts: readonly ReturnType<typeof encodePart>[]): Write {
     ...(part.timers ?? []).map((t) => t.event),
   ]);
   const hasEvents = parts.some((part) => part.events !== undefined);
-  return { eventIds: events.map((event) => event.id), hasEvents, isRepeatable: true };
+  const isConditional = parts.some(
+    ({ expected_version: expected, cancel_timers: cancelled }) =>
+      cancelled?.length || (expected && expected !== "any" && expected !== "no_stream"),
+  );
+  return { eventIds: events.map((event) => event.id), hasEvents, isConditional, isRepeatable: true };
 }
 
 /** A node of 0.4 ignores the key. There, a second attempt without an upper bound could remove newer events. */

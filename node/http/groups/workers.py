@@ -44,14 +44,17 @@ from allsource.node.http.groups.member import POLL_S, STOPPING_S, HostedMember
 from allsource.node.http.groups.memory import MemberFeed, MemberMemory
 from allsource.node.http.groups.routes import GROUP_NAME, check_empty
 from allsource.node.http.groups.store import MemberAdmission, MemberStore, ServiceStore
-from allsource.node.http.idempotency import KEY_HEADER
+from allsource.node.http.idempotency import KEY_HEADER, identity_of
 from allsource.node.http.negotiation import preferred_type
 from allsource.node.http.operations import NEEDS_LEADER, WITH_BODY, Errors, Operation, Parameter, Returns
 from allsource.node.http.queries import TIMEOUTS, Query, group_in, milliseconds
+from allsource.node.http.receipts import ReceiptSlot, receipt_key
 from allsource.node.http.responses import VALUE_TYPES, answer, events_body, respond
 from allsource.node.http.subscriptions.feed import FeedService
 from allsource.node.http.subscriptions.subscribe import start_of
 from allsource.node.peer_requests import PeerRequests
+from allsource.node.requests.internal import within
+from allsource.storage.model import receipts
 from allsource.storage.model.errors import (
     AccessDenied,
     EventsDeleted,
@@ -60,6 +63,8 @@ from allsource.storage.model.errors import (
     Overloaded,
     ShuttingDown,
 )
+from allsource.storage.model.groups import stream_of_group
+from allsource.storage.model.partition import partition_of
 from allsource.storage.model.subscriptions import EventSource, selection_of
 
 MEMBERS_MAX = 128
@@ -150,6 +155,8 @@ class WorkerRoutes:
         context, timeout_ms = connection_context_of(request), Query(request).timeout_ms(self.limits)
         store = ServiceStore(caller, context, admission, self.partitions, timeout_ms, local=False)
         await store.beat(group)  # a node that is cut off must send the worker to another
+        slot = self._slot_of(request, group, timeout_ms)
+        is_copy = slot is not None and await slot.read() is not None
         with ExitStack() as undo:
             if body.replaces is not UNSET:
                 node = _node_of(body.replaces, caller.user)
@@ -163,11 +170,21 @@ class WorkerRoutes:
             self._memory = self._memory or MemberMemory(context)
             member = self._start(caller, admission, self._memory, options, body.lease_ms)
             later = undo.pop_all()
-        if request.headers.get(KEY_HEADER):
-            member.hold_back()
         member.task.add_done_callback(lambda _: later.close())
-        await member.until_started(timeout_ms / 1000, lambda: request.transport is not None)
+        if slot is None:
+            member.requested()
+        if not is_copy:  # a late one must not create the group again, or restore its filter
+            await member.until_started(timeout_ms / 1000, lambda: request.transport is not None)
+            if slot is not None:
+                await slot.store(receipts.Receipt(receipts.Outcome.COMPLETE))
         return respond(request, _lease(member), 201)
+
+    def _slot_of(self, request: web.Request, group: str, timeout_ms: int) -> ReceiptSlot | None:
+        """The receipt of a join with a key. Its member waits for a request, as a copy has no worker."""
+        if (identity := identity_of(request)) is None:
+            return None
+        partition = partition_of(stream_of_group(group), self.partitions)
+        return ReceiptSlot(within(self.service.submit, timeout_ms), partition, receipt_key(identity, b""))
 
     @Operation(
         "POST /v1/groups/{name}/members/{member}/fetch",

@@ -230,7 +230,7 @@ class Consumer(Generic[_H]):
         self._is_running = False
         self._has_start = self._has_group = False
         self._is_held_back = False
-        """Whether it asks for no partitions (`hold_back`)."""
+        """See `hold_back`."""
         self._probed: object = None
         """Has `probe_database` for the handler's database, if the consumer has no table."""
         self._vitals = Vitals(options)
@@ -340,6 +340,9 @@ class Consumer(Generic[_H]):
                     if await check.update(share):  # it also creates a deleted group that has members
                         self._wakeup.set()
                     self._has_group = True
+            while self._is_held_back and not self._stop.is_set():
+                self._wakeup.clear()
+                await self._wakeup.wait()
             if self._stop.is_set() and not self._worker_tasks:
                 return
             self._take_up(
@@ -514,7 +517,7 @@ def has_group(consumer: Consumer[Any]) -> bool:
 
 
 def hold_back(consumer: Consumer[Any], is_held_back: bool) -> None:
-    """Keep a member from taking partitions, or let it take them."""
+    """Make a new member wait, without partitions, as soon as its group exists. Or let it go on."""
     if consumer._is_held_back != is_held_back:
         consumer._is_held_back = is_held_back
         consumer._wakeup.set()

@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable
 from itertools import count
+from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import aiohttp
@@ -16,17 +17,18 @@ from aiohttp.test_utils import TestServer, make_mocked_request
 from allsource.client import NewEvent
 from allsource.client.consuming import consumer
 from allsource.config.admin_key import signed_headers
+from allsource.node.admission import pipeline
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.grants import Grant
 from allsource.node.admission.users import User
 from allsource.node.consumer_groups import coordinator
-from allsource.node.http import receipts, repeats
+from allsource.node.http import batches, receipts, repeats
 from allsource.node.http.callers import Caller
 from allsource.node.http.guards import preflight_response
 from allsource.node.http.identity import Identity
 from allsource.node.http.submission import ServiceRoutes
-from allsource.storage.model import groups
-from allsource.storage.model.append import AppendRequest
+from allsource.storage.model import deletions, groups
+from allsource.storage.model.append import AppendRequest, deletion_request
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import UpgradeRequired
 from allsource.storage.model.partition import RECEIPT_MARKS, partition_of
@@ -436,6 +438,41 @@ async def test_a_batch_does_not_make_its_rejected_append_valid(
     assert (await scene.data(), await scene.timers()) == ([1], [])
 
 
+@pytest.mark.parametrize("expected", [1, "exists"])
+async def test_an_append_that_expects_a_later_version_stays_rejected(scene, expected):
+    asked = "POST", f"{scene.stream}/events", {"events": [EVENT], "expected_version": expected}
+    first = await _keyed(scene, *asked)
+    await scene.append()
+    assert (first[0], await _keyed(scene, *asked), await scene.data()) == (409, first, [1])
+
+
+async def test_a_batch_stores_a_bounded_number_of_rejections(scene, monkeypatch):
+    monkeypatch.setattr(receipts.ReceiptSlot, "store", store := AsyncMock())
+    rejected = {"stream": scene.name, "append": {"events": [EVENT], "expected_version": 5}}
+    outcomes = (await _keyed(scene, "POST", "/v1/append/batch", {"appends": [rejected] * 100}))[1][
+        "outcomes"
+    ]
+    assert ({each["status"] for each in outcomes}, store.await_count) == ({409}, batches.RECEIPTS_MAX)
+
+
+async def test_a_late_copy_of_a_join_does_not_create_its_deleted_group(scene, without_memory):
+    join = "POST", f"{scene.group}/members", {"prefixes": [scene.name], "from": "end"}
+    await scene.ask("DELETE", f"{scene.group}/members/{(await _keyed(scene, *join))[1]['member']}")
+    await scene.client.group(scene.name).delete()
+    before = await scene.ends()
+    status, copy = await _keyed(scene, *join)
+    await scene.ask("DELETE", f"{scene.group}/members/{copy['member']}")
+    assert (status, (await _keyed(scene, "GET", scene.group))[0], await scene.ends()) == (201, 404, before)
+
+
+def test_the_attempt_that_an_older_leader_cannot_take_is_not_audited(monkeypatch):
+    monkeypatch.setattr(pipeline, "_audit_deletion", record := Mock())
+    asked = deletion_request(deletions.deletion("s", False, "any"), bytes(16), PARTITIONS)
+    for request in (asked._replace(receipt=ReceiptKey(1, 2, 3)), asked):
+        pipeline._auditing(Mock(), "ada", "", request, Mock())(UpgradeRequired("too old"))
+    assert record.call_count == 1
+
+
 async def test_the_copy_of_a_batch_does_not_cancel_the_timer_that_it_has_set(scene, without_memory):
     await scene.append(timers=[{**TIMER, "delay_ms": 0}])
     async with scene.client.subscribe(stream=scene.name) as events:
@@ -504,6 +541,7 @@ async def test_a_ring_keeps_its_newest_receipts_under_concurrent_writers(
 async def test_receipts_outlast_a_restore_that_lacks_the_mark_of_their_ring(
     scene, without_memory, monkeypatch
 ):
+    monkeypatch.setattr(receipts, "RINGS", 1)
     assert (await _keyed(scene, "DELETE", scene.stream))[0] == 404
     ring = ReceiptKey.ring_mark.fget
     monkeypatch.setattr(ReceiptKey, "ring_mark", property(lambda key: f"{ring(key)}-lost"))

@@ -278,6 +278,22 @@ test("all attempts of a removal have one key, and the next call has another", as
   assert(first && first === second && third && third !== first);
 });
 
+test("an append has a key if a later one can make its copy valid", async () => {
+  const { client, sent } = scripted([reset]);
+  const options = [
+    {},
+    { expectedVersion: "no_stream" },
+    { expectedVersion: 3 },
+    { cancelTimers: ["t"] },
+  ] as const;
+  const hasKey = [];
+  for (const each of options) {
+    await client.append("s", { type: "T", data: 1 }, { ...each, timeoutMs: 50 }).catch(() => {});
+    hasKey.push(sent.at(-1)?.headers["x-allsource-request-key"] !== undefined);
+  }
+  assert.deepEqual(hasKey, [false, false, true, true]);
+});
+
 test("a query that is too long for a URL goes into the body", async () => {
   const types = Array.from({ length: 256 }, (_, number) => `${"T?".repeat(50)}${number}`);
   const { client, sent } = scripted([ok({ events: [], next_from: null })]);
