@@ -264,7 +264,7 @@ class LabelRoutes(ServiceRoutes):
             return found._replace(events=[]) if found.events and await is_complete() else found
 
         if slot is not None and (receipt := await slot.read()) is not None:
-            return LabelErasure({}, is_restricted=receipt.outcome is Outcome.RESTRICTED)
+            return LabelErasure({}, is_restricted=receipt.outcome == Outcome.RESTRICTED)
         return await searches.erase_by_label(
             search, self.partitions, fetch, timers(), remove, dry_run=dry_run
         )

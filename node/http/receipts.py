@@ -80,16 +80,16 @@ class ReceiptSlot:
             is_same = final.code == error.code and Receipt.of(final) == Receipt.of(error)
             raise (error if is_same else final) from None
 
-    async def store(self, receipt: Receipt) -> None:
-        """Store the receipt, unless a concurrent copy has stored its own. The ring's mark moves in the same
-        append, so of two concurrent writers one is rejected. Raises `Overloaded`."""
-        values = (self.key.key, self.key.content, int(receipt.outcome), receipt.version)
+    async def store(self, receipt: Receipt) -> Receipt:
+        """Store the receipt and return it, or else that of a concurrent copy. The ring's mark moves in the
+        same append, so of two concurrent writers one is rejected. Raises `Overloaded`."""
+        values = (self.key.key, self.key.content, int(receipt.outcome), receipt.detail)
         ring = self.key.ring_mark
         for _ in range(_ATTEMPTS):
             count = (await self._mark(ring)).generation
             keys = await self._keys()
-            if await self._find(keys) is not None:
-                return
+            if (first := await self._find(keys)) is not None:
+                return first
             if (await self._mark(ring)).generation != count:
                 continue
             # A restore into scavenged history can lack the ring's mark, and any of its slots.
@@ -99,7 +99,7 @@ class ReceiptSlot:
             append = AppendRequest((), marks=(Mark(ring, 0, count), *marks), partition=self.partition)
             with suppress(MarkRefused):
                 await call(self.submit, append, AppendResult)
-                return
+                return receipt
         raise Overloaded("too many requests store their outcomes at once; repeat the request")
 
     async def _keys(self) -> Sequence[MarkState]:
@@ -109,12 +109,12 @@ class ReceiptSlot:
         for slot, key in enumerate(keys):
             if not key.generation or key.position != self.key.key:
                 continue
-            check, outcome, version = await gather_all(map(self._mark, self.key.marks(slot)[1:]))
-            if {check.generation, outcome.generation, version.generation} != {key.generation}:
+            check, outcome, detail = await gather_all(map(self._mark, self.key.marks(slot)[1:]))
+            if {check.generation, outcome.generation, detail.generation} != {key.generation}:
                 return None  # it has just been overwritten
             if check.position != self.key.content:
                 raise key_reused()
-            return Receipt(outcome.position, version.position)
+            return Receipt(outcome.position, detail.position)
         return None
 
     async def _mark(self, name: str) -> MarkState:

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import Protocol, TypeVar
 
-from allsource.cluster.protocol.requests import AppendRequest, ReadRequest, Request, Result
+from allsource.cluster.protocol.requests import Request, Result
 from allsource.node.requests.context import Reply, RequestSource
 from allsource.storage.model.errors import AllsourceError
 
@@ -40,7 +40,7 @@ class SubmitSystem(Protocol):
 
     def __call__(
         self,
-        request: AppendRequest | ReadRequest,
+        request: Request,
         *,
         timeout_ms: int,
         forwarded: bool,
@@ -71,7 +71,7 @@ class PendingResult:
         return outcome
 
 
-async def call(submit: SubmitSystem, request: AppendRequest | ReadRequest, kind: type[_T]) -> _T:
+async def call(submit: SubmitSystem, request: Request, kind: type[_T]) -> _T:
     """Submit a request and return its result, of type `kind`. Raises its error, within `TIMEOUT_MS`."""
     pending = PendingResult()
     submit(request, timeout_ms=TIMEOUT_MS, forwarded=False, reply=pending.reply, is_system=True)
@@ -83,7 +83,7 @@ def within(submit: Submit, timeout_ms: int) -> SubmitSystem:
     limit_ms = timeout_ms
 
     def timed(
-        request: AppendRequest | ReadRequest,
+        request: Request,
         *,
         timeout_ms: int,
         forwarded: bool,

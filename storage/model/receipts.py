@@ -28,7 +28,7 @@ from allsource.storage.model.partition import RECEIPT_MARKS
 
 RINGS = 1024
 SLOTS = 8
-_FIELDS = ("key", "content", "outcome", "version")
+_FIELDS = ("key", "content", "outcome", "detail")
 
 
 class ReceiptKey(NamedTuple):
@@ -44,7 +44,7 @@ class ReceiptKey(NamedTuple):
         return f"{RECEIPT_MARKS}{self.ring}"
 
     def marks(self, slot: int) -> list[str]:
-        """The marks whose positions are a receipt's key, content, outcome and version."""
+        """The marks whose positions are a receipt's key, content, outcome and detail."""
         return [f"{RECEIPT_MARKS}{self.ring}/{slot}/{field}" for field in _FIELDS]
 
 
@@ -58,13 +58,14 @@ class Outcome(IntEnum):
     RESTRICTED = 4
     """An erasure by label is complete in the streams that its user may read."""
     TIMER_FIRED = 5
+    JOINED = 6
 
 
 class Receipt(NamedTuple):
-    """An `Outcome`, with the stream's actual version for `WRONG_VERSION`."""
+    """An `Outcome`. `detail` is the stream's version for `WRONG_VERSION`, and the member for `JOINED`."""
 
     outcome: int
-    version: int = 0
+    detail: int = 0
 
     @classmethod
     def of(cls, error: Rejected) -> Receipt:
@@ -78,7 +79,7 @@ class Receipt(NamedTuple):
     def rejection(self, stream: str, expected: int, cancelled: list[str]) -> Rejected:
         """The error for a copy of the rejected request, which cancels these timers."""
         if self.outcome == Outcome.WRONG_VERSION:
-            return WrongExpectedVersion(stream, show_expected(expected), self.version)
+            return WrongExpectedVersion(stream, show_expected(expected), self.detail)
         if self.outcome == Outcome.NOT_FOUND:
             return nothing_to_remove(stream)
         if self.outcome == Outcome.TIMER_FIRED:

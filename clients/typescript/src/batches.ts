@@ -55,6 +55,8 @@ interface Batch {
 /** A larger body gains little from a batch, and would delay the others. */
 const BODY_LENGTH_MAX = 16 << 10;
 /** In UTF-8, a batch stays below the megabyte that proxies commonly allow. */
+/** A node stores this many rejections of a batch, so that a copy of it gets them too. */
+const KEYED_MAX = 32;
 const BATCH_LENGTH_MAX = 256 << 10;
 const APPENDS_MAX = 256;
 /** With this many requests in flight, further appends collect until one ends, or for `COLLECT_MS`. */
@@ -150,7 +152,7 @@ type Group = [Waiting, ...Waiting[]];
  */
 function groupsOf(attempts: readonly Waiting[]): Group[] {
   const groups: Group[] = [];
-  const open = new Map<string, { group: Group; length: number }>();
+  const open = new Map<string, { group: Group; length: number; keyed: number }>();
   const now = performance.now();
   for (const attempt of attempts) {
     const { url, authorization, limitMs, end, stream, body } = attempt;
@@ -161,13 +163,20 @@ function groupsOf(attempts: readonly Waiting[]): Group[] {
     const key = `${Math.ceil(8 * Math.log2(limitMs))} ${url} ${authorization}`;
     const length = stream.length + body.length;
     const last = open.get(key);
-    if (last && last.group.length < APPENDS_MAX && last.length + length <= BATCH_LENGTH_MAX) {
+    const keyed = attempt.key ? 1 : 0;
+    if (
+      last &&
+      last.group.length < APPENDS_MAX &&
+      last.length + length <= BATCH_LENGTH_MAX &&
+      last.keyed + keyed <= KEYED_MAX
+    ) {
       last.group.push(attempt);
       last.length += length;
+      last.keyed += keyed;
     } else {
       const group: Group = [attempt];
       groups.push(group);
-      open.set(key, { group, length });
+      open.set(key, { group, length, keyed });
     }
   }
   return groups;

@@ -9,6 +9,7 @@ A worker in any language joins a group through a member that a node runs for it:
 `Consumer`, with a handler that waits for the worker's response.
 
     workers   the worker's routes, which any node forwards to the member's node
+    joins     gives all copies of a join one member
     member    the life of such a member, and its lease
     memory    charges the events that it has prefetched to the memory budget
     batches   turns its handler calls into the batches that the worker fetches and settles

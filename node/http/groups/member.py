@@ -19,7 +19,6 @@ from allsource.client.consuming.consumer import (
     handled_position,
     has_group,
     has_start,
-    hold_back,
     is_delayed,
     is_releasing,
     release,
@@ -79,7 +78,7 @@ class _Warnings(logging.Handler):
 
 
 class HostedMember:
-    """`task` is done when the member has left its group and takes no more requests."""
+    """Starts at once. `task` is done when the member has left its group and takes no more requests."""
 
     def __init__(self, name: str, store: MemberStore, options: Options, lease_ms: int) -> None:
         self.name, self.group, self.lease_ms = name, options.group, lease_ms
@@ -87,14 +86,11 @@ class HostedMember:
         self._selection = options.selection
         self._changed = asyncio.Event()
         self._ending = asyncio.Event()
-        self._may_start = asyncio.Event()
-        self._has_worker = False
         self.batches = Batches(options.batch, options.retry.attempts, self._changed.set, self._advanced)
         self.warnings = _Warnings(self._changed.set)
         access = Access(store, store.feed, store.beat, store.count_lag, Isolation())
         self._consumer = Consumer(access, options, self.batches.handle)
         self._consumer.member = name
-        hold_back(self._consumer, True)
         store.feed.handled = partial(handled_position, self._consumer)
         store.feed.is_delayed = partial(is_delayed, self._consumer)
         self._now = asyncio.get_running_loop().time
@@ -112,22 +108,13 @@ class HostedMember:
         """Start the lease again."""
         self._expires = self._now() + self.lease_ms / 1000
 
-    def requested(self) -> None:
-        """Handle a request of the worker. Before the first, the member takes no partitions."""
-        if not self._has_worker:
-            self._has_worker, self._store.coordinator_heard = True, self._now()
-            hold_back(self._consumer, False)
-            self._may_start.set()
-        self.renew()
-
     def observe(self, timestamp_us: int) -> None:
         """See `MemberStore.observe`."""
         self._store.observe(timestamp_us)
 
     async def until_started(self, wait_s: float, is_connected: Callable[[], bool]) -> None:
-        """Store the group and its start. If that takes too long, leave, and raise as `fetch` does, or
+        """Wait until the group and its start are stored. Otherwise leave, and raise as `fetch` does, or
         `Unavailable`."""
-        self._may_start.set()
         end = self._now() + wait_s
         while self.is_ending or not self._has_started():
             if not self.is_ending:
@@ -206,7 +193,6 @@ class HostedMember:
     def leave(self) -> None:
         """Store the positions, and leave the group."""
         self._ending.set()
-        self._may_start.set()
         self._changed.set()
 
     def kill(self, *, is_silent: bool = False) -> None:
@@ -223,13 +209,7 @@ class HostedMember:
         log = logging.Logger(self.name)  # not registered, so it is freed with the member
         log.addHandler(self.warnings)
         LOG.set(log)
-        await self._may_start.wait()
-        if not self.is_ending:
-            await self._consumer.run()
-
-    @property
-    def _is_cut_off(self) -> bool:
-        return self._has_worker and self._now() - self._store.coordinator_heard > SESSION_S
+        await self._consumer.run()
 
     def _advanced(self, partition: int, position: int) -> None:
         report_handled(self._consumer, partition, position)
@@ -245,7 +225,7 @@ class HostedMember:
                 await pause(POLL_S, self._ending)
                 if self._now() >= self._expires:
                     self.end_without_worker()
-                elif self._is_cut_off and not self._work.done():
+                elif self._now() - self._store.coordinator_heard > SESSION_S and not self._work.done():
                     self.leave()
             await self._stop_consumer()
         finally:

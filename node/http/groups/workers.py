@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import os
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
@@ -19,7 +18,7 @@ from urllib.parse import quote
 
 import aiohttp
 from aiohttp import web
-from msgspec import UNSET, structs
+from msgspec import UNSET, msgpack, structs
 
 from allsource.client.consuming.attempts import redact
 from allsource.client.consuming.options import Backoff, Options
@@ -40,6 +39,7 @@ from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.errors import BatchLost, MemberGone
 from allsource.node.http.groups import shapes
 from allsource.node.http.groups.batches import Batches, Outcome
+from allsource.node.http.groups.joins import JoinReceipt, new_nonce
 from allsource.node.http.groups.member import POLL_S, STOPPING_S, HostedMember
 from allsource.node.http.groups.memory import MemberFeed, MemberMemory
 from allsource.node.http.groups.routes import GROUP_NAME, check_empty
@@ -48,13 +48,11 @@ from allsource.node.http.idempotency import KEY_HEADER, identity_of
 from allsource.node.http.negotiation import preferred_type
 from allsource.node.http.operations import NEEDS_LEADER, WITH_BODY, Errors, Operation, Parameter, Returns
 from allsource.node.http.queries import TIMEOUTS, Query, group_in, milliseconds
-from allsource.node.http.receipts import ReceiptSlot, receipt_key
 from allsource.node.http.responses import VALUE_TYPES, answer, events_body, respond
 from allsource.node.http.subscriptions.feed import FeedService
 from allsource.node.http.subscriptions.subscribe import start_of
 from allsource.node.peer_requests import PeerRequests
 from allsource.node.requests.internal import within
-from allsource.storage.model import receipts
 from allsource.storage.model.errors import (
     AccessDenied,
     EventsDeleted,
@@ -63,8 +61,6 @@ from allsource.storage.model.errors import (
     Overloaded,
     ShuttingDown,
 )
-from allsource.storage.model.groups import stream_of_group
-from allsource.storage.model.partition import partition_of
 from allsource.storage.model.subscriptions import EventSource, selection_of
 
 MEMBERS_MAX = 128
@@ -155,8 +151,12 @@ class WorkerRoutes:
         context, timeout_ms = connection_context_of(request), Query(request).timeout_ms(self.limits)
         store = ServiceStore(caller, context, admission, self.partitions, timeout_ms, local=False)
         await store.beat(group)  # a node that is cut off must send the worker to another
-        slot = self._slot_of(request, group, timeout_ms)
-        is_copy = slot is not None and await slot.read() is not None
+        receipt, nonce = None, new_nonce(self.node)
+        if (identity := identity_of(request)) is not None:
+            submit = within(self.service.submit, timeout_ms)
+            receipt = JoinReceipt(submit, self.partitions, group, identity, msgpack.encode(body))
+            if (earlier := await receipt.earlier()) is not None:
+                return _joined(request, *earlier, body.lease_ms)
         with ExitStack() as undo:
             if body.replaces is not UNSET:
                 node = _node_of(body.replaces, caller.user)
@@ -168,23 +168,18 @@ class WorkerRoutes:
             if request.transport is None:  # nobody would fetch from the member's partitions
                 raise MemberGone("the worker has disconnected before its member started")
             self._memory = self._memory or MemberMemory(context)
-            member = self._start(caller, admission, self._memory, options, body.lease_ms)
+            member = self._start(caller, admission, self._memory, options, body.lease_ms, nonce)
             later = undo.pop_all()
         member.task.add_done_callback(lambda _: later.close())
-        if slot is None:
-            member.requested()
-        if not is_copy:  # a late one must not create the group again, or restore its filter
-            await member.until_started(timeout_ms / 1000, lambda: request.transport is not None)
-            if slot is not None:
-                await slot.store(receipts.Receipt(receipts.Outcome.COMPLETE))
+        await member.until_started(timeout_ms / 1000, lambda: request.transport is not None)
+        if receipt is not None:
+            with ExitStack() as undo:
+                undo.callback(member.leave)
+                if (first := await receipt.first(self.node, nonce)) != (self.node, nonce):
+                    return _joined(request, *first, body.lease_ms)
+                undo.pop_all()
+            member.renew()
         return respond(request, _lease(member), 201)
-
-    def _slot_of(self, request: web.Request, group: str, timeout_ms: int) -> ReceiptSlot | None:
-        """The receipt of a join with a key. Its member waits for a request, as a copy has no worker."""
-        if (identity := identity_of(request)) is None:
-            return None
-        partition = partition_of(stream_of_group(group), self.partitions)
-        return ReceiptSlot(within(self.service.submit, timeout_ms), partition, receipt_key(identity, b""))
 
     @Operation(
         "POST /v1/groups/{name}/members/{member}/fetch",
@@ -279,10 +274,11 @@ class WorkerRoutes:
         memory: MemberMemory,
         options: Options,
         lease_ms: int,
+        nonce: str,
     ) -> HostedMember:
         """Start a member, which counts as a connection of its user. Raises `Unavailable`."""
         user, accounts = caller.user, self.admission.accounts
-        name = member_name(self.node, os.urandom(6).hex(), user.name)
+        name = member_name(self.node, nonce, user.name)
         if self._is_draining:
             raise ShuttingDown("this node is stopping; join the group at another node")
         if len(self._members) >= MEMBERS_MAX:
@@ -354,7 +350,7 @@ class WorkerRoutes:
         caller.check_again()
         if target.node == self.node or self.peers is None or FORWARDED_HEADER in request.headers:
             member = self._member(target.group, target.name)
-            member.requested()
+            member.renew()
             response = await serve(member)
         else:
             response = await self._forward(request, self.peers, target.node, target.body, timeout_s)
@@ -420,6 +416,15 @@ def _node_of(name: str, user: User) -> str:
     if not user.is_superuser and name != member_name(node, nonce, user.name):
         raise AccessDenied(f"member {name} belongs to another user than {user.name}", role="consume")
     return node
+
+
+def _joined(request: web.Request, node: str, nonce: str, lease_ms: int) -> web.Response:
+    """The response to a copy of the join that has started this member."""
+    lease: shapes.MemberLease = {
+        "member": member_name(node, nonce, caller_of(request).user.name),
+        "lease_ms": lease_ms,
+    }
+    return respond(request, lease, 201)
 
 
 def _lease(member: HostedMember) -> shapes.MemberLease:

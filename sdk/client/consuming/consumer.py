@@ -229,8 +229,6 @@ class Consumer(Generic[_H]):
         self._failure: HandlerFailed | EventsDeleted | None = None
         self._is_running = False
         self._has_start = self._has_group = False
-        self._is_held_back = False
-        """See `hold_back`."""
         self._probed: object = None
         """Has `probe_database` for the handler's database, if the consumer has no table."""
         self._vitals = Vitals(options)
@@ -340,9 +338,6 @@ class Consumer(Generic[_H]):
                     if await check.update(share):  # it also creates a deleted group that has members
                         self._wakeup.set()
                     self._has_group = True
-            while self._is_held_back and not self._stop.is_set():
-                self._wakeup.clear()
-                await self._wakeup.wait()
             if self._stop.is_set() and not self._worker_tasks:
                 return
             self._take_up(
@@ -404,7 +399,7 @@ class Consumer(Generic[_H]):
             self.member,
             self.partitions,
             behind=behind,
-            leaves=self._stop.is_set() or self._is_held_back or not check.may_work,
+            leaves=self._stop.is_set() or not check.may_work,
             ordered=self._options.ordered,
             has_prefixes=bool(self._options.filter.prefixes),
         )
@@ -514,13 +509,6 @@ def has_start(consumer: Consumer[Any]) -> bool:
 def has_group(consumer: Consumer[Any]) -> bool:
     """Whether the member has found its group, or created it."""
     return consumer._has_group
-
-
-def hold_back(consumer: Consumer[Any], is_held_back: bool) -> None:
-    """Make a new member wait, without partitions, as soon as its group exists. Or let it go on."""
-    if consumer._is_held_back != is_held_back:
-        consumer._is_held_back = is_held_back
-        consumer._wakeup.set()
 
 
 def waits_for(consumer: Consumer[Any]) -> str:

@@ -16,6 +16,7 @@ from aiohttp.test_utils import TestServer, make_mocked_request
 
 from allsource.client import NewEvent
 from allsource.client.consuming import consumer
+from allsource.cluster.protocol.requests import ClusterView
 from allsource.config.admin_key import signed_headers
 from allsource.node.admission import pipeline
 from allsource.node.admission.authorization import refusal
@@ -24,6 +25,7 @@ from allsource.node.admission.users import User
 from allsource.node.consumer_groups import coordinator
 from allsource.node.http import batches, receipts, repeats
 from allsource.node.http.callers import Caller
+from allsource.node.http.groups import joins
 from allsource.node.http.guards import preflight_response
 from allsource.node.http.identity import Identity
 from allsource.node.http.submission import ServiceRoutes
@@ -33,7 +35,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import UpgradeRequired
 from allsource.storage.model.partition import RECEIPT_MARKS, partition_of
 from allsource.storage.model.priority import Priority, priority_of
-from allsource.storage.model.receipts import ReceiptKey
+from allsource.storage.model.receipts import Outcome, Receipt, ReceiptKey
 from allsource.testing.node import MemoryNode
 from tests.support import cluster_routes, http_app
 from tests.support.doubling_proxy import doubling_proxy
@@ -460,8 +462,7 @@ async def test_a_late_copy_of_a_join_does_not_create_its_deleted_group(scene, wi
     await scene.ask("DELETE", f"{scene.group}/members/{(await _keyed(scene, *join))[1]['member']}")
     await scene.client.group(scene.name).delete()
     before = await scene.ends()
-    status, copy = await _keyed(scene, *join)
-    await scene.ask("DELETE", f"{scene.group}/members/{copy['member']}")
+    status, _ = await _keyed(scene, *join)
     assert (status, (await _keyed(scene, "GET", scene.group))[0], await scene.ends()) == (201, 404, before)
 
 
@@ -487,12 +488,17 @@ async def test_the_copy_of_a_batch_does_not_cancel_the_timer_that_it_has_set(sce
     assert len(await scene.timers()) == 1
 
 
-async def test_the_copy_of_a_join_takes_no_partitions(scene, without_memory):
+async def test_all_copies_of_a_join_have_one_member(scene, without_memory):
     streams = [f"{scene.name}{n}" for n in range(8)]
     assert {partition_of(each, PARTITIONS) for each in streams} == set(range(PARTITIONS))
     options = {"prefixes": [scene.name], "lease_ms": 3_600_000}
-    joins = [(await _keyed(scene, "POST", f"{scene.group}/members", options))[1] for _ in range(2)]
-    copy, member = (f"{scene.group}/members/{each['member']}" for each in joins)
+    join = "POST", f"{scene.group}/members", options
+    responses = [
+        *await asyncio.gather(*[_keyed(scene, *join) for _ in range(3)]),
+        await _keyed(scene, *join),
+    ]
+    assert responses == responses[:1] * 4
+    member = f"{scene.group}/members/{responses[0][1]['member']}"
     for stream in streams:
         await scene.client.append(stream, NewEvent.json("T"))
     handled = set()
@@ -501,8 +507,25 @@ async def test_the_copy_of_a_join_takes_no_partitions(scene, without_memory):
             if (fetched := await scene.ask("POST", f"{member}/fetch?wait=1s"))["batch"] is not None:
                 handled |= {event["stream"] for event in fetched["events"]}
                 await scene.ask("POST", f"{member}/ack", {"batch": fetched["batch"]})
-    for each in (copy, member):
-        await scene.ask("DELETE", each)
+    await scene.ask("DELETE", member)
+
+
+async def test_a_copy_of_a_join_names_a_member_of_another_node(monkeypatch):
+    view = ClusterView({"nodes": [{"id": each} for each in ("n1", "n2", "n3")]})
+    monkeypatch.setattr(joins, "call", AsyncMock(return_value=view))
+    monkeypatch.setattr(joins.os, "urandom", bytes)
+    stored = Receipt(Outcome.JOINED, int(nonce := joins.new_nonce("n2"), 16))
+    monkeypatch.setattr(receipts.ReceiptSlot, "read", AsyncMock(return_value=stored))
+    assert await joins.JoinReceipt(Mock(), 2, "g", Identity(b"key"), b"").earlier() == ("n2", nonce)
+
+
+async def test_the_copy_of_a_restricted_erasure_says_so(scene, without_memory, monkeypatch):
+    store = receipts.ReceiptSlot.store
+    monkeypatch.setattr(
+        receipts.ReceiptSlot, "store", lambda slot, _: store(slot, Receipt(Outcome.RESTRICTED))
+    )
+    asked = "POST", "/v1/erasures", {"labels": [scene.name]}
+    assert [(await _keyed(scene, *asked))[1].get("restricted") for _ in range(2)] == [None, True]
 
 
 @pytest.mark.parametrize("events", [0, 1])

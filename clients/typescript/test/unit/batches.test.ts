@@ -56,6 +56,13 @@ test("a lone append waits for no timer, also beside one that hangs", async (cont
   assert.deepEqual(shapes(sent), [..."abcdefg"]);
 });
 
+test("a batch has a key, and no more conditional appends than a node stores rejections", async () => {
+  const { client, sent } = scripted([node]);
+  await Promise.all(Array.from({ length: 100 }, () => client.append("a", EVENT, { expectedVersion: 1 })));
+  assert.equal(Math.max(...shapes(sent).map(({ length }) => length)), 32);
+  assert.equal(new Set(sent.map(({ headers }) => headers["x-allsource-request-key"])).size, sent.length);
+});
+
 test("appends collect while many requests are in flight, but do not wait for them", async (context) => {
   context.mock.timers.enable({ apis: ["setTimeout"] });
   const { client, sent } = scripted([hang]);

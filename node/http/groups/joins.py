@@ -1,0 +1,60 @@
+"""Gives all copies of a join one member, at whichever node they arrive.
+
+The first join whose member has started stores that member's nonce in a receipt. A part of the nonce is a
+digest of the node's id, so that any node can derive the member's name from it.
+"""
+
+from __future__ import annotations
+
+import os
+from hashlib import blake2b
+
+from allsource.cluster.protocol.requests import ClusterView, DescribeCluster
+from allsource.node.http.identity import Identity
+from allsource.node.http.receipts import ReceiptSlot, receipt_key
+from allsource.node.requests.internal import SubmitSystem, call
+from allsource.storage.model.groups import stream_of_group
+from allsource.storage.model.partition import partition_of
+from allsource.storage.model.receipts import Outcome, Receipt
+
+_RANDOM_DIGITS = 8
+
+
+def new_nonce(node: str) -> str:
+    """12 hexadecimal digits for the name of a member on this node."""
+    return _nonce(os.urandom(_RANDOM_DIGITS // 2).hex(), node)
+
+
+def _nonce(random: str, node: str) -> str:
+    return random + blake2b(f"{random}{node}".encode(), digest_size=2).hexdigest()
+
+
+class JoinReceipt:
+    """The receipt of a join with this identity and body. Its methods return a member's node and nonce."""
+
+    def __init__(
+        self, submit: SubmitSystem, partitions: int, group: str, identity: Identity, body: bytes
+    ) -> None:
+        own = Identity(blake2b(body, key=identity.digest, digest_size=32).digest())
+        partition = partition_of(stream_of_group(group), partitions)
+        self._slot = ReceiptSlot(submit, partition, receipt_key(own, b""))
+
+    async def earlier(self) -> tuple[str, str] | None:
+        """The member of an earlier copy. It may have ended."""
+        receipt = await self._slot.read()
+        return None if receipt is None else await self._member(receipt)
+
+    async def first(self, node: str, nonce: str) -> tuple[str, str]:
+        """Record this member, unless a concurrent copy has recorded its own."""
+        own = Receipt(Outcome.JOINED, int(nonce, 16))
+        stored = await self._slot.store(own)
+        return (node, nonce) if stored == own else await self._member(stored)
+
+    async def _member(self, receipt: Receipt) -> tuple[str, str]:
+        """If its node has been removed, any other says that the member is gone."""
+        nonce = f"{receipt.detail:012x}"
+        view = await call(self._slot.submit, DescribeCluster(), ClusterView)
+        nodes: list[str] = [each["id"] for each in view.value["nodes"]]
+        return next(
+            (node for node in nodes if _nonce(nonce[:_RANDOM_DIGITS], node) == nonce), nodes[0]
+        ), nonce
