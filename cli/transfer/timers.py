@@ -472,8 +472,6 @@ class InputTimers:
         request = AppendRequest((), timestamp_us=1 if keep_times else None, fired_timers=ended)
         try:
             await destination.retrying(destination.client._append_reserved, request, CALL_S)
-        except StreamDeleted:
-            pass  # it takes no timers either
         except UpgradeRequired:
             self._is_too_old = True
         except Rejected as error:

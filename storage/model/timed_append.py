@@ -214,13 +214,13 @@ class _Changes:
         newest_index = size = 0
         for stream, is_optional in (yield from self._streams_to_change(every, remembers=bool(key))):
             asked = every[stream]
-            version, index = log.head(stream)
-            if version < 0 and (asked.new or asked.imported) and log.deletion(stream).forever:
-                return ExpectationFailed(StreamDeleted(stream), index)
             before, place = newest(log, stream)
             newest_index = max(newest_index, place.index)
             if isinstance(undated := asked.applied(before), Rejected):
                 return ExpectationFailed(undated, place.index)
+            version, index = log.head(stream)
+            if version < 0 and undated.new and log.deletion(stream).forever:
+                return ExpectationFailed(StreamDeleted(stream), index)
             if key and not changes:
                 undated = Undated(timer_records.remembering(undated.timers, key), undated.new)
             if isinstance(after := undated.at(self.now_us), Rejected):

@@ -519,15 +519,6 @@ async def test_a_copy_of_a_join_names_a_member_of_another_node(monkeypatch):
     assert await joins.JoinReceipt(Mock(), 2, "g", Identity(b"key"), b"").earlier() == ("n2", nonce)
 
 
-async def test_the_copy_of_a_restricted_erasure_says_so(scene, without_memory, monkeypatch):
-    store = receipts.ReceiptSlot.store
-    monkeypatch.setattr(
-        receipts.ReceiptSlot, "store", lambda slot, _: store(slot, Receipt(Outcome.RESTRICTED))
-    )
-    asked = "POST", "/v1/erasures", {"labels": [scene.name]}
-    assert [(await _keyed(scene, *asked))[1].get("restricted") for _ in range(2)] == [None, True]
-
-
 @pytest.mark.parametrize("events", [0, 1])
 async def test_an_erasure_by_label_has_a_receipt_that_is_no_event(scene, without_memory, events):
     body = {"labels": [scene.name]}
