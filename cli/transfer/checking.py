@@ -78,6 +78,11 @@ _OTHER_READING = (
     " new events, import only those, from a file of their own. To replace the imported events, delete their"
     " streams first, and add --new-times --undelete. The original times need another cluster"
 )
+_MAY_BE_ERASED = (
+    "this input was imported with other options, and stream {stream!r} has an erased event that may be this"
+    " one. Repeat the earlier options. If they did not write to this stream, move another event to the"
+    " beginning of the file, so that it counts as another input"
+)
 _UNREADABLE = (
     "this input was imported with other options, so these may store its events twice. Repeat the earlier"
     " options, or import as a user who may read stream {stream!r}"
@@ -407,11 +412,12 @@ class InputCheck:
 
         async def check(stream: str) -> None:
             try:
-                place = await rows.first_stored_otherwise(destination, stream)
+                found = await rows.first_stored_otherwise(destination, stream)
             except AccessDenied:
                 raise InvalidRequest(_UNREADABLE.format(stream=stream)) from None
-            if place is not None:
-                raise at_line(place, InvalidRequest(_OTHER_READING.format(stream=stream)))
+            if found is not None:
+                why = _MAY_BE_ERASED if found[1] else _OTHER_READING
+                raise at_line(found[0], InvalidRequest(why.format(stream=stream)))
 
         await for_each(rows.streams, check)
 

@@ -219,6 +219,8 @@ class Removing:
         existing, _ = await self._destination.read(removal.stream, max(version, head.first_version), 1)
         known = version if [event.id for event in existing] == [event_id] else 0
         last_deleted = head.version if state.forever else min(head.version, state.first_version - 1)
+        if known < last_deleted and await self._has_deleted(removal, last_deleted):
+            known = last_deleted
         if max(last_deleted, version) >= max(known + 1, head.first_version):
             raise StreamMismatch(
                 f"the input deletes events of stream {removal.stream!r}, which has other events in the"
@@ -226,6 +228,15 @@ class Removing:
                 " keep them"
             )
         return await self._at_versions(removal, head, known)
+
+    async def _has_deleted(self, removal: Removal, version: int) -> bool:
+        """Whether the stream's event at this version is one that the input knows only by an id. The import
+        of an earlier file has then stored it."""
+        for part in removal.parts:
+            if part.first_version <= version <= part.last_version:
+                existing, _ = await self._destination.read(removal.stream, part.first_version, 1)
+                return [event.id for event in existing] == [part.first_id]
+        return False
 
     async def _at_versions(self, removal: Removal, head: Head, known: int) -> list[Deletion]:
         """The commands for a stream that has the input's events, up to version `known`, in their places."""

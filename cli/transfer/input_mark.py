@@ -144,9 +144,11 @@ class RereadRows:
         packed = _ROW.pack(item.event.id, whole, data, hash(own_id), *item.place)
         self.streams.setdefault(item.stream, bytearray()).extend(packed)
 
-    async def first_stored_otherwise(self, destination: Destination, stream: str) -> Place | None:
+    async def first_stored_otherwise(
+        self, destination: Destination, stream: str
+    ) -> tuple[Place, bool] | None:
         """The first row that the stream lacks, although one of its other events has the row's data or its
-        `id`, or is erased."""
+        `id`, or is erased. The flag says that only the latter holds."""
         if (head := await destination.head(stream)) is None:
             return None
         rows = list(_ROW.iter_unpack(self.streams[stream]))
@@ -163,7 +165,7 @@ class RereadRows:
                     others.add(hash(event.id))
         for number, (_, whole, data, own_id, line, item) in enumerate(rows):
             if number not in found and not others.isdisjoint((None, whole, data, own_id)):
-                return Place(line, item)
+                return Place(line, item), others.isdisjoint((whole, data, own_id))
         return None
 
 

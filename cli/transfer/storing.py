@@ -69,8 +69,12 @@ _SHARED_BYTES = 7
 _GENERATED_MIN = 8
 """So many such ids in a row are no coincidence, even if each is a hash with the same time before it."""
 _REUSED_ID = (
-    "Give this line a new id, and repeat the import. Or, if this file has the data of a deleted event with"
-    " that id, export into a new file, and import that into a cluster without this stream"
+    "Give this line a new id, and repeat the import. Or, if the source has deleted the other event and"
+    " forgotten its id, export into a new file, and import that into a cluster without this stream"
+)
+_EARLIER_VERSION = (
+    "an earlier version of the stream has this id. If an import with --partial has stored this event,"
+    f" repeat that option. If the source has used the id twice, do one of these. {_REUSED_ID}"
 )
 _ONLY_MISSING = "to append the missing events, import only their lines"
 
@@ -255,8 +259,7 @@ class Storing:
                         events = left
                         continue
                 if self._is_earlier_version(events[0], done):
-                    mismatch = StreamMismatch(f"an earlier version of the stream has this id. {_REUSED_ID}")
-                    raise at_line(events[0].place, mismatch)
+                    raise at_line(events[0].place, StreamMismatch(_EARLIER_VERSION))
                 self._count(events, done)
                 return
 

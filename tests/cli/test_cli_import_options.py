@@ -95,6 +95,15 @@ def test_other_options_are_refused_after_the_first_row_was_removed(cli, removal)
     assert "earlier options" in refused(cli, text, "--stream", "who", "--type", "state")
 
 
+def test_the_advice_works_for_another_stream_with_an_erased_event(cli):
+    assert cli.load(rows("2023-01-01"), *NAMED, "--time", "at", "--new-times")[0] == 0
+    remove(cli, "erase")
+    first, second = (rows(f"2024-01-0{day}", order="o") for day in (1, 2))
+    assert cli.load(first + second, "--stream", "order", "--type", "what")[0] == 0
+    assert "move another event" in refused(cli, first + second, *NAMED)
+    assert cli.load(second + first, *NAMED)[0] == 0
+
+
 def test_every_stream_counts(cli, monkeypatch):
     monkeypatch.setattr(checking, "_SAMPLES", 1)
     text = lines(*[{"who": who, "what": "T", "state": "U"} for who in ("s", "other")])

@@ -66,7 +66,7 @@ def remove(cluster, stream, how):
             assert time.monotonic() < deadline
             scavenge(cluster)
     else:
-        cluster.db.delete(stream)
+        cluster.db.delete(stream, forever=how == "forever")
 
 
 @pytest.mark.parametrize(
@@ -102,6 +102,56 @@ def test_a_group_repeats_neither_a_deleted_output_nor_its_cancellation(
     assert target.verify() == []
 
 
+@pytest.mark.parametrize("how", ["delete", "forever", "truncate"])
+def test_a_new_export_deletes_what_an_earlier_one_has_brought(start, how):
+    source, target = start(), start()
+    source.db.append("a", [output(1), output(2)], timers=[Timer("t", NEVER, output(3))])
+    source.export()
+    target.load()
+    source.add("a", 4, 5)
+    source.db.truncate("a", 4) if how == "truncate" else remove(source, "a", how)
+    source.file.unlink()
+    source.export()
+    target.load()
+    assert (target.state("a"), pending(target)) == (source.state("a"), pending(source))
+
+
+def test_a_handler_repeats_a_timer_of_a_stream_that_is_deleted_forever(start):
+    source, target = start(), start()
+
+    def call(client):
+        return client.append("a", [], timers=[Timer("t", NEVER, output(2))])
+
+    for stream in ("in", "a"):
+        source.add(stream, 1)
+    handled(source, call, is_batch=True)
+    remove(source, "a", "forever")
+    source.export()
+    target.load()
+    handled(target, call, is_batch=True)
+    assert pending(target) == {}
+
+
+def test_a_new_export_does_not_delete_other_events_at_those_versions(start):
+    source, target = start(), start()
+    for cluster in (source, target):
+        cluster.add("a", 1)
+    source.db.delete("a")
+    source.export()
+    assert "has other events" in target.load(status=1)
+
+
+def test_the_advice_works_after_a_partial_import(start):
+    source, target = start(), start()
+    add_each(source, "a", [1, 2, 3])
+    source.db.truncate("a", 2)
+    source.export()
+    target.load("--partial")
+    assert "with --partial has stored this event, repeat" in target.load(status=1)
+    target.load("--partial")
+    assert len(target.data("a")) == 2
+
+
 def handled(cluster, call, *, is_batch):
     """Run `call(client)` as the handler of the stream `in`."""
 
@@ -118,7 +168,7 @@ def handled(cluster, call, *, is_batch):
 
 
 @pytest.mark.parametrize("is_batch", [False, True])
-@pytest.mark.parametrize("how", ["delete", "truncate"])
+@pytest.mark.parametrize("how", ["delete", "forever", "truncate"])
 def test_a_handler_does_not_set_the_timer_of_a_deleted_output_again(start, how, is_batch):
     source, target = start(), start(3)
 
