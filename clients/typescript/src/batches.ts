@@ -6,6 +6,7 @@
  */
 
 import { type Failure, failureOfNetwork, failureOfResponse } from "./failures.js";
+import { newEventId } from "./ids.js";
 import { parseJson, stringifyJson } from "./json.js";
 import type { Result, Schemas } from "./routes.js";
 import { within } from "./waiting.js";
@@ -55,9 +56,9 @@ interface Batch {
 /** A larger body gains little from a batch, and would delay the others. */
 const BODY_LENGTH_MAX = 16 << 10;
 /** In UTF-8, a batch stays below the megabyte that proxies commonly allow. */
+const BATCH_LENGTH_MAX = 256 << 10;
 /** A node stores this many rejections of a batch, so that a copy of it gets them too. */
 const KEYED_MAX = 32;
-const BATCH_LENGTH_MAX = 256 << 10;
 const APPENDS_MAX = 256;
 /** With this many requests in flight, further appends collect until one ends, or for `COLLECT_MS`. */
 const BUSY_FROM = 4;
@@ -132,7 +133,7 @@ export class Batcher {
     const after = Math.max(...group.map(({ after }) => after));
     const limitMs = BATCH_SHARE * (Math.min(...group.map(({ end }) => end)) - performance.now());
     const body = `{"appends":[${items.join(",")}]}`;
-    const key = group.find((attempt) => attempt.key)?.key;
+    const key = group.some((attempt) => attempt.key) ? newEventId() : undefined;
     const posted = this.#post({ url, body, key, authorization, after, limitMs, signal });
     const response = await within(Infinity, signal, posted); // a `fetch` may ignore its signal
     if (!response) throw new Error("every call has given up");

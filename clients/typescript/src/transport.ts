@@ -307,7 +307,9 @@ export class Transport {
       request.method === "QUERY"
         ? this.#query(url, request, terms, read)
         : this.#exchange(url, request, terms, read);
-    const { body, write: { stream } = {} } = request;
+    const { body, write } = request;
+    // Without an event id, only its own key and URL identify an append.
+    const stream = write?.eventIds.length ? write.stream : undefined;
     // A signal may hide a deadline, which another append of a batch could make this one miss.
     if (!mayShare || signal || !this.#batcher || stream === undefined || body === null) return alone();
     const attempt = { url, stream, body, key: request.key, authorization, after, limitMs, end };

@@ -63,6 +63,27 @@ test("a batch has a key, and no more conditional appends than a node stores reje
   assert.equal(new Set(sent.map(({ headers }) => headers["x-allsource-request-key"])).size, sent.length);
 });
 
+test("a cancellation without events goes alone, so that its retry has the same identity", async () => {
+  const { client, sent } = scripted([node]);
+  await Promise.all([appendAll(client, "ab"), client.append("c", [], { cancelTimers: ["t"] })]);
+  assert.deepEqual(shapes(sent).sort(), ["ab", "c"]);
+});
+
+test("a call that is repeated does not give its key to another batch", async () => {
+  let isDown = true;
+  const { client, sent } = scripted([(request) => (isDown ? reset : node)(request)]);
+  const options = { expectedVersion: 1, timeoutMs: 200 };
+  const [unknown] = await Promise.all(
+    [..."ab"].map((stream) => client.append(stream, EVENT, options).catch((error) => error)),
+  );
+  isDown = false;
+  await Promise.all([unknown.retry({ timeoutMs: 200 }), client.append("c", EVENT, options)]);
+  const keys = sent
+    .filter(({ path }) => path === BATCH)
+    .map(({ headers }) => headers["x-allsource-request-key"]);
+  assert.deepEqual([keys.length, new Set(keys).size], [2, 2]);
+});
+
 test("appends collect while many requests are in flight, but do not wait for them", async (context) => {
   context.mock.timers.enable({ apis: ["setTimeout"] });
   const { client, sent } = scripted([hang]);
