@@ -140,7 +140,8 @@ class Row(NamedTuple):
             return Action.MAKE if cause.first == cause.last else Action.DIVIDE
         if self.yields(cause, current):
             return Action.SKIP
-        if cause.is_parked or not (cause.is_in_order or self.cancelled.is_in_order):
+        is_overtaken = cause.is_parked and cause.first < self.cancelled.first
+        if is_overtaken or not (cause.is_in_order or self.cancelled.is_in_order):
             return Action.MAKE  # only the key of the append can show that it was made
         if not cause.follows(self.cancelled):
             return Action.SKIP if cause.is_covered_by(self.cancelled) else Action.DIVIDE

@@ -168,8 +168,9 @@ class Attempts:
                 return await self._handle_suspect(events[0])
         free: list[Event] = []
         for event in events:
-            if self._table is not None and free and self._parking.holds_up(event):
-                if not await self._handle_free(free):  # the table's position must not pass them
+            if free and self._parking.holds_up(event):
+                # A table's position must not pass them, and a timer's `Cause` must not span this event.
+                if not await self._handle_free(free):
                     return False
                 free = []
             if self._parking.holds_up(event):

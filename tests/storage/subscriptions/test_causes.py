@@ -215,6 +215,20 @@ async def test_a_call_that_continues_changes_the_timer_of_another_writer(store):
     assert await handler.pending() == []
 
 
+@pytest.mark.parametrize("has_other", [False, True])
+async def test_the_replay_of_a_failed_batch_repeats_none_of_its_changes(store, has_other):
+    for types in product((OPEN, CLOSE, NOTE), repeat=3):
+        handler, events = Handler(store, ""), events_of(types)
+        await handler.deliver([events])
+        if has_other:
+            await store.append(
+                handler.stream, [], timers=[Timer("t", timedelta(1), NewEvent.json("D", 99))]
+            )
+        before, handler.is_parked = await handler.pending(), True
+        await handler.deliver([[each] for each in events])
+        assert await handler.pending() == before, types
+
+
 async def test_concurrency_repeats_no_cancellation_of_a_batch(store):
     handler, events = Handler(store, ""), events_of(CLOSE + CLOSE)
     await handler.deliver([events])
