@@ -36,6 +36,10 @@ _IDS_LEFT_OUT = (
     " the imported events again may store its deleted outputs again, and repeat their changes of timers."
     " Start such a group at the end"
 )
+_ONLY_FIRST = (
+    "allsource: {}: the input deletes an append to stream {!r}, and identifies only its first event. If an"
+    " earlier import has stored the others, delete them yourself"
+)
 _TOO_OLD = "a node runs a release before 0.5"
 _NO_GAP = "the import has not created the gap at their versions"
 
@@ -219,7 +223,7 @@ class Removing:
         existing, _ = await self._destination.read(removal.stream, max(version, head.first_version), 1)
         known = version if [event.id for event in existing] == [event_id] else 0
         last_deleted = head.version if state.forever else min(head.version, state.first_version - 1)
-        if known < last_deleted and await self._has_deleted(removal, last_deleted):
+        if known < last_deleted and await self._has_deleted(removal, head, last_deleted):
             known = last_deleted
         if max(last_deleted, version) >= max(known + 1, head.first_version):
             raise StreamMismatch(
@@ -229,11 +233,13 @@ class Removing:
             )
         return await self._at_versions(removal, head, known)
 
-    async def _has_deleted(self, removal: Removal, version: int) -> bool:
+    async def _has_deleted(self, removal: Removal, head: Head, version: int) -> bool:
         """Whether the stream's event at this version is one that the input knows only by an id. The import
         of an earlier file has then stored it."""
         for part in removal.parts:
             if part.first_version <= version <= part.last_version:
+                if part.first_version < head.first_version:
+                    return await self._destination.first_known(removal.stream, [part.first_id]) is not None
                 existing, _ = await self._destination.read(removal.stream, part.first_version, 1)
                 return [event.id for event in existing] == [part.first_id]
         return False
@@ -262,14 +268,10 @@ class Removing:
         """The commands for a stream in which the input's events may be anywhere."""
         stream, state = removal.stream, removal.state
         versions = {event_id: version for version, event_id in removal.earlier_events()}
-        if not versions:
+        if not versions and not removal.parts:
             return []
         versions |= {copy_key(stream, event_id): version for event_id, version in versions.items()}
-        originals = {
-            event.version: original
-            async for event in self._destination.events(stream, head.first_version, head.version)
-            if (original := versions.get(event.id) or versions.get(event.id[:COPY_KEY_BYTES]))
-        }
+        originals = await self._originals(removal, head, versions)
         in_place = len(originals) == head.version + 1 - head.first_version
         if self._whole and in_place and all(map(int.__eq__, originals, originals.values())):
             return await self._at_versions(removal, head, head.version)
@@ -293,6 +295,23 @@ class Removing:
                 Deletion("truncate", stream, before=before, deleted_at=before - 1 if is_reopened else 0)
             )
         return commands
+
+    async def _originals(self, removal: Removal, head: Head, versions: dict[bytes, int]) -> dict[int, int]:
+        """For the stream's events that the input has or deletes, their versions in the source. Of a deleted
+        part, it has only the first id. Only a whole export shows that the others follow that event."""
+        parts, originals = {part.first_id: part for part in removal.parts}, {}
+        following: Iterator[int] = iter(())
+        async for event in self._destination.events(removal.stream, head.first_version, head.version):
+            if (part := parts.get(event.id)) is not None:
+                following = iter(
+                    range(part.first_version, part.last_version + 1)[: None if self._whole else 1]
+                )
+                if part.events > 1 and not self._whole:
+                    note(_ONLY_FIRST.format(removal.place, removal.stream))
+            original = versions.get(event.id) or versions.get(event.id[:COPY_KEY_BYTES])
+            if original := original or next(following, 0):
+                originals[event.version] = original
+        return originals
 
     def _spares(self, state: DeletionState) -> bool:
         return self._undelete and not state.forever

@@ -102,6 +102,34 @@ def test_a_group_repeats_neither_a_deleted_output_nor_its_cancellation(
     assert target.verify() == []
 
 
+@pytest.mark.parametrize("option", ["--behind", "--partial"])
+def test_a_new_export_deletes_earlier_copies_wherever_they_are(start, option):
+    source, target = start(), start()
+    source.add("a", 1)
+    source.add("a", 2, 3)
+    source.export()
+    target.load(option)
+    target.add("a", 9)
+    source.db.delete("a")
+    source.file.unlink()
+    source.export()
+    is_warned = "only its first event" in target.load(option)
+    assert (is_warned, list(target.data("a").values())) == (
+        (False, [9]) if option == "--behind" else (True, [3, 9])
+    )
+
+
+def test_a_new_export_deletes_the_rest_of_a_truncated_append(start):
+    source, target = start(), start()
+    source.add("a", 1, 2, 3)
+    for remove_some in (lambda: source.db.truncate("a", 2), lambda: source.db.delete("a")):
+        remove_some()
+        source.export()
+        target.load()
+        source.file.unlink()
+    assert target.state("a") == source.state("a")
+
+
 @pytest.mark.parametrize("how", ["delete", "forever", "truncate"])
 def test_a_new_export_deletes_what_an_earlier_one_has_brought(start, how):
     source, target = start(), start()
