@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from allsource.storage.model import timer_causes, timer_records
+from allsource.storage.model import timer_causes, timer_imports, timer_records
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.entry import Place
@@ -41,7 +41,7 @@ class Asked:
 
     def import_keys(self) -> dict[str, bytes]:
         """The digests of what an import stores: its timers by name, or else the state of the ended ones."""
-        keys = {name: timer_records.import_key(timer) for name, timer in self.new.items()}
+        keys = {name: timer_imports.import_key(timer) for name, timer in self.new.items()}
         return keys or {"": key_of(self.imported)}
 
     def applied(self, timers: StreamTimers) -> timer_records.Undated | Rejected:
@@ -49,10 +49,10 @@ class Asked:
         if self.imported is not None:
             keys = self.import_keys()
             made = {name for name in self.new if keys[name] in timers.imported}
-            timers = timer_records.remembering_import(timers, keys.values())
-            timers = timer_records.with_copies(timers, self.new.values(), self.imported)
+            timers = timer_imports.remembering_import(timers, keys.values())
+            timers = timer_imports.with_copies(timers, self.new.values(), self.imported)
             if not self.new:
-                timers = timer_records.with_imported(timers, self.imported)
+                timers = timer_imports.with_imported(timers, self.imported)
         if self.repeated:
             made |= timer_records.was_set(timers, self.repeated.values(), is_repetition=self.has_events)
         if self.cause is not None and (timers.imported or timers.salvaged) and not self.has_events:

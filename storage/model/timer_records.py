@@ -44,7 +44,7 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import Natural, new_tuple, pack
 from allsource.storage.model.partition import TIMER_MARKS
-from allsource.storage.model.timer_history import HERE, Life, life_in, lives_in, setting_of, settings_in
+from allsource.storage.model.timer_history import HERE, Life, life_in, setting_of, settings_in
 from allsource.storage.model.timer_history import NOWHERE as NOWHERE
 from allsource.storage.model.timers import (
     FIRED_MAX,
@@ -52,7 +52,6 @@ from allsource.storage.model.timers import (
     KEY_BYTES,
     TIMER_BYTES_MAX,
     TIMERS_MAX,
-    FiredTimers,
     PendingTimer,
     SetTimer,
     too_many_timer_bytes,
@@ -63,16 +62,12 @@ COUNT_MARK, FROM_MARK = f"{TIMER_MARKS}count", f"{TIMER_MARKS}from"
 
 REQUESTS_MAX = 256
 """How many appends without events a stream remembers, to recognize a retry."""
-IMPORTED_MAX = 2 * TIMERS_MAX
-"""How many imported timers and states of ended timers a stream remembers."""
 
 _DIGEST_CHARS = 32
 _MARKS_BYTES = 200
 """An upper bound for what the marks of one record add to an entry."""
-_INHERITED = struct.Struct(f">{KEY_BYTES}s16sQ")
+INHERITED = struct.Struct(f">{KEY_BYTES}s16sQ")
 """The key of a timer's name, the id of its stored event, and its due time."""
-_COPY = struct.Struct(f">16s{KEY_BYTES}sQ")
-"""The id of an imported timer's stored event, and the `source` and `cleared` of its import."""
 _OWN_IDS_MAX = 4096
 """Bounds the work of `inherited_among`."""
 _SPARE_BYTES_MAX = 4 << 20
@@ -126,13 +121,13 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     causes: timer_causes.Rows = {}
     """What handlers changed last (`timer_causes`)."""
     inherited: bytes = b""
-    """The timers that were pending in the last record without a history, as rows of `_INHERITED`."""
+    """The timers that were pending in the last record without a history, as rows of `INHERITED`."""
     originals: bytes = b""
     """For the names that imports stored last: the name's key, and the digest of its timer in the source."""
     cleared: int = 0
     """The revision at which a deletion last removed all timers. An import of it ends their copies."""
     copies: bytes = b""
-    """Where the imported timers come from, as rows of `_COPY`. Some may no longer be pending."""
+    """Where the imported timers come from, as `timer_imports` packs it. Some may no longer be pending."""
     salvaged: Salvaged | None = None
 
 
@@ -212,7 +207,7 @@ def newest(log: TimerLog, stream: str) -> tuple[StreamTimers, Place]:
     """The stream's newest record, `placed`, and its place. Every change starts from this."""
     timers, place = log.timers(stream)
     if timers.pending and not (timers.history or timers.former or timers.inherited):
-        rows = [_INHERITED.pack(key_of(each.name), each.event[0], each.due_us) for each in timers.pending]
+        rows = [INHERITED.pack(key_of(each.name), each.event[0], each.due_us) for each in timers.pending]
         timers = replace(timers, inherited=b"".join(rows))
     return placed(timers, place), place
 
@@ -280,7 +275,7 @@ def was_set(timers: StreamTimers, candidates: Collection[SetTimer], *, is_repeti
 def inherited_among(timers: StreamTimers, candidates: Collection[SetTimer]) -> Iterator[str]:
     """The names of the candidates that are `inherited`. Only the id of the stored event identifies one, and
     that depends on the revision at which it was set. A delay matches any due time."""
-    rows = {key: (own_id, due_us) for key, own_id, due_us in _INHERITED.iter_unpack(timers.inherited)}
+    rows = {key: (own_id, due_us) for key, own_id, due_us in INHERITED.iter_unpack(timers.inherited)}
     for timer in candidates if rows else ():
         own_id, due_us = rows.get(key_of(timer.name), (b"", 0))
         revisions = range(timers.revision)[-min(REQUESTS_MAX, _OWN_IDS_MAX // len(candidates)) :]
@@ -290,18 +285,18 @@ def inherited_among(timers: StreamTimers, candidates: Collection[SetTimer]) -> I
 
 def digest_of(life: Life) -> bytes:
     """The digest that identifies its timer."""
-    return _digest_of(setting_of(life))
+    return digest_of_setting(setting_of(life))
 
 
-def _digest_of(setting: bytes) -> bytes:
+def digest_of_setting(setting: bytes) -> bytes:
     return blake2b(setting, digest_size=KEY_BYTES).digest()
 
 
-def _digests_in(joined: bytes) -> list[bytes]:
+def digests_in(joined: bytes) -> list[bytes]:
     return [joined[at : at + KEY_BYTES] for at in range(0, len(joined) - KEY_BYTES + 1, KEY_BYTES)]
 
 
-def _with_former(timers: StreamTimers, digests: Iterable[bytes], count: int) -> StreamTimers:
+def with_former(timers: StreamTimers, digests: Iterable[bytes], count: int) -> StreamTimers:
     """The timers with further `former` ones. Each record stores them again, so they exceed `HISTORY_MAX`
     only in a stream that has had more timers at once; it has `count` now."""
     if not (new := [each for each in digests if each not in timers.former and each not in timers.imported]):
@@ -310,9 +305,9 @@ def _with_former(timers: StreamTimers, digests: Iterable[bytes], count: int) -> 
     return replace(timers, former=(timers.former + b"".join(new))[-size:])
 
 
-def _with_lives(timers: StreamTimers, new: Sequence[Life], count: int) -> StreamTimers:
+def with_lives(timers: StreamTimers, new: Sequence[Life], count: int) -> StreamTimers:
     history, left, dropped = timer_history.with_lives(timers.history, new)
-    timers = _with_former(timers, map(_digest_of, settings_in(left)), count)
+    timers = with_former(timers, map(digest_of_setting, settings_in(left)), count)
     if dropped is None:
         return replace(timers, history=history)
     last = dropped.set_at if dropped.ended_at == NOWHERE else dropped.ended_at
@@ -326,10 +321,12 @@ def without_history(timers: StreamTimers) -> StreamTimers:
 
 def _retiring_history(timers: StreamTimers) -> StreamTimers:
     """`without_history`, whose timers become `former` ones."""
-    return without_history(_with_former(timers, map(_digest_of, settings_in(timers.history)), TIMERS_MAX))
+    return without_history(
+        with_former(timers, map(digest_of_setting, settings_in(timers.history)), TIMERS_MAX)
+    )
 
 
-def _ended(timers: StreamTimers, names: Collection[str], *, has_fired: bool = False) -> StreamTimers:
+def with_ended(timers: StreamTimers, names: Collection[str], *, has_fired: bool = False) -> StreamTimers:
     """The timers after those that are pending with these names have fired or were cancelled."""
     keys = [key_of(timer.name) for timer in timers.pending if timer.name in names] if names else []
     if not keys:
@@ -338,7 +335,7 @@ def _ended(timers: StreamTimers, names: Collection[str], *, has_fired: bool = Fa
     if has_fired:
         timers = replace(timers, fired=(*timers.fired, *keys)[-FIRED_MAX:])
     pending = [timer for timer in timers.pending if timer.name not in names]
-    return _with_pending(_with_lives(timers, ended, len(timers.pending)), pending)
+    return _with_pending(with_lives(timers, ended, len(timers.pending)), pending)
 
 
 def cancelled(timers: StreamTimers, names: Collection[str]) -> StreamTimers | Rejected:
@@ -346,7 +343,7 @@ def cancelled(timers: StreamTimers, names: Collection[str]) -> StreamTimers | Re
     keys = set(timers.fired if names else ())
     if keys and (fired := [name for name in dict.fromkeys(names) if key_of(name) in keys]):
         return TimerFired(timers.stream, fired)
-    return _ended(timers, names)
+    return with_ended(timers, names)
 
 
 class Undated(NamedTuple):
@@ -390,7 +387,7 @@ def with_set(timers: StreamTimers, new: Sequence[SetTimer]) -> Undated:
     keys = {life.name_key for life in lives}
     fired = tuple(key for key in timers.fired if key not in keys)
     return Undated(
-        replace(_with_lives(timers, lives, len(kept) + len(new)), pending=kept, fired=fired),
+        replace(with_lives(timers, lives, len(kept) + len(new)), pending=kept, fired=fired),
         [(_stored(timer, timers.revision), timer.is_delay) for timer in new],
     )
 
@@ -398,11 +395,11 @@ def with_set(timers: StreamTimers, new: Sequence[SetTimer]) -> Undated:
 def _stored(timer: SetTimer, revision: int) -> StoredTimer:
     """The event gets an id of its own, because a caller may use one `NewEvent` for many timers."""
     ((event_id, event_type, data, metadata, encoding),) = unpack_chunks(timer.chunks)
-    event = _own_id(event_id, timer, revision), event_type, data, metadata, encoding
+    event = own_id_of(event_id, timer, revision), event_type, data, metadata, encoding
     return StoredTimer(timer.name, timer.due_us, event, timer.labels)
 
 
-def _own_id(event_id: bytes, timer: SetTimer, revision: int) -> bytes:
+def own_id_of(event_id: bytes, timer: SetTimer, revision: int) -> bytes:
     """A UUID of version 8. It keeps the time of a version 7, so that it stays near the end of the index."""
     digest = blake2b(pack((event_id, timer.stream, timer.name, revision)), digest_size=10).digest()
     return event_id[:6] + bytes([0x80 | digest[0] & 0x0F, digest[1], 0x80 | digest[2] & 0x3F]) + digest[3:]
@@ -423,7 +420,7 @@ def has_event_of(pending: StoredTimer, timer: SetTimer, revisions: range) -> boo
 
 def _is_own_id(own_id: bytes, timer: SetTimer, revisions: range) -> bool:
     event_id = unpack_chunks(timer.chunks)[0][0]
-    return event_id[:6] == own_id[:6] and any(_own_id(event_id, timer, at) == own_id for at in revisions)
+    return event_id[:6] == own_id[:6] and any(own_id_of(event_id, timer, at) == own_id for at in revisions)
 
 
 def fired(timers: StreamTimers, event_ids: Collection[bytes]) -> StreamTimers | Rejected:
@@ -431,20 +428,20 @@ def fired(timers: StreamTimers, event_ids: Collection[bytes]) -> StreamTimers | 
     names = {timer.name for timer in timers.pending if timer.event[0] in event_ids}
     if len(names) < len(event_ids):
         return NotFound(f"a timer of stream {timers.stream!r} is no longer pending", stream=timers.stream)
-    return _ended(timers, names, has_fired=True)
+    return with_ended(timers, names, has_fired=True)
 
 
 def after_deletion(timers: StreamTimers, command: Deletion) -> StreamTimers:
     """The timers that remain after a deletion of their stream's events."""
     if command.cancels_timers and (timers.pending or timers.fired or timers.history):
         causes = timer_causes.without_displaced(timers.causes)
-        return _cleared(replace(_retiring_history(timers), fired=(), causes=causes))
+        return without_pending(replace(_retiring_history(timers), fired=(), causes=causes))
     if labels := set(command.timer_labels):
-        return _ended(timers, {each.name for each in timers.pending if labels.issubset(each.labels)})
+        return with_ended(timers, {each.name for each in timers.pending if labels.issubset(each.labels)})
     return timers
 
 
-def _cleared(timers: StreamTimers) -> StreamTimers:
+def without_pending(timers: StreamTimers) -> StreamTimers:
     return _with_pending(replace(timers, cleared=timers.revision + 1, copies=b""), ())
 
 
@@ -464,13 +461,13 @@ def ended_in(timers: StreamTimers) -> tuple[bytes, ...]:
     ended = [
         setting
         for setting in every
-        if setting[:KEY_BYTES] not in pending or _digest_of(setting) not in timers.imported
+        if setting[:KEY_BYTES] not in pending or digest_of_setting(setting) not in timers.imported
     ]
     if not timers.inherited:
         return tuple(ended)
     others = {*timers.fired, *(key_of(each.name) for each in timers.pending)}
     others.update(setting[:KEY_BYTES] for setting in every)
-    rows = [row for row in _INHERITED.iter_unpack(timers.inherited) if row[0] not in others]
+    rows = [row for row in INHERITED.iter_unpack(timers.inherited) if row[0] not in others]
     return (*[setting_of_copy(*row) for row in rows[: HISTORY_MAX - len(ended)]], *ended)
 
 
@@ -479,138 +476,17 @@ def setting_of_copy(name_key: bytes, stored_id: bytes, due_us: int) -> bytes:
     return name_key + key_of(stored_id) + key_of(due_us, False)
 
 
-def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
-    """The timers after an import of those that have ended elsewhere. Only what no earlier import has
-    brought overrides a change that was made here. A pending timer stays pending, unless it is the copy of
-    one that has ended."""
-    timers = _without_deleted_copies(timers, imported)
-    sources, originals = _lives_to_import(timers, imported)
-    over = {*imported.keys, *imported.cancelled}
-    here = {life.name_key: life for life in lives_in(timers.history)}
-    copies = {key for key in sources if key in over and key in here and _is_copy(timers, here[key])}
-    names = {key_of(timer.name): timer.name for timer in timers.pending}
-    old = _inherited_copies(timers, sources) & over
-    timers = _ended(timers, {names.pop(key) for key in (copies | old) & names.keys()})
-    for key in copies:  # the row keeps the copy's identity, which an export of this stream has passed on
-        if sources[key].has_fired or not here[key].has_fired:
-            sources[key] = life_in(timers.history, key)._replace(has_fired=sources[key].has_fired)
-    lives = [life for key, life in sources.items() if key not in names]
-    # A name without a row in the import changes only if nothing has happened to it here.
-    listed = {keys[:KEY_BYTES] for keys in imported.ended}
-    kept = {*names, *(key for key, life in here.items() if life.set_at != NOWHERE or not life.id_key)}
-    forgotten = {*imported.former_keys, *(_no_longer_fired(timers, imported) & here.keys())} - listed - kept
-    fired = dict.fromkeys(key for key in timers.fired if key not in forgotten)
-    for life in lives:
-        fired.pop(life.name_key, None)
-    has_fired = {life.name_key for life in lives if life.has_fired} | (set(imported.keys) - listed - kept)
-    fired |= dict.fromkeys(key for key in imported.keys if key in has_fired)
-    lives += [here[key]._replace(ended_at=HERE, has_fired=False) for key in sorted(forgotten & here.keys())]
-    timers = _with_lives(timers, lives, TIMERS_MAX)
-    remembered = set(settings_in(timers.history))
-    displaced = [_digest_of(keys) for keys in imported.ended if keys not in remembered]
-    timers = _with_former(timers, [*_digests_in(imported.earlier), *displaced], TIMERS_MAX)
-    timers = replace(timers, causes=timer_causes.with_imported(timers.causes, imported.reaches))
-    return replace(timers, fired=tuple(fired)[-FIRED_MAX:], history_after=HERE, originals=originals)
-
-
-def with_copies(timers: StreamTimers, new: Iterable[SetTimer], imported: FiredTimers) -> StreamTimers:
-    """The timers with the origin of those that an import is about to set."""
-    if not imported.source:
-        return timers
-    pending = {timer.event[0] for timer in timers.pending}
-    rows = [row for row in _COPY.iter_unpack(timers.copies) if row[0] in pending]
-    for timer in new:
-        own_id = _own_id(unpack_chunks(timer.chunks)[0][0], timer, timers.revision)
-        rows.append((own_id, imported.source, imported.cleared))
-    return replace(timers, copies=b"".join([_COPY.pack(*row) for row in rows]))
-
-
-def _without_deleted_copies(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
-    """The timers without the copies of those that a deletion has removed in the source. The source keeps no
-    names of them, and the history here may not have them all."""
-    ids = {
-        own_id
-        for own_id, source, cleared in _COPY.iter_unpack(timers.copies)
-        if source == imported.source and cleared < imported.cleared
-    }
-    if not (names := {timer.name for timer in timers.pending if timer.event[0] in ids}):
-        return timers
-    timers = _ended(timers, names)
-    return timers if timers.pending else _cleared(timers)
-
-
-def _inherited_copies(timers: StreamTimers, sources: dict[bytes, Life]) -> set[bytes]:
-    """The names whose pending timer release 0.4 has set, with the due time of the source's. That release
-    has not recorded what it imported, and itself takes such a timer for the copy."""
-    pending = {timer.event[0] for timer in timers.pending} if timers.inherited else set()
-    return {
-        key
-        for key, own_id, due_us in _INHERITED.iter_unpack(timers.inherited)
-        if own_id in pending and key in sources and sources[key].due_key == key_of(due_us, False)
-    }
-
-
-def _no_longer_fired(timers: StreamTimers, imported: FiredTimers) -> set[bytes]:
-    """The fired names whose imported timer the source has forgotten in a deletion."""
-    earlier, originals = set(_digests_in(imported.earlier if imported.cleared else b"")), _originals(timers)
-    return {key for key in timers.fired if originals.get(key) in earlier} - set(imported.keys)
-
-
-def _originals(timers: StreamTimers) -> dict[bytes, bytes]:
-    digests = _digests_in(timers.originals)
-    return dict(zip(digests[::2], digests[1::2], strict=True))
-
-
-def _lives_to_import(timers: StreamTimers, imported: FiredTimers) -> tuple[dict[bytes, Life], bytes]:
-    """By name, the imported timers that are new to the stream or have ended since an earlier import, and
-    the new `StreamTimers.originals`."""
-    originals = _originals(timers)
-    earlier, fired, cancelled = (
-        set(_digests_in(imported.earlier)),
-        set(imported.keys),
-        set(imported.cancelled),
-    )
-    lives = {}
-    for keys in imported.ended:
-        name, event_id, due = keys[:KEY_BYTES], keys[KEY_BYTES:-KEY_BYTES], keys[-KEY_BYTES:]
-        digest, here = _digest_of(keys), life_in(timers.history, name)
-        if originals.get(name) != digest:
-            if originals.get(name) not in earlier and digest in timers.former:
-                continue  # the export is older than one that was imported
-            originals.pop(name, None)
-            originals[name] = digest
-        elif setting_of(here) != keys and not _is_copy(timers, here):
-            continue  # the stream has changed this name since
-        elif (here.has_fired and here.set_at != NOWHERE) or not (name in fired or name in cancelled):
-            continue
-        lives[name] = Life(name, event_id, due, NOWHERE, HERE, name in fired)
-    rows = [name + digest for name, digest in originals.items()]
-    return lives, b"".join(rows[-HISTORY_MAX:])
-
-
 def identity_of(timers: StreamTimers, name_key: bytes) -> bytes:
     """The `digest_of` the newest timer of a name. An imported copy has that of its original."""
     life = life_in(timers.history, name_key)
     at = timer_history.offset_of(timers.originals, name_key, 2 * KEY_BYTES)
-    is_copy = at >= 0 and _is_copy(timers, life)
-    return timers.originals[at + KEY_BYTES : at + 2 * KEY_BYTES] if is_copy else digest_of(life)
+    is_imported = at >= 0 and is_copy(timers, life)
+    return timers.originals[at + KEY_BYTES : at + 2 * KEY_BYTES] if is_imported else digest_of(life)
 
 
-def _is_copy(timers: StreamTimers, life: Life) -> bool:
+def is_copy(timers: StreamTimers, life: Life) -> bool:
     """Whether an import has set this timer."""
-    return bool(life.id_key) and _digest_of(setting_of(life)) in timers.imported
-
-
-def import_key(timer: SetTimer) -> bytes:
-    """The digest by which `StreamTimers.imported` holds a timer."""
-    return digest_of(life_of(timer))
-
-
-def remembering_import(timers: StreamTimers, keys: Iterable[bytes]) -> StreamTimers:
-    """The timers with these digests as the newest `imported` ones."""
-    new = dict.fromkeys(keys)
-    every = [*(key for key in _digests_in(timers.imported) if key not in new), *new]
-    return replace(timers, imported=b"".join(every[-IMPORTED_MAX:]))
+    return bool(life.id_key) and digest_of_setting(setting_of(life)) in timers.imported
 
 
 def remembering(timers: StreamTimers, request_key: bytes) -> StreamTimers:
@@ -690,7 +566,9 @@ def _abridged(timers: StreamTimers, room: int) -> bytes:
     """The record with digests instead of a history, in at most `room` bytes. Empty if none fits."""
     if (count := (room - _ABRIDGED_BYTES) // KEY_BYTES) <= 0:
         return b""
-    newest = b"".join(map(_digest_of, settings_in(timer_history.newest(timers.history, _ABRIDGED_MAX))))
+    newest = b"".join(
+        map(digest_of_setting, settings_in(timer_history.newest(timers.history, _ABRIDGED_MAX)))
+    )
     former = (timers.former + newest)[-KEY_BYTES * min(count, TIMERS_MAX) :]
     imported = timers.imported[max(0, len(timers.imported) + len(former) - KEY_BYTES * count) :]
     timers = replace(without_history(timers), causes={}, inherited=b"", originals=b"", copies=b"")

@@ -1,0 +1,173 @@
+"""What an import does to the timers of a stream.
+
+An import first stores what the source remembers (`FiredTimers`), and then sets a *copy* of each pending
+timer. The record pairs the copies with their originals, so that a later export ends them.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from allsource.storage.model import timer_causes
+from allsource.storage.model.chunks import unpack_chunks
+from allsource.storage.model.timer_history import (
+    HERE,
+    NOWHERE,
+    Life,
+    life_in,
+    lives_in,
+    setting_of,
+    settings_in,
+)
+from allsource.storage.model.timer_records import (
+    INHERITED,
+    StreamTimers,
+    digest_of,
+    digest_of_setting,
+    digests_in,
+    is_copy,
+    key_of,
+    life_of,
+    own_id_of,
+    with_ended,
+    with_former,
+    with_lives,
+    without_pending,
+)
+from allsource.storage.model.timers import (
+    FIRED_MAX,
+    HISTORY_MAX,
+    KEY_BYTES,
+    TIMERS_MAX,
+    FiredTimers,
+    SetTimer,
+)
+
+IMPORTED_MAX = 2 * TIMERS_MAX
+"""How many imported timers and states of ended timers a stream remembers."""
+_COPY = struct.Struct(f">16s{KEY_BYTES}sQ")
+"""The id of an imported timer's stored event, and the `source` and `cleared` of its import."""
+
+
+def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
+    """The timers after an import of those that have ended elsewhere. Only what no earlier import has
+    brought overrides a change that was made here. A pending timer stays pending, unless it is the copy of
+    one that has ended."""
+    timers = _without_deleted_copies(timers, imported)
+    sources, originals = _lives_to_import(timers, imported)
+    over = {*imported.keys, *imported.cancelled}
+    here = {life.name_key: life for life in lives_in(timers.history)}
+    copies = {key for key in sources if key in over and key in here and is_copy(timers, here[key])}
+    names = {key_of(timer.name): timer.name for timer in timers.pending}
+    old = _inherited_copies(timers, sources) & over
+    timers = with_ended(timers, {names.pop(key) for key in (copies | old) & names.keys()})
+    for key in copies:  # the row keeps the copy's identity, which an export of this stream has passed on
+        if sources[key].has_fired or not here[key].has_fired:
+            sources[key] = life_in(timers.history, key)._replace(has_fired=sources[key].has_fired)
+    lives = [life for key, life in sources.items() if key not in names]
+    # A name without a row in the import changes only if nothing has happened to it here.
+    listed = {keys[:KEY_BYTES] for keys in imported.ended}
+    kept = {*names, *(key for key, life in here.items() if life.set_at != NOWHERE or not life.id_key)}
+    forgotten = {*imported.former_keys, *(_no_longer_fired(timers, imported) & here.keys())} - listed - kept
+    fired = dict.fromkeys(key for key in timers.fired if key not in forgotten)
+    for life in lives:
+        fired.pop(life.name_key, None)
+    has_fired = {life.name_key for life in lives if life.has_fired} | (set(imported.keys) - listed - kept)
+    fired |= dict.fromkeys(key for key in imported.keys if key in has_fired)
+    lives += [here[key]._replace(ended_at=HERE, has_fired=False) for key in sorted(forgotten & here.keys())]
+    timers = with_lives(timers, lives, TIMERS_MAX)
+    remembered = set(settings_in(timers.history))
+    displaced = [digest_of_setting(keys) for keys in imported.ended if keys not in remembered]
+    timers = with_former(timers, [*digests_in(imported.earlier), *displaced], TIMERS_MAX)
+    timers = replace(timers, causes=timer_causes.with_imported(timers.causes, imported.reaches))
+    return replace(timers, fired=tuple(fired)[-FIRED_MAX:], history_after=HERE, originals=originals)
+
+
+def with_copies(timers: StreamTimers, new: Iterable[SetTimer], imported: FiredTimers) -> StreamTimers:
+    """The timers with the origin of those that an import is about to set."""
+    if not imported.source:
+        return timers
+    pending = {timer.event[0] for timer in timers.pending}
+    rows = [row for row in _COPY.iter_unpack(timers.copies) if row[0] in pending]
+    for timer in new:
+        own_id = own_id_of(unpack_chunks(timer.chunks)[0][0], timer, timers.revision)
+        rows.append((own_id, imported.source, imported.cleared))
+    return replace(timers, copies=b"".join([_COPY.pack(*row) for row in rows]))
+
+
+def _without_deleted_copies(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
+    """The timers without the copies of those that a deletion has removed in the source. The source keeps no
+    names of them, and the history here may not have them all."""
+    ids = {
+        own_id
+        for own_id, source, cleared in _COPY.iter_unpack(timers.copies)
+        if source == imported.source and cleared < imported.cleared
+    }
+    if not (names := {timer.name for timer in timers.pending if timer.event[0] in ids}):
+        return timers
+    timers = with_ended(timers, names)
+    return timers if timers.pending else without_pending(timers)
+
+
+def _inherited_copies(timers: StreamTimers, sources: dict[bytes, Life]) -> set[bytes]:
+    """The names whose pending timer release 0.4 has set, with the due time of the source's. That release
+    has not recorded what it imported, and itself takes such a timer for the copy."""
+    pending = {timer.event[0] for timer in timers.pending} if timers.inherited else set()
+    return {
+        key
+        for key, own_id, due_us in INHERITED.iter_unpack(timers.inherited)
+        if own_id in pending and key in sources and sources[key].due_key == key_of(due_us, False)
+    }
+
+
+def _no_longer_fired(timers: StreamTimers, imported: FiredTimers) -> set[bytes]:
+    """The fired names whose imported timer the source has forgotten in a deletion."""
+    earlier, originals = set(digests_in(imported.earlier if imported.cleared else b"")), _originals(timers)
+    return {key for key in timers.fired if originals.get(key) in earlier} - set(imported.keys)
+
+
+def _originals(timers: StreamTimers) -> dict[bytes, bytes]:
+    digests = digests_in(timers.originals)
+    return dict(zip(digests[::2], digests[1::2], strict=True))
+
+
+def _lives_to_import(timers: StreamTimers, imported: FiredTimers) -> tuple[dict[bytes, Life], bytes]:
+    """By name, the imported timers that are new to the stream or have ended since an earlier import, and
+    the new `StreamTimers.originals`."""
+    originals = _originals(timers)
+    earlier, fired, cancelled = (
+        set(digests_in(imported.earlier)),
+        set(imported.keys),
+        set(imported.cancelled),
+    )
+    lives = {}
+    for keys in imported.ended:
+        name, event_id, due = keys[:KEY_BYTES], keys[KEY_BYTES:-KEY_BYTES], keys[-KEY_BYTES:]
+        digest, here = digest_of_setting(keys), life_in(timers.history, name)
+        if originals.get(name) != digest:
+            if originals.get(name) not in earlier and digest in timers.former:
+                continue  # the export is older than one that was imported
+            originals.pop(name, None)
+            originals[name] = digest
+        elif setting_of(here) != keys and not is_copy(timers, here):
+            continue  # the stream has changed this name since
+        elif (here.has_fired and here.set_at != NOWHERE) or not (name in fired or name in cancelled):
+            continue
+        lives[name] = Life(name, event_id, due, NOWHERE, HERE, name in fired)
+    rows = [name + digest for name, digest in originals.items()]
+    return lives, b"".join(rows[-HISTORY_MAX:])
+
+
+def import_key(timer: SetTimer) -> bytes:
+    """The digest by which `StreamTimers.imported` holds a timer."""
+    return digest_of(life_of(timer))
+
+
+def remembering_import(timers: StreamTimers, keys: Iterable[bytes]) -> StreamTimers:
+    """The timers with these digests as the newest `imported` ones."""
+    new = dict.fromkeys(keys)
+    every = [*(key for key in digests_in(timers.imported) if key not in new), *new]
+    return replace(timers, imported=b"".join(every[-IMPORTED_MAX:]))
