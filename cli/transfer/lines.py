@@ -50,7 +50,15 @@ from allsource.storage.model.deletions import SKIP_MAX, DeletionState, merged
 from allsource.storage.model.events import BINARY, check_event_type
 from allsource.storage.model.packing import Natural
 from allsource.storage.model.partition import check_stream_id, tag_of
-from allsource.storage.model.timers import GROUP_KEY_BYTES, HISTORY_MAX, FormerKeys, NameKeys, SettingKeys
+from allsource.storage.model.timers import (
+    GROUP_KEY_BYTES,
+    HISTORY_MAX,
+    Edition,
+    FormerKeys,
+    NameKeys,
+    OmittedKeys,
+    SettingKeys,
+)
 from allsource.storage.model.times import rfc3339
 
 FORMAT = 1
@@ -188,6 +196,8 @@ class EndedTimers(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     earlier: FormerKeys = b""
     cleared: Natural = 0
     cancellations: Annotated[tuple[Cancellation, ...], msgspec.Meta(max_length=HISTORY_MAX)] = ()
+    edition: Edition | None = None
+    omitted: OmittedKeys = b""
 
 
 class EndedTimersLine(msgspec.Struct, forbid_unknown_fields=True):

@@ -316,6 +316,10 @@ class Import:
             (sum(timers.set_count for timers in self._timers), "set"),
             (sum(timers.known for timers in self._timers), "set earlier"),
             (sum(timers.skipped for timers in self._timers), "skipped in streams that are deleted forever"),
+            (
+                sum(timers.outdated for timers in self._timers),
+                "skipped because a later export was imported",
+            ),
             (self._skipped_timers, "skipped"),
         ):
             if count:

@@ -44,7 +44,7 @@ async def possible_copies(client: Client, partitions: int, timers: Sequence[Pend
     with suppress(UpgradeRequired):
         request = ReadTimers(partition_of(stream, partitions), stream, fired_after=0)
         page = await anext(timer_pages(client, request))
-        own = {setting[:KEY_BYTES] for row in page.fired for setting in row[2]}
+        own = {setting[:KEY_BYTES] for row in page.fired for setting in row.ended}
         ids = {timer.event.id for timer in timers}
         return [
             each.name for each in page.timers() if each.event.id in ids and key_of(each.name) not in own

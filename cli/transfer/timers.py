@@ -13,12 +13,14 @@ it, the new cluster rejects a late cancellation, and a consumer group that handl
 set those timers again, whether they had ended or were pending. The line also ends the copy of a timer that
 was pending in an earlier export. After a deletion of the stream, the line has no names, so it says when
 that happened (`cleared`), and each copy is set with the value of its own export. The line also says up
-to which events groups have cancelled the stream's timers (`cancellations`).
+to which events groups have cancelled the stream's timers (`cancellations`). By its `edition`, the cluster
+recognizes an export that is older than one that it has imported.
 """
 
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
@@ -60,6 +62,7 @@ from allsource.storage.model.labels import labels_of
 from allsource.storage.model.partition import check_name, check_stream_id, partition_of, tag_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Cursor, EventSource, Selection
+from allsource.storage.model.timer_imports import OLDER_EXPORT
 from allsource.storage.model.timer_records import REQUESTS_MAX, key_of
 from allsource.storage.model.timers import (
     FIRED_MAX,
@@ -130,7 +133,9 @@ async def pending_at(
             if ended := _ended_of(page, selection):
                 found.ended.extend(ended)
                 found.indexes[source.partition] = index
-                reaches.update({row[0]: (source.partition, row[5]) for row in page.fired if row[5]})
+                reaches.update(
+                    {row.stream: (source.partition, row.reaches) for row in page.fired if row.reaches}
+                )
 
     try:
         await for_each(cursor, read)
@@ -168,19 +173,22 @@ async def _add_cancellations(
 
 def _ended_of(page: TimersPage, selection: Selection) -> list[EndedTimers]:
     """What the selected streams remember, except the pending timers that the selection leaves out."""
-    omitted = {
-        (timer.stream, key_of(timer.name)) for timer in page.timers() if not _is_selected(timer, selection)
-    }
+    omitted: defaultdict[str, dict[bytes, bytes]] = defaultdict(dict)
+    for timer in page.timers():
+        if not _is_selected(timer, selection):
+            omitted[timer.stream][key_of(timer.name)] = key_of(timer.event.id)
     return [
         EndedTimers(
-            stream,
-            fired,
-            tuple(k for k in history if (stream, k[:KEY_BYTES]) not in omitted),
-            earlier,
-            cleared,
+            row.stream,
+            row.keys,
+            tuple(keys for keys in row.ended if keys[:KEY_BYTES] not in omitted[row.stream]),
+            row.earlier,
+            row.cleared,
+            edition=row.edition,
+            omitted=b"".join(map(b"".join, omitted[row.stream].items())),
         )
-        for stream, fired, history, earlier, cleared, _ in page.fired
-        if _has_stream(selection, stream)
+        for row in page.fired
+        if _has_stream(selection, row.stream)
     ]
 
 
@@ -213,10 +221,11 @@ async def without_removed(
     async def remaining(ended: EndedTimers) -> EndedTimers:
         request = ReadTimers(partition_of(ended.stream, partitions), ended.stream, fired_after=0)
         page: TimersPage = await anext(timer_pages(client, request))
-        now = {key for row in page.fired for key in row[1]}
-        cleared = max([ended.cleared, *(row[4] for row in page.fired)])
+        now = {key for row in page.fired for key in row.keys}
+        cleared = max([ended.cleared, *(row.cleared for row in page.fired)])
         fired = tuple(filter(now.__contains__, ended.fired))
-        return msgspec.structs.replace(ended, fired=fired, cleared=cleared)
+        edition = ended.edition and ended.edition._replace(revision=ended.edition.revision + 1)
+        return msgspec.structs.replace(ended, fired=fired, cleared=cleared, edition=edition)
 
     ended = [await remaining(each) if each.stream in streams else each for each in found.ended]
     # These are read last, so that no timer is exported with the `cleared` of a deletion that removed it.
@@ -256,6 +265,7 @@ def _replacing(earlier: FiredTimers | None, ended: EndedTimers) -> FiredTimers:
     """What to import for a line, given the result for the earlier lines of its stream. The result stays the
     same while the state does, so that a continued import is a retry."""
     new = FiredTimers(ended.stream, ended.fired, (), 0, ended.history, ended.earlier, cleared=ended.cleared)
+    new = new._replace(edition=ended.edition, omitted=ended.omitted)
     if earlier is None:
         return new
     if earlier._replace(former_keys=(), number=0) == new:
@@ -310,6 +320,8 @@ class InputTimers:
         self.set_count = self.known = self.skipped = 0
         """How many timers were set, were set by an earlier import, and have a stream that is deleted
         forever."""
+        self.outdated = 0
+        """How many timers have a later state in the cluster, from the import of another export."""
         self._in_export = header is not None
         self._source = key_of(header.cluster_id, founding_digest(header.export)) if header else b""
         self._partial = partial
@@ -396,7 +408,8 @@ class InputTimers:
                 ended = await end_fired(client, ended, unlisted.get(stream, ()))
                 ended = ended._replace(reaches=events.reaches(self._cancellations[stream]))
                 await self._store_ended(destination, ended, place, keep_times=keep_times)
-            every = [timer for timer, _ in timers.values()]
+            every = await _not_fired(destination, stream, [timer for timer, _ in timers.values()])
+            self.outdated += len(timers) - len(every)
             for some in [every] if len(every) > REQUESTS_MAX // 2 else [[timer] for timer in every]:
                 try:
                     await self._set(client, stream, some)
@@ -479,9 +492,10 @@ class InputTimers:
 
     async def _set(self, client: Client, stream: str, timers: list[PendingTimer]) -> None:
         names = [timer.name for timer in timers]
-        origin = FiredTimers(stream, (), (), 0, (), b"")
-        if stream in self._ended:  # or else it is unknown which deletions precede these timers
-            origin = origin._replace(source=self._source, cleared=self._ended[stream][0].cleared)
+        origin = FiredTimers(stream, (), (), 0, (), b"", source=self._source)
+        if stream in self._ended:
+            ended = self._ended[stream][0]
+            origin = origin._replace(cleared=ended.cleared, edition=ended.edition)
         while timers:
             new = [Timer(timer.name, timer.due, timer.event, timer.labels) for timer in timers]
             try:
@@ -493,11 +507,32 @@ class InputTimers:
                 names = [name for name in names if name not in fired]
                 self.known += len(new) - len(timers)
                 continue
+            except InvalidRequest as error:
+                if error.details.get("reason") != OLDER_EXPORT:
+                    raise
+                older = set(error.details["names"])
+                timers = [each for each in timers if each.name not in older]
+                names = [name for name in names if name not in older]
+                self.outdated += len(older)
+                continue
             if result.duplicate:
                 self.known += len(timers)
             else:
                 self.set_count += len(timers)
             return
+
+
+async def _not_fired(
+    destination: Destination, stream: str, timers: list[PendingTimer]
+) -> list[PendingTimer]:
+    """The timers, except those whose events a later export has brought. That export may be of release 0.4,
+    or may have been imported without its timers."""
+    now_us = time.time_ns() // 1000
+    ids, fired = list({timer.event.id for timer in timers if timer.due_us <= now_us}), set()
+    while (at := await destination.first_known(stream, ids)) is not None:
+        fired.add(ids[at])
+        del ids[: at + 1]
+    return [timer for timer in timers if timer.event.id not in fired]
 
 
 async def _append_imported(
@@ -534,6 +569,6 @@ async def _copies_of(destination: Destination, stream: str, originals: Collectio
         page: TimersPage = await anext(timer_pages(client, request))
     except UpgradeRequired:
         return names
-    others = {keys[: 2 * KEY_BYTES] for row in page.fired for keys in row[2]}
+    others = {keys[: 2 * KEY_BYTES] for row in page.fired for keys in row.ended}
     own = {keys[:KEY_BYTES] for keys in others.difference(each.keys for each in originals)}
     return [name for name in names if key_of(name) not in own]

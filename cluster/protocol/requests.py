@@ -46,7 +46,7 @@ from allsource.storage.model.pages import read_from as read_from
 from allsource.storage.model.pages import until_of as until_of
 from allsource.storage.model.prefixes import Prefixes
 from allsource.storage.model.timer_records import StoredTimer, listed
-from allsource.storage.model.timers import FormerKeys, NameKeys, PendingTimer, Reaches, SettingKeys
+from allsource.storage.model.timers import Edition, FormerKeys, NameKeys, PendingTimer, Reaches, SettingKeys
 
 Run = ChunkSlice
 """The released name."""
@@ -292,16 +292,28 @@ class StreamsPage(NamedTuple):
         return [info.beginning_at(first_versions.get(info.stream, 1)) for info in self.streams]
 
 
+class RememberedTimers(NamedTuple):
+    """What a stream remembers of its timers. The fields are as in `FiredTimers`."""
+
+    stream: str
+    keys: NameKeys
+    ended: SettingKeys
+    earlier: FormerKeys
+    cleared: Natural
+    reaches: Reaches
+    edition: Edition
+
+
 class TimersPage(NamedTuple):
     """Streams with their pending timers, as of the partition's position `last_position`. `next_after` is as
-    in `StreamsPage`. If asked for, `fired` has each stream's `FiredTimers.keys`, `.ended`, `.earlier`,
-    `.cleared` and `.reaches`, and `index` is the last log index that the page covers completely."""
+    in `StreamsPage`. If asked for, `fired` has what the streams remember, and `index` is the last log
+    index that the page covers completely."""
 
     partition: Natural
     last_position: Natural
     streams: _Rows[tuple[str, _Rows[StoredTimer]]]
     next_after: str
-    fired: _Rows[tuple[str, NameKeys, SettingKeys, FormerKeys, Natural, Reaches]] = ()
+    fired: _Rows[RememberedTimers] = ()
     index: Natural = 0  # type: ignore[assignment]  # a field, not tuple.index
 
     def timers(self) -> list[PendingTimer]:

@@ -456,7 +456,7 @@ class LogRepository(EventStreamRepository):
                     self._still(storage), partition, TimersAsOf(NUMBER_MAX), after or ""
                 )
                 await self._durable_end(partition)
-                for timers, _ in streams:
+                for timers, _, _ in streams:
                     for timer in timer_records.listed(timers.stream, timers.pending):
                         yield timer
                 await asyncio.sleep(0)

@@ -121,6 +121,7 @@ class ScavengedTimers:
         timers = replace(
             timer_records.without_history(before),
             revision=later.revision,
+            first_set_us=later.first_set_us,
             pending=tuple(sorted(pending, key=attrgetter("due_us"))),
             fired=tuple(fired[-FIRED_MAX:]),
             history=packed(settled),

@@ -49,6 +49,9 @@ class Asked:
         if self.imported is not None:
             keys = self.import_keys()
             made = {name for name in self.new if keys[name] in timers.imported}
+            unknown = [timer for name, timer in self.new.items() if name not in made]
+            if (error := timer_imports.rejection(timers, unknown, self.imported)) is not None:
+                return error
             timers = timer_imports.remembering_import(timers, keys.values())
             timers = timer_imports.with_copies(timers, self.new.values(), self.imported)
             if not self.new:

@@ -2,17 +2,21 @@
 
 An import first stores what the source remembers (`FiredTimers`), and then sets a *copy* of each pending
 timer. The record pairs the copies with their originals, so that a later export ends them.
+
+The record also has the latest `Edition` that was imported from each source. The timers of an earlier one
+have ended, or the later export has them too, so they are not set.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
 from allsource.storage.model import timer_causes
 from allsource.storage.model.chunks import unpack_chunks
+from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.timer_history import (
     HERE,
     NOWHERE,
@@ -24,6 +28,7 @@ from allsource.storage.model.timer_history import (
 )
 from allsource.storage.model.timer_records import (
     INHERITED,
+    Imported,
     StreamTimers,
     digest_of,
     digest_of_setting,
@@ -32,6 +37,7 @@ from allsource.storage.model.timer_records import (
     key_of,
     life_of,
     own_id_of,
+    was_set,
     with_ended,
     with_former,
     with_lives,
@@ -48,14 +54,75 @@ from allsource.storage.model.timers import (
 
 IMPORTED_MAX = 2 * TIMERS_MAX
 """How many imported timers and states of ended timers a stream remembers."""
+OLDER_EXPORT = "older_export"
+"""The `reason` of the error for the timers of an earlier edition. The error has their `names`."""
+
+_SOURCES_MAX = 8
+"""For how many sources a stream remembers the latest edition."""
 _COPY = struct.Struct(f">16s{KEY_BYTES}sQ")
 """The id of an imported timer's stored event, and the `source` and `cleared` of its import."""
 
 
+def rejection(
+    timers: StreamTimers, new: Collection[SetTimer], imported: FiredTimers
+) -> InvalidRequest | None:
+    """The error for timers that no import has set, if the stream knows or may know their later state."""
+    stream = timers.stream
+    names = was_set(timers, new, is_repetition=False)  # an export has identified these copies as ended
+    if (omitted := _omitted_later(timers, imported)) is not None:
+        names.update(
+            timer.name for timer in new if omitted.get(key_of(timer.name)) != life_of(timer).id_key
+        )
+    if names:
+        return InvalidRequest(
+            f"stream {stream!r} has the state of timer {min(names)!r} from a later export; leave it out",
+            stream=stream,
+            names=sorted(names),
+            reason=OLDER_EXPORT,
+        )
+    if new and not imported.edition and any(_has_same_origin(each, imported) for each in timers.editions):
+        return InvalidRequest(
+            f"the timers of stream {stream!r} were imported from another export of this source. This input"
+            " has no `ended_timers` line for the stream, so its timers may have ended since. Pass"
+            " --skip-timers, or import a new export that release 0.5 or later has made",
+            stream=stream,
+        )
+    return None
+
+
 def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
-    """The timers after an import of those that have ended elsewhere. Only what no earlier import has
-    brought overrides a change that was made here. A pending timer stays pending, unless it is the copy of
-    one that has ended."""
+    """The timers after an import of what the source remembers."""
+    if (omitted := _omitted_later(timers, imported)) is not None:
+        ended = tuple(setting for setting in imported.ended if setting[:KEY_BYTES] in omitted)
+        return _merged(timers, FiredTimers(imported.stream, (), (), 0, ended, b"")) if ended else timers
+    if imported.edition is not None:
+        others = [each for each in timers.editions if not _has_same_origin(each, imported)]
+        editions = (*others, Imported(imported.source, imported.edition, imported.omitted))
+        timers = replace(timers, editions=editions[-_SOURCES_MAX:])
+    return _merged(timers, imported)
+
+
+def _omitted_later(timers: StreamTimers, imported: FiredTimers) -> dict[bytes, bytes] | None:
+    """None unless a later edition was imported. Otherwise its `omitted` timers, by name."""
+    for each in timers.editions:
+        if (
+            imported.edition
+            and _has_same_origin(each, imported)
+            and imported.edition[1:] < each.edition[1:]
+        ):
+            return _pairs_in(each.omitted)
+    return None
+
+
+def _has_same_origin(earlier: Imported, imported: FiredTimers) -> bool:
+    """Whether both are editions of the same timers. A restored cluster is another `source`."""
+    first_set_us = imported.edition.first_set_us if imported.edition else 0
+    return earlier.source == imported.source != b"" or earlier.edition.first_set_us == first_set_us != 0
+
+
+def _merged(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
+    """The timers with those that have ended elsewhere. Only what no earlier import has brought overrides a
+    change that was made here. A pending timer stays, unless it is the copy of one that has ended."""
     timers = _without_deleted_copies(timers, imported)
     sources, originals = _lives_to_import(timers, imported)
     over = {*imported.keys, *imported.cancelled}
@@ -87,8 +154,9 @@ def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
 
 
 def with_copies(timers: StreamTimers, new: Iterable[SetTimer], imported: FiredTimers) -> StreamTimers:
-    """The timers with the origin of those that an import is about to set."""
-    if not imported.source:
+    """The timers with the origin of those that an import is about to set. Without an edition, it is unknown
+    which deletions precede them."""
+    if not (imported.source and imported.edition):
         return timers
     pending = {timer.event[0] for timer in timers.pending}
     rows = [row for row in _COPY.iter_unpack(timers.copies) if row[0] in pending]
@@ -125,19 +193,22 @@ def _inherited_copies(timers: StreamTimers, sources: dict[bytes, Life]) -> set[b
 
 def _no_longer_fired(timers: StreamTimers, imported: FiredTimers) -> set[bytes]:
     """The fired names whose imported timer the source has forgotten in a deletion."""
-    earlier, originals = set(digests_in(imported.earlier if imported.cleared else b"")), _originals(timers)
+    earlier, originals = (
+        set(digests_in(imported.earlier if imported.cleared else b"")),
+        _pairs_in(timers.originals),
+    )
     return {key for key in timers.fired if originals.get(key) in earlier} - set(imported.keys)
 
 
-def _originals(timers: StreamTimers) -> dict[bytes, bytes]:
-    digests = digests_in(timers.originals)
-    return dict(zip(digests[::2], digests[1::2], strict=True))
+def _pairs_in(joined: bytes) -> dict[bytes, bytes]:
+    digests = digests_in(joined)
+    return dict(zip(digests[::2], digests[1::2], strict=False))
 
 
 def _lives_to_import(timers: StreamTimers, imported: FiredTimers) -> tuple[dict[bytes, Life], bytes]:
     """By name, the imported timers that are new to the stream or have ended since an earlier import, and
     the new `StreamTimers.originals`."""
-    originals = _originals(timers)
+    originals = _pairs_in(timers.originals)
     earlier, fired, cancelled = (
         set(digests_in(imported.earlier)),
         set(imported.keys),

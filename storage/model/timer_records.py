@@ -52,6 +52,7 @@ from allsource.storage.model.timers import (
     KEY_BYTES,
     TIMER_BYTES_MAX,
     TIMERS_MAX,
+    Edition,
     PendingTimer,
     SetTimer,
     too_many_timer_bytes,
@@ -71,8 +72,8 @@ INHERITED = struct.Struct(f">{KEY_BYTES}s16sQ")
 _OWN_IDS_MAX = 4096
 """Bounds the work of `inherited_among`."""
 _SPARE_BYTES_MAX = 4 << 20
-_ABRIDGED_BYTES = 32
-"""An upper bound for what the fields of an abridged record take besides its digests."""
+_ABRIDGED_BYTES = 40
+"""An upper bound for what the fields of an abridged record take besides its digests and editions."""
 _ABRIDGED_MAX = 16
 """How many timers of its history such a record keeps. It bounds the work for a thousand streams."""
 
@@ -95,6 +96,14 @@ class Salvaged(NamedTuple):
 
     def has(self, name_key: bytes, digest: bytes) -> bool:
         return name_key in self.name_keys and digest in self.former
+
+
+class Imported(NamedTuple):
+    """The latest edition that was imported from one source, as in `FiredTimers`."""
+
+    source: bytes
+    edition: Edition
+    omitted: bytes
 
 
 class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -129,6 +138,9 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     copies: bytes = b""
     """Where the imported timers come from, as `timer_imports` packs it. Some may no longer be pending."""
     salvaged: Salvaged | None = None
+    first_set_us: int = 0
+    """When the stream's first timer was set. Release 0.4 does not keep it."""
+    editions: tuple[Imported, ...] = ()
 
 
 _FIELDS_BEFORE_HISTORY = StreamTimers.__struct_fields__.index("history")
@@ -374,7 +386,8 @@ class Undated(NamedTuple):
                     actual=actual,
                 )
         pending.sort(key=attrgetter("due_us"))
-        return _with_pending(replace(timers, queued_us=min(timers.queued_us or now_us, now_us)), pending)
+        queued_us, first_us = min(timers.queued_us or now_us, now_us), timers.first_set_us or now_us
+        return _with_pending(replace(timers, queued_us=queued_us, first_set_us=first_us), pending)
 
 
 def with_set(timers: StreamTimers, new: Sequence[SetTimer]) -> Undated:
@@ -564,7 +577,8 @@ def _records_of(every: Sequence[StreamTimers], spare_bytes: int) -> tuple[TimerR
 
 def _abridged(timers: StreamTimers, room: int) -> bytes:
     """The record with digests instead of a history, in at most `room` bytes. Empty if none fits."""
-    if (count := (room - _ABRIDGED_BYTES) // KEY_BYTES) <= 0:
+    editions = tuple([each._replace(omitted=b"") for each in timers.editions])
+    if (count := (room - _ABRIDGED_BYTES - len(pack(editions))) // KEY_BYTES) <= 0:
         return b""
     newest = b"".join(
         map(digest_of_setting, settings_in(timer_history.newest(timers.history, _ABRIDGED_MAX)))
@@ -572,7 +586,7 @@ def _abridged(timers: StreamTimers, room: int) -> bytes:
     former = (timers.former + newest)[-KEY_BYTES * min(count, TIMERS_MAX) :]
     imported = timers.imported[max(0, len(timers.imported) + len(former) - KEY_BYTES * count) :]
     timers = replace(without_history(timers), causes={}, inherited=b"", originals=b"", copies=b"")
-    timers = replace(timers, salvaged=None)
+    timers = replace(timers, salvaged=None, editions=editions)
     return pack(replace(timers, former=former, imported=imported))
 
 

@@ -48,6 +48,8 @@ SettingKeys = Annotated[
 """For each timer, the keys of its name, of its event's id and of its time or delay."""
 FormerKeys = Annotated[bytes, Meta(max_length=KEY_BYTES * TIMERS_MAX)]
 """The digests of the timers that have left a stream's history, joined."""
+OmittedKeys = Annotated[bytes, Meta(max_length=2 * KEY_BYTES * TIMERS_MAX)]
+"""For each pending timer that an export's filter leaves out, the keys of its name and of its event's id."""
 Reaches = Annotated[bytes, Meta(max_length=(KEY_BYTES + POINT_BYTES) * HISTORY_MAX)]
 """Up to which events groups have cancelled a stream's timers (`timer_causes.packed_reaches`)."""
 
@@ -127,6 +129,15 @@ def point_of(timestamp_us: int, partition: int, position: int) -> bytes:
     return timestamp_us.to_bytes(8) + partition.to_bytes(2) + position.to_bytes(8)
 
 
+class Edition(NamedTuple):
+    """Which timer record of a stream an export has. `first_set_us` identifies the stream's timers, also
+    after a restore. A restore reuses revisions, so records are ordered by `changed_us` first."""
+
+    first_set_us: Natural
+    changed_us: Natural
+    revision: Natural
+
+
 class FiredTimers(NamedTuple):
     """In an import, the keys of a stream's names whose timers have fired, and of those that have been set
     again since. `ended` identifies its last timers, and `earlier` those before. A pending one counts as
@@ -136,7 +147,8 @@ class FiredTimers(NamedTuple):
 
     `source` identifies the exporting cluster, and `cleared` is the stream's `StreamTimers.cleared` there. A
     copy ends if it was imported from the same source with a lower value. `reaches` has the events of this
-    cluster up to which groups have cancelled timers in the source."""
+    cluster up to which groups have cancelled timers in the source. After the import of an `edition`, an
+    earlier one changes only the timers that are `omitted` from it."""
 
     stream: str
     keys: NameKeys
@@ -148,6 +160,8 @@ class FiredTimers(NamedTuple):
     source: Annotated[bytes, Meta(max_length=KEY_BYTES)] = b""
     cleared: Natural = 0
     reaches: Reaches = b""
+    edition: Edition | None = None
+    omitted: OmittedKeys = b""
 
 
 class Firing(NamedTuple):

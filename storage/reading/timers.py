@@ -143,10 +143,10 @@ def timer_page(
     stream: str = "",
     by_time: bool = False,
     changed_after: int | None = None,
-) -> tuple[list[tuple[StreamTimers, int]], str]:
+) -> tuple[list[tuple[StreamTimers, int, int]], str]:
     """Some streams, or the one `stream`, that have pending timers at this point or a record after the log
-    index `changed_after`, each with the index of its record. Also returns the `after` of the next page,
-    which is empty at the end. Raises `Corrupt`.
+    index `changed_after`, each with the timestamp and the index of its record. Also returns the `after` of
+    the next page, which is empty at the end. Raises `Corrupt`.
 
     A stream keeps its place in the order of the pages, unless that is `by_time`, the order of the queue.
     """
@@ -158,7 +158,7 @@ def timer_page(
     streams, size, records = [], 0, _Records(log, partition, point)
     for name in names:
         if (found := records.pending(name, None if by_time else changed_after)) is not None:
-            streams.append((timers_in(found[0]), found[2]))
+            streams.append((timers_in(found[0]), *found[1:]))
             size += len(found[0])
             if size >= _PAGE_BYTES and not stream:
                 return streams, name.removeprefix(prefix)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import subprocess
+import sys
 import time
 from datetime import UTC, datetime, timedelta
 
@@ -379,6 +381,145 @@ def test_the_copy_of_a_copy_of_a_timer_ends_with_its_source(start, is_erased):
             target.load()
             assert len(pending(target)) == expected
         first.db.erase("a") if is_erased else first.db.append("a", [], cancel_timers=["0"])
+
+
+@pytest.mark.parametrize("count", [1, TIMERS_MAX], ids=["one timer", "more than the history holds"])
+def test_an_older_export_revives_no_timer_after_a_newer_one(start, count):
+    source, target = start(), start(partitions=3)
+    timers = [timer(str(number)) for number in range(count)]
+    changes = {
+        "cancelled": lambda stream: source.db.append(stream, [], cancel_timers=[t.name for t in timers]),
+        "moved": lambda stream: source.db.append(
+            stream, [], timers=[t._replace(due=2 * NEVER) for t in timers]
+        ),
+        "set again": lambda stream: (
+            source.db.delete(stream),
+            source.db.append(stream, [], timers=timers[:1]),
+        ),
+        "erased": source.db.erase,
+        "unchanged": lambda stream: None,
+    }
+    for stream in changes:
+        source.db.append(stream, [], timers=timers)
+    older = export_anew(source)
+    for stream, change in changes.items():
+        change(stream)
+    newer = export_anew(source)
+    for lines in (newer, older, older, newer):
+        source.write(lines)
+        said = target.load()
+        assert pending(target) == pending(source)
+        assert (f"{4 * count:,} timers skipped because a later export" in said) == (lines is older)
+    assert target.verify() == []
+
+
+def test_an_older_export_sets_the_pending_timers_that_a_filter_has_left_out_of_a_newer_one(start):
+    source, target = start(), start()
+    source.db.append("a", [], timers=[timer("stays"), timer("goes"), timer("moves")])
+    older = export_anew(source)
+    source.db.append("a", [], cancel_timers=["goes"], timers=[timer("moves", 2 * NEVER)])
+    source.file.unlink()
+    source.export("--type", "Another")
+    target.load()
+    source.write(older)
+    assert "1 timer set, 2 timers skipped" in target.load()
+    assert [each.name for each in target.db.timers("a")] == ["stays"]
+    source.db.append("a", [], cancel_timers=["stays"])
+    export_anew(source)
+    target.load()
+    assert pending(target) == pending(source)
+
+
+def test_an_export_that_precedes_an_erasure_during_another_one_revives_no_timer(start, monkeypatch):
+    source, target, pending_at = start(), start(), export.pending_at
+    source.db.append("a", [], timers=[timer("t")])
+    older = export_anew(source)
+
+    async def late(client, *arguments):
+        found = await pending_at(client, *arguments)
+        await client.erase("a")
+        return found
+
+    monkeypatch.setattr(export, "pending_at", late)
+    export_anew(source)
+    target.load()
+    source.write(older)
+    target.load()
+    assert pending(target) == []
+
+
+def test_the_export_of_another_source_is_not_older(start):
+    first, second, target = start(), start(), start()
+    for source, name in ((first, "first"), (second, "second")):
+        source.db.append("a", [], timers=[timer(name)])
+    for source in (second, first):
+        export_anew(source)
+        target.load()
+    assert {each.name for each in target.db.timers("a")} == {"first", "second"}
+
+
+def test_an_export_from_before_a_restore_revives_no_timer(start, tmp_path, capsys):
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    site, older, newer = Site(tmp_path, capsys), tmp_path / "older", tmp_path / "newer"
+
+    async def export_to(file, config):
+        command = sys.executable, "-m", "allsource", "export", file, "--config", config
+        await asyncio.to_thread(subprocess.run, command, check=True, timeout=DEADLINE_S)
+
+    async def restoring():
+        async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as client:
+            await client.append("a", [], timers=[timer("t")])
+            await site.backup()
+            for _ in range(3):  # the restore loses these, so its revisions are lower
+                await client.append("a", [], timers=[timer("t")])
+            await export_to(older, site.old)
+        assert site.restore()[0] == 0
+        async with running(load_settings(site.new)) as nodes, nodes.client() as client:
+            await client.append("a", [], cancel_timers=["t"])
+            await export_to(newer, site.new)
+
+    asyncio.run(restoring())
+    target = start()
+    assert [target.run("import", file)[0] for file in (newer, older)] == [0, 0]
+    assert pending(target) == []
+
+
+def as_of_release_0_4(lines):
+    return [
+        {key: value for key, value in line.items() if not key.startswith("ended_timers")}
+        for line in lines
+        if "ended_timers" not in line
+    ]
+
+
+def test_an_export_that_cannot_be_dated_sets_no_timer_after_another_one(start):
+    source, target = start(), start()
+    source.db.append("a", event(), timers=[timer("t")])
+    older = as_of_release_0_4(export_anew(source))
+    source.db.append("a", [], cancel_timers=["t"])
+    export_anew(source)
+    target.load()
+    source.write(older)
+    assert "--skip-timers" in target.load(status=1)
+    target.load("--skip-timers")
+    assert pending(target) == []
+
+
+@pytest.mark.parametrize("is_old", [True, False], ids=["of release 0.4", "without timers"])
+def test_an_older_export_sets_no_timer_whose_event_a_later_one_has_brought(start, is_old):
+    source, target = start(), start()
+    timers = source.node._node.parts.participation.member.timers
+    clock, timers._earliest_us = timers._earliest_us, lambda: 0  # nothing fires without a clock
+    source.db.append("a", event(), timers=[timer("t", NOW), timer("u", NOW), timer("stays")])
+    older = export_anew(source)
+    timers._earliest_us = clock
+    wait(lambda: len(pending(source)) == 1)
+    newer = export_anew(source)
+    source.write(as_of_release_0_4(newer) if is_old else newer)
+    target.load(*([] if is_old else ["--skip-timers"]))
+    source.write(as_of_release_0_4(older) if is_old else older)
+    assert "2 timers skipped because a later export" in target.load()
+    assert (pending(target), target.state("a")) == (pending(source), source.state("a"))
 
 
 def test_an_older_or_filtered_export_cancels_no_timer(start):

@@ -129,6 +129,12 @@ MUTANTS = {
         "append('log-1', 1); set_timer('log-1', 0.5); pass_time(); migrate()",
         "is cancelled after it has fired",
     ),
+    "older-export-revives-timers": Mutant(
+        "storage.model.timer_imports.rejection",
+        lambda timers, new, imported: None,
+        "append('log-1', 1); set_timer('log-1', 0.5); export(); cancel_timer('log-1'); migrate()",
+        "the timer of log-1 is pending",
+    ),
     "quota-ignores-timers": Mutant(
         "node.requests.write.tag_quota._timer_bytes",
         lambda new, request, log: (),

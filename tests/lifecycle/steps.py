@@ -12,6 +12,7 @@ import re
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Sequence
 from copy import deepcopy
+from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -865,18 +866,30 @@ async def import_csv(world: World) -> None:
     await start_members(world, running)
 
 
+def without_events(file: Path) -> str:
+    """The header, the cursors and the timers of an export, if it exists."""
+    lines = file.read_text().splitlines(keepends=True) if file.exists() else []
+    kept = '{"allsource_export":', '{"cursor":', '{"timer":', '{"ended_timers":'
+    return "".join(line for line in lines if line.startswith(kept))
+
+
 @step(1, keep_times=YES_NO)
 async def migrate(world: World, keep_times: bool = False) -> None:
     """Move to a new cluster by export and import. Streams keep their versions and deletions, and causes
-    stay before their effects."""
+    stay before their effects. The timers of the export's earlier runs then change nothing."""
     only_if(world.model.events and not (keep_times and world.model.may_be_postdated))
     if len({event.id for event in world.model.events.values()}) < len(world.model.events):
         world.cluster.export.unlink(missing_ok=True)  # an import stops at an id that its file has twice
+    earlier = without_events(world.cluster.export)
     await export(world)
     file, old = world.cluster.export, deepcopy(world.model)
     model = Model(len(world.clusters), old.events, old.streams, timers=old.timers, ended=old.ended)
     running = await change_cluster(world, model, world.new_cluster())
     await world.run("import", file, *["--keep-times"] * keep_times)
+    if '{"timer":' in earlier:
+        (older := world.directory / "older.jsonl").write_text(earlier)
+        text = (await world.run("import", older, "--partial", "--again")).text
+        world.seen["timer of an older export"] += "later export" in text
     found = {key_of(event): event.position async for event in world.client.scan()}
     for event in model.events.values():
         event.position = found.get(event.key, 0)

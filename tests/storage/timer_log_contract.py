@@ -133,7 +133,7 @@ def listed(storage, point, **options):
     found, after = {}, None
     while after != "":
         streams, after = timer_page(storage, P, point, after or "", **options)
-        found |= {(each.stream, timer.name): timer.due_us for each, _ in streams for timer in each.pending}
+        found |= {(each.stream, timer.name): timer.due_us for each, *_ in streams for timer in each.pending}
     return found
 
 

@@ -24,6 +24,7 @@ from allsource.cluster.protocol.requests import (
     ReadPartition,
     ReadStats,
     ReadTimers,
+    RememberedTimers,
     StatsPage,
     StreamPage,
     StreamsPage,
@@ -35,6 +36,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.timer_causes import exported
 from allsource.storage.model.timer_records import ended_in, remembers_timers
+from allsource.storage.model.timers import Edition
 from allsource.storage.reading.backlog import Backlog
 from allsource.storage.reading.deleted import DeletedScan
 from allsource.storage.reading.entries import RecentEntries
@@ -137,12 +139,20 @@ class Pages(LogReader):
             by_time=request.by_time,
             changed_after=request.fired_after,
         )
-        pending = tuple([(each.stream, each.pending) for each, _ in streams if each.pending])
+        pending = tuple([(each.stream, each.pending) for each, _, _ in streams if each.pending])
         if (after := request.fired_after) is None:
             return TimersPage(partition, last, pending, next_after)
         fired = [
-            (each.stream, each.fired, ended_in(each), each.former, each.cleared, exported(each.causes))
-            for each, index in streams
+            RememberedTimers(
+                each.stream,
+                each.fired,
+                ended_in(each),
+                each.former,
+                each.cleared,
+                exported(each.causes),
+                Edition(each.first_set_us, changed_us, each.revision),
+            )
+            for each, changed_us, index in streams
             if index > after and (after or remembers_timers(each))
         ]
         return TimersPage(partition, last, pending, next_after, tuple(fired), point.whole_index)

@@ -57,6 +57,7 @@ from allsource.cluster.protocol.requests import (
     ReadStream,
     ReadTag,
     ReadTimers,
+    RememberedTimers,
     Request,
     Result,
     StatsPage,
@@ -85,7 +86,15 @@ from allsource.storage.model.identity import Identity
 from allsource.storage.model.labels import Match
 from allsource.storage.model.receipts import ReceiptKey
 from allsource.storage.model.timer_records import StoredTimer
-from allsource.storage.model.timers import CancelTimer, Cause, FiredTimers, Firing, SetTimer, point_of
+from allsource.storage.model.timers import (
+    CancelTimer,
+    Cause,
+    Edition,
+    FiredTimers,
+    Firing,
+    SetTimer,
+    point_of,
+)
 from tests.storage.logs import new_append
 
 SECRET = "the cluster's secret"
@@ -190,6 +199,8 @@ REQUESTS: list[Request] = [
             b"a source",
             4,
             bytes(26),
+            Edition(5, 6, 7),
+            bytes(16),
         ),
     ),
     AppendRequest((), repeated_timers=(("order-1", "payment"),)),
@@ -244,7 +255,18 @@ RESULTS: list[Result | AllsourceError] = [
     TimersPage(
         3, 9, (("order-1", (StoredTimer("payment", 5, (bytes(16), "T", b"1", b"", 0), ("a",)),)),), "a"
     ),
-    TimersPage(3, 9, (), "", (("order-1", (b"8 bytes!",), (bytes(24),), b"a digest", 4, bytes(26)),), 12),
+    TimersPage(
+        3,
+        9,
+        (),
+        "",
+        (
+            RememberedTimers(
+                "order-1", (b"8 bytes!",), (bytes(24),), b"a digest", 4, bytes(26), Edition(5, 6, 7)
+            ),
+        ),
+        12,
+    ),
     DeletedPage(3, (("order-1", DeletedPart(4, 2, bytes(16), ("A", "B"))),), 9),
 ]
 
