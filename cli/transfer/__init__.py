@@ -17,7 +17,8 @@
   them (pure). `wrapped` finds an array of events under a key (pure).
 - `storing` appends imported events in order, once, at their original versions.
 - `deletions` applies the input's deletions, and `deleted` finds the events that the cluster has deleted.
-  `deleted_ids` reads the ids of deleted events for an export.
+  `deleted_ids` reads the ids of deleted events for an export, and `deleted_copies` finds their copies for
+  an import (pure).
 - `timers` carries pending timers through an export and an import.
 - `destination` retries the calls of an import, and `records` reads a cluster's deletion records.
 - `progress` reports progress on standard error.

@@ -23,7 +23,8 @@ from typing import IO, NamedTuple
 from allsource.cli.event_fields import Fields, fields_of
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.completeness import Completeness
-from allsource.cli.transfer.deletions import COPY_KEY_BYTES, copy_key
+from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
+from allsource.cli.transfer.deletions import copy_key
 from allsource.cli.transfer.destination import CALL_S, Destination, Head, at_line
 from allsource.cli.transfer.events import NO_ID, Derivation, EventReader
 from allsource.cli.transfer.input_mark import InputMark, RereadRows

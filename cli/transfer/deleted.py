@@ -14,7 +14,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from allsource.cli.output import note
-from allsource.cli.transfer.deletions import COPY_KEY_BYTES, Removal, copy_key
+from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
+from allsource.cli.transfer.deletions import Removal, copy_key
 from allsource.cli.transfer.destination import Destination, StreamMismatch, at_line
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.records import read_records

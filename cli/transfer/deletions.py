@@ -2,7 +2,7 @@
 
 A deletion names versions of the original stream. The cluster's stream of that name may have events of its
 own at those versions, or the imported events at others. An import therefore checks event ids first, and
-never removes an event of a stream that it cannot identify as the input's.
+never removes an event of a stream that it cannot identify as the input's (`deleted_copies`).
 
 A deletion that skips versions takes along what the input says of their events, so that the cluster
 recognizes a retry of them (`deleted_parts`).
@@ -12,15 +12,18 @@ from __future__ import annotations
 
 import struct
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import blake2b
+from itertools import chain
 from typing import NamedTuple
 
 from allsource.cli.output import note
 from allsource.cli.records import Place
+from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES, DeletedCopies
 from allsource.cli.transfer.destination import Destination, Head, StreamMismatch, at_line
-from allsource.client import AccessDenied, InvalidRequest, WrongExpectedVersion
+from allsource.cli.transfer.lines import Stored
+from allsource.client import AccessDenied, InvalidRequest, NewEvent, WrongExpectedVersion
 from allsource.storage.model.deleted_parts import PARTS_MAX, DeletedPart, Remembered
 from allsource.storage.model.deletions import Deletion, DeletionState, Ranges, erasures, merged
 from allsource.storage.model.errors import UpgradeRequired
@@ -28,7 +31,6 @@ from allsource.storage.model.printable import pluralize
 
 _EVENT = struct.Struct(">Q16s")
 """A version and an event id."""
-COPY_KEY_BYTES = 10
 _PARTS_BYTES = 32 << 10
 """The size of the deleted parts that one command takes along, unless one is larger."""
 _IDS_LEFT_OUT = (
@@ -36,9 +38,16 @@ _IDS_LEFT_OUT = (
     " the imported events again may store its deleted outputs again, and repeat their changes of timers."
     " Start such a group at the end"
 )
-_ONLY_FIRST = (
-    "allsource: {}: the input deletes an append to stream {!r}, and identifies only its first event. If an"
-    " earlier import has stored the others, delete them yourself"
+_IN_DOUBT = (
+    "the input deletes the event that stream {stream!r} has at version {first}, but does not show whether"
+    " the source still has those after it, up to version {last}. Nothing was removed from the stream. Look"
+    " them up in the source, and remove version {first} and the other deleted ones yourself: truncate the"
+    " stream, or erase them if other events precede them. Then repeat the import"
+)
+_MAY_REMAIN = (
+    "the input deletes events that it cannot identify, and copies of them may remain in {}, such as {!r}."
+    " If an earlier import has stored them, continue that export and import it again, or compare the"
+    " first events with the source, and truncate or erase the deleted ones"
 )
 _TOO_OLD = "a node runs a release before 0.5"
 _NO_GAP = "the import has not created the gap at their versions"
@@ -75,25 +84,42 @@ class Removal(NamedTuple):
     """Those of its deleted events that the input knows only by an id, in ascending order."""
     deleted_us: int = 0
     """When the source deleted the events, if that is known and the import keeps the times."""
+    later: bytes | bytearray = b""
+    """After a gap, the stream's events up to the end of the section. It grows while the gap is held."""
+    complete_types: frozenset[str] = frozenset()
+    """The types of the `parts` of which the input has every event that is not deleted."""
+    since: int = 1
+    """The `first_version` of the stream's previous removal."""
 
     def earlier_events(self) -> Iterator[tuple[int, bytes]]:
         """The version and id of each of `earlier`."""
         return _EVENT.iter_unpack(self.earlier)
+
+    def copies(self) -> DeletedCopies:
+        """A search for the events that the input has or deletes."""
+        events = chain(_EVENT.iter_unpack(self.later), self.earlier_events())
+        versions = {event_id: version for version, event_id in events}
+        versions |= {copy_key(self.stream, event_id): version for event_id, version in versions.items()}
+        return DeletedCopies(self.state, versions, self.parts, self.complete_types, self.since)
 
 
 class InputStreams:
     """Remembers the events of the input that a later deletion may concern. Pure.
 
     If events keep their versions, the last one identifies its stream. Otherwise (`keeps_all`) each takes 24
-    bytes.
+    bytes. `has_all` says whether the input has every event of a type that is not deleted.
     """
 
-    def __init__(self, *, keeps_all: bool) -> None:
+    def __init__(self, has_all: Callable[[str], bool], *, keeps_all: bool) -> None:
+        self._has_all = has_all
         self._last: dict[str, tuple[int, bytes]] = {}
         """The version at which each stream ends, and the id of that event unless it is deleted."""
         self._all: dict[str, bytearray] | None = {} if keeps_all else None
         self._deleted: dict[str, list[DeletedPart]] = {}
         """The parts that no removal has taken yet."""
+        self._later: dict[str, bytearray] = {}
+        """The `later` events of the gaps in this section."""
+        self._first_versions: dict[str, int] = {}
 
     def skips(self, stream: str, version: int) -> bool:
         """Whether versions are missing before this one."""
@@ -104,6 +130,12 @@ class InputStreams:
         self._last[stream] = version, event_id
         if self._all is not None:
             self._all.setdefault(stream, bytearray()).extend(_EVENT.pack(version, event_id))
+        if stream in self._later:
+            self._later[stream].extend(_EVENT.pack(version, event_id))
+
+    def section_end(self) -> None:
+        """The gaps so far are no longer held."""
+        self._later.clear()
 
     def add_deleted(self, line: DeletedLine) -> None:
         """Take deleted events. Their line precedes the removal that covers them."""
@@ -123,9 +155,15 @@ class InputStreams:
         ]
 
     def remove(self, removal: Removal) -> Removal:
-        """Take the next deletion of a stream. Returns it with its `earlier` events and its `parts`."""
+        """Take the next deletion of a stream. Returns it with what identifies its events."""
         stream, first = removal.stream, removal.state.first_version
-        removal = removal._replace(parts=self._deleted_before(stream, first))
+        parts = self._deleted_before(stream, first)
+        types = frozenset(filter(self._has_all, {type_ for part in parts for type_ in part.types}))
+        since = self._first_versions.get(stream, 1)
+        self._first_versions[stream] = max(since, first)
+        removal = removal._replace(parts=parts, complete_types=types, since=since)
+        if removal.is_inferred:
+            removal = removal._replace(later=self._later.setdefault(stream, bytearray()))
         version, event_id = self._last.get(stream, (0, b""))
         if version < first:
             self._last[stream] = first - 1, b""
@@ -150,9 +188,13 @@ class Removing:
         self._undelete = undelete
         self._left_out: dict[str, str] = {}
         """By stream, why the cluster does not know the ids of its deleted events."""
+        self._may_remain: set[str] = set()
+        """The streams that may keep copies of deleted events."""
 
     def warnings(self) -> Iterator[str]:
-        """Say which ids of deleted events are left out."""
+        """Say which deleted events may remain, and which of their ids are left out."""
+        if self._may_remain:
+            yield _MAY_REMAIN.format(pluralize(len(self._may_remain), "stream"), min(self._may_remain))
         for why in sorted(set(self._left_out.values())):
             streams = [stream for stream, own in self._left_out.items() if own == why]
             yield _IDS_LEFT_OUT.format(pluralize(len(streams), "stream"), min(streams), why)
@@ -164,7 +206,7 @@ class Removing:
         while (head := await self._destination.head(removal.stream)) is not None:
             try:
                 lacking = removal.parts
-                for command in await self._commands(removal, head):
+                for command in await self._commands(removal, head, is_repeated=is_repeated):
                     await self._run(command, head, removal)
                     has_changed = True
                     if command.skip_to:
@@ -211,11 +253,11 @@ class Removing:
                 return
         self._left_out.setdefault(stream, _NO_GAP)
 
-    async def _commands(self, removal: Removal, head: Head) -> list[Deletion]:
+    async def _commands(self, removal: Removal, head: Head, *, is_repeated: bool) -> list[Deletion]:
         if not head.has_events:
             return await self._at_versions(removal, head, 0) if self._whole else []
         if self._renumbers:
-            return await self._by_ids(removal, head)
+            return await self._by_ids(removal, head, is_repeated=is_repeated)
         state = removal.state
         if removal.is_inferred and head.version >= state.first_version:
             return []  # the event after the gap is compared next, and a deletion line follows
@@ -234,15 +276,28 @@ class Removing:
         return await self._at_versions(removal, head, known)
 
     async def _has_deleted(self, removal: Removal, head: Head, version: int) -> bool:
-        """Whether the stream's event at this version is one that the input knows only by an id. The import
-        of an earlier file has then stored it."""
-        for part in removal.parts:
-            if part.first_version <= version <= part.last_version:
-                if part.first_version < head.first_version:
-                    return await self._destination.first_known(removal.stream, [part.first_id]) is not None
-                existing, _ = await self._destination.read(removal.stream, part.first_version, 1)
-                return [event.id for event in existing] == [part.first_id]
-        return False
+        """Whether the import of an earlier file has stored the input's deleted parts in their places, up to
+        and including this version."""
+        parts = [
+            part
+            for part in removal.parts
+            if head.first_version <= part.last_version and part.first_version <= version
+        ]
+        if not parts or parts[-1].last_version < version:
+            return False
+        copies, start = removal.copies(), max(parts[0].first_version, head.first_version)
+        async for event in self._destination.events(removal.stream, start, version):
+            if parts[0].first_version < start == event.version:
+                first = NewEvent(parts[0].types[0], b"0", id=parts[0].first_id)
+                probe = Stored(removal.stream, 0, first, removal.place, labels=event.labels)
+                if (stored := await self._destination.part_from(probe)) is not None:
+                    copies.begin_within(parts[0], start, stored.timestamp_us)
+            copies.add(event)
+        return all(
+            copies.originals.get(at) == at
+            for part in parts
+            for at in range(max(part.first_version, start), min(part.last_version, version) + 1)
+        )
 
     async def _at_versions(self, removal: Removal, head: Head, known: int) -> list[Deletion]:
         """The commands for a stream that has the input's events, up to version `known`, in their places."""
@@ -264,14 +319,11 @@ class Removing:
             )
         return commands
 
-    async def _by_ids(self, removal: Removal, head: Head) -> list[Deletion]:
+    async def _by_ids(self, removal: Removal, head: Head, *, is_repeated: bool) -> list[Deletion]:
         """The commands for a stream in which the input's events may be anywhere."""
         stream, state = removal.stream, removal.state
-        versions = {event_id: version for version, event_id in removal.earlier_events()}
-        if not versions and not removal.parts:
+        if not (originals := await self._originals(removal, head, is_repeated=is_repeated)):
             return []
-        versions |= {copy_key(stream, event_id): version for event_id, version in versions.items()}
-        originals = await self._originals(removal, head, versions)
         in_place = len(originals) == head.version + 1 - head.first_version
         if self._whole and in_place and all(map(int.__eq__, originals, originals.values())):
             return await self._at_versions(removal, head, head.version)
@@ -296,22 +348,20 @@ class Removing:
             )
         return commands
 
-    async def _originals(self, removal: Removal, head: Head, versions: dict[bytes, int]) -> dict[int, int]:
-        """For the stream's events that the input has or deletes, their versions in the source. Of a deleted
-        part, it has only the first id. Only a whole export shows that the others follow that event."""
-        parts, originals = {part.first_id: part for part in removal.parts}, {}
-        following: Iterator[int] = iter(())
+    async def _originals(self, removal: Removal, head: Head, *, is_repeated: bool) -> dict[int, int]:
+        """For the stream's events that the input has or deletes, their versions in the source. Raises
+        `StreamMismatch` if the input does not decide that."""
+        if not removal.earlier and removal.since >= removal.state.first_version:
+            return {}
+        copies = removal.copies()
         async for event in self._destination.events(removal.stream, head.first_version, head.version):
-            if (part := parts.get(event.id)) is not None:
-                following = iter(
-                    range(part.first_version, part.last_version + 1)[: None if self._whole else 1]
-                )
-                if part.events > 1 and not self._whole:
-                    note(_ONLY_FIRST.format(removal.place, removal.stream))
-            original = versions.get(event.id) or versions.get(event.id[:COPY_KEY_BYTES])
-            if original := original or next(following, 0):
-                originals[event.version] = original
-        return originals
+            copies.add(event)
+        if not self._spares(removal.state):
+            if copies.doubt is not None:
+                raise StreamMismatch(_IN_DOUBT.format(stream=removal.stream, **copies.doubt._asdict()))
+            if copies.may_remain and not is_repeated:
+                self._may_remain.add(removal.stream)
+        return copies.originals
 
     def _spares(self, state: DeletionState) -> bool:
         return self._undelete and not state.forever

@@ -16,7 +16,8 @@ from hashlib import blake2b
 
 from allsource.cli.event_fields import Fields, event_of, id_in
 from allsource.cli.records import Place, Record
-from allsource.cli.transfer.deletions import COPY_KEY_BYTES, copy_key
+from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
+from allsource.cli.transfer.deletions import copy_key
 from allsource.cli.transfer.destination import CALL_S, Destination
 from allsource.cli.transfer.events import NO_ID, Derivation
 from allsource.cli.transfer.lines import Stored

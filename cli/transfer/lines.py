@@ -86,6 +86,12 @@ class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         start = str(self.events.get("from", "start")).lower()
         return self.whole_streams or (start == "start" and not {"type", "not_type"} & self.events.keys())
 
+    def selects(self, type_: str) -> bool:
+        """Whether the export's filter passes events of this type."""
+        return type_ in (self.events.get("type") or [type_]) and type_ not in self.events.get(
+            "not_type", ()
+        )
+
 
 def new_export_id(founding_id: str) -> str:
     """A random UUID of version 8 that ends in a digest of the founding id. The header has no field for that

@@ -58,6 +58,7 @@ from allsource.cli.transfer.input_mark import InputMark
 from allsource.cli.transfer.lines import (
     EVENT_LINES,
     Header,
+    SectionEnd,
     Stored,
     event_key_in,
     header_in,
@@ -613,7 +614,8 @@ class Import:
             storing.unindexed |= self._check.unindexed
         self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))
         timers = InputTimers(header, partial=self._partial)
-        part = _Part(header, storing, InputStreams(keeps_all=storing.renumbers), whole, timers)
+        has_all = header.selects if header is not None and not self._partial else lambda _: False
+        part = _Part(header, storing, InputStreams(has_all, keeps_all=storing.renumbers), whole, timers)
         if header is not None and self._uses_marks and other_bytes(header) == record.text + b"\n":
             part.size = len(record.text) + 1
             part.mark = _ImportMark(client, header.export, partitions)
@@ -633,8 +635,8 @@ class Import:
             if "cursor" in fields and (end := section_end_in(record.text)):
                 if not self._partial:
                     self._completeness.section_end(end)
-                part.timers.section_end(end)
-                part.ended, part.held_from = _Section.ending(part.size, record.text), None
+                part.section_end(end)
+                part.ended = _Section.ending(part.size, record.text)
                 part.is_finished = not end.continues
                 return
             if self._reader.is_timer(fields, in_export=part.header is not None):
@@ -679,8 +681,7 @@ class Import:
         else:
             part.size += len(record.text) + 1
             if end is not None and self._completeness.agrees_with(end):
-                part.held_from = None
-                part.timers.section_end(end)
+                part.section_end(end)
         if part.size < imported.size:
             return
         is_same = _Section.ending(part.size, record.text) == imported
@@ -810,6 +811,12 @@ class _Part:
         if item.version:
             self.streams.add(item.stream, item.version, item.event.id)
         self.items.append(item)
+
+    def section_end(self, end: SectionEnd) -> None:
+        """Confirm the gaps so far."""
+        self.held_from = None
+        self.streams.section_end()
+        self.timers.section_end(end)
 
     def add_deletion(self, line: Removal | DeletedLine) -> None:
         """Add a deletion. Deleted events wait for the gap or the deletion that covers them."""

@@ -18,7 +18,8 @@ from typing import NamedTuple, TypeVar
 from allsource.cli.event_fields import Fields, id_in
 from allsource.cli.records import Record
 from allsource.cli.schema_versions import before_version, version_in
-from allsource.cli.transfer.deletions import COPY_KEY_BYTES, copy_key
+from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
+from allsource.cli.transfer.deletions import copy_key
 from allsource.cli.transfer.events import NO_ID, Derivation, derived_id, text_for_id
 from allsource.cli.transfer.foreign import CLOCK, KEYS, joined_time, scalars, text_of_value, time_in
 from allsource.cli.transfer.lines import Stored

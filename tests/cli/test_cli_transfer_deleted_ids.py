@@ -113,10 +113,8 @@ def test_a_new_export_deletes_earlier_copies_wherever_they_are(start, option):
     source.db.delete("a")
     source.file.unlink()
     source.export()
-    is_warned = "only its first event" in target.load(option)
-    assert (is_warned, list(target.data("a").values())) == (
-        (False, [9]) if option == "--behind" else (True, [3, 9])
-    )
+    target.load(option)
+    assert list(target.data("a").values()) == [9]
 
 
 def test_a_new_export_deletes_the_rest_of_a_truncated_append(start):
