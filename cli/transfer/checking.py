@@ -79,6 +79,12 @@ _OTHER_READING = (
     " new events, import only those, from a file of their own. To replace the imported events, delete their"
     " streams first, and add --new-times --undelete. The original times need another cluster"
 )
+_OTHER_NAME = (
+    "an import with another --encoding has read the stream name {stream!r} as {earlier!r}, so this one"
+    " would store its events under both names. Repeat the earlier --encoding. If that was wrong, delete the"
+    " streams that it has misread, such as {earlier!r}, and add --new-times --undelete. The original times"
+    " need another cluster"
+)
 _MAY_BE_ERASED = (
     "this input was imported with other options, and stream {stream!r} has an erased event that may be this"
     " one. Repeat the earlier options. If they did not write to this stream, move another event to the"
@@ -285,7 +291,8 @@ class InputCheck:
             if (item := reader.read(record, fields, in_export=self._in_export)) is not None:
                 self._add_event(item)
                 self._sample(item, record, fields)
-                self._marked_rows += not self._in_export and self._mark.note(record, reader.derivation)
+                if not self._in_export:
+                    self._marked_rows += self._mark.note(record, item.stream, reader.derivation)
             completeness.event()
 
     def _end_export(self) -> None:
@@ -344,8 +351,8 @@ class InputCheck:
             raise InvalidRequest(f"line {self._last_line}: {error.message}") from None
         if self._may_be_imported:
             await for_each(self._samples.values(), partial(_check_options, destination))
-            if await self._mark.has_other_options(destination):
-                await self._check_reread(destination, again)
+            if (rows := await self._mark.reread_rows(destination)) is not None:
+                await self._check_reread(destination, again, rows)
         if self._decrease is not None:
             raise self._decrease
         await for_each(self._doubtful, partial(self._check_stream, destination))
@@ -404,9 +411,8 @@ class InputCheck:
                 self._suspects[item.stream].append(file.tell())
                 pickle.dump(Row(item, derivation), file)
 
-    async def _check_reread(self, destination: Destination, again: _Batches) -> None:
-        """Raise `InvalidRequest` if the earlier options may have given a row another id."""
-        rows = RereadRows()
+    async def _check_reread(self, destination: Destination, again: _Batches, rows: RereadRows) -> None:
+        """Raise `InvalidRequest` if the earlier options may have given a row another id or stream name."""
         async for item, _, record, fields in self._rows(again):
             if not is_reserved(item.stream):
                 rows.add(item, record, fields)
@@ -417,8 +423,9 @@ class InputCheck:
             except AccessDenied:
                 raise InvalidRequest(_UNREADABLE.format(stream=stream)) from None
             if found is not None:
-                why = _MAY_BE_ERASED if found[1] else _OTHER_READING
-                raise at_line(found[0], InvalidRequest(why.format(stream=stream)))
+                why = _MAY_BE_ERASED if found.is_erased else _OTHER_READING
+                why = why if found.stream == stream else _OTHER_NAME
+                raise at_line(found.place, InvalidRequest(why.format(stream=stream, earlier=found.stream)))
 
         await for_each(rows.streams, check)
 

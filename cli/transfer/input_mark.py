@@ -4,6 +4,8 @@ A derived id depends on those options, and no stored event reveals them: an even
 be that row under another `--time-format`, or an equal row of another time. The mark decides that. It is
 named after the input's first row, so a grown file finds it, and another file does not. If it has other
 options, every event that can be a row of the input under another id is taken for that row.
+
+Another `--encoding` can also change the name of a row's stream. A mark therefore has the encodings so far.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ import struct
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from hashlib import blake2b
+from typing import Any, NamedTuple
 
 from allsource.cli.event_fields import Fields, event_of, id_in
 from allsource.cli.records import Place, Record
@@ -23,6 +26,14 @@ from allsource.cli.transfer.events import NO_ID, Derivation
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.reading import Reading
 from allsource.cli.transfer.repeats import is_derived
+from allsource.cli.transfer.text_encodings import (
+    SPACE_BYTES,
+    bits_of,
+    codec_of,
+    codecs_in,
+    in_codec,
+    other_names,
+)
 from allsource.client import AccessDenied, InvalidRequest, Mark, MarkRefused
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.append_fields import UNDATED_US
@@ -36,6 +47,8 @@ named without these, so this must not change."""
 _NOT_ASCII = bytes(range(128, 256))
 _ROW = struct.Struct("<16s5q")
 """An id, the hashes of the whole row, of its `data` and of its own `id`, and a place."""
+_Hashes = set[int | None]
+"""The hashes of the ids and the data of events; None for an erased one."""
 _NOT_RECORDED = (
     "cannot record the options of this import: {reason}. If another import of this input has other options,"
     " before or after this one, its events may be stored twice"
@@ -47,23 +60,25 @@ _PIPE_REREAD = (
 
 
 class InputMark:
-    """The marks of one input. The position of one is a digest of options that give every stored row its
-    id. That of the other is the most rows that the input has had: a shorter one cannot vouch for them."""
+    """The marks of one input. The position of the first is a digest of options that give every stored row
+    its id. That of the second is the most rows that the input has had: a shorter one cannot vouch for them.
+    That of the third has the `bits_of` each encoding that has read the input."""
 
     def __init__(self, reading: Reading, warn: Callable[[str], object], *, keep_times: bool) -> None:
         self._options = _SEVERAL + 1 + int.from_bytes(_digest(reading.options.encode(), 7))
         self._reading, self._warn, self._keep_times = reading, warn, keep_times
+        self._codec = codec_of(reading.encoding)
         self._first: Record | None = None
-        """The first row whose id can depend on the options, in the order before `--sort`."""
+        """The first row whose id or stream can depend on the options, in the order before `--sort`."""
         self._is_recorded = False
         self.checked_rows = 0
         """How many such rows the check has seen."""
         self.is_unchecked = False
         """Whether more may follow them, in a cluster that has events."""
 
-    def note(self, record: Record, derivation: Derivation | None) -> bool:
-        """Take a row that is not of an export. Returns whether options can change its id."""
-        if derivation is None and self._reading.names is None:
+    def note(self, record: Record, stream: str, derivation: Derivation | None) -> bool:
+        """Take a row that is not of an export. Returns whether options can change its id or its stream."""
+        if derivation is None and self._reading.names is None and stream.isascii():
             return False
         if self._first is None or record.place < self._first.place:
             self._first = record
@@ -74,35 +89,46 @@ class InputMark:
         """Whether `record` must precede the next write."""
         return self._first is not None and not self._is_recorded
 
-    async def has_other_options(self, destination: Destination) -> bool:
+    async def reread_rows(self, destination: Destination) -> RereadRows | None:
+        """An empty collection for the input's rows, if other options have read them."""
         with suppress(AccessDenied):  # `record` reports that
             if self._first is not None:
-                return (await self._read(destination))[1].position not in (0, self._options)
-        return False
+                _, (options, _, codecs) = await self._read(destination)
+                if options.position not in (0, self._options):
+                    return RereadRows(self._codec, codecs_in(codecs.position))
+        return None
 
     async def record(self, destination: Destination) -> None:
         """Raises `InvalidRequest` if other options may have stored rows that the check has not seen."""
         self._is_recorded = True
-        if self.is_unchecked and await self.has_other_options(destination):
-            raise InvalidRequest(_PIPE_REREAD)
         try:
-            partition, *old = await self._read(destination)
-            options, rows = (mark.position for mark in old)
-            is_alone = options in (0, self._options) or self.checked_rows >= rows
-            most = (
-                max(rows, self.checked_rows)
-                if self.checked_rows and not self.is_unchecked
-                else _UNKNOWN_ROWS
-            )
-            if (positions := (self._options if is_alone else _SEVERAL, most)) != (options, rows):
-                new = zip(old, positions, strict=True)
-                marks = tuple(Mark(mark.name, position, mark.generation + 1) for mark, position in new)
-                await self._move(destination, AppendRequest((), marks=marks, partition=partition))
+            partition, old = await self._read(destination)
         except (AccessDenied, InvalidRequest) as error:
-            # `OtherReading` finds other changes without a mark.
-            if self._reading.reader().has_time_format or self._reading.encoding:
-                is_old = isinstance(error, InvalidRequest)
-                self._warn(_NOT_RECORDED.format(reason="a node runs 0.4" if is_old else error.message))
+            self._report(error)
+            return
+        options, rows, codecs = (mark.position for mark in old)
+        is_same = options in (0, self._options)
+        if self.is_unchecked and not is_same:
+            raise InvalidRequest(_PIPE_REREAD)
+        is_counted = self.checked_rows and not self.is_unchecked
+        positions = (
+            self._options if is_same or self.checked_rows >= rows else _SEVERAL,
+            max(rows, self.checked_rows) if is_counted else _UNKNOWN_ROWS,
+            codecs | bits_of(self._codec),
+        )
+        if positions != (options, rows, codecs):
+            new = zip(old, positions, strict=True)
+            marks = tuple(Mark(mark.name, position, mark.generation + 1) for mark, position in new)
+            try:
+                await self._move(destination, AppendRequest((), marks=marks, partition=partition))
+            except (AccessDenied, InvalidRequest) as error:
+                self._report(error)
+
+    def _report(self, error: AccessDenied | InvalidRequest) -> None:
+        """Warn that the options are not recorded, unless `OtherReading` finds a change without a mark."""
+        if self._reading.has_time_format or self._reading.encoding:
+            is_old = isinstance(error, InvalidRequest)
+            self._warn(_NOT_RECORDED.format(reason="a node runs 0.4" if is_old else error.message))
 
     async def _move(self, destination: Destination, request: AppendRequest) -> None:
         """The partition keeps its time if its leader allows that, so that it can still take history."""
@@ -115,64 +141,95 @@ class InputMark:
                     raise
                 await destination.retrying(append, request, CALL_S)
 
-    async def _read(self, destination: Destination) -> tuple[int, Mark, Mark]:
+    async def _read(self, destination: Destination) -> tuple[int, list[Mark]]:
         """The partition and the marks. They depend on the bytes of the row, and not on its encoding."""
         assert self._first is not None
-        digest = _digest(_PADDING.sub(b"", self._reading.as_in_file(self._first.text)), 12)
+        row = in_codec(self._first.text, self._codec).translate(None, SPACE_BYTES)
+        digest = _digest(_PADDING.sub(b"", row), 12)
         partition, client = int.from_bytes(digest) % destination.partitions, destination.client
 
         async def read(name: str) -> Mark:
             mark = await destination.retrying(client.read_mark, partition, name, timeout_s=CALL_S)
             return Mark(name, mark.position, mark.generation)
 
-        return partition, await read(f"import:{digest.hex()}"), await read(f"import:{digest.hex()}/rows")
+        return partition, [await read(f"import:{digest.hex()}{end}") for end in ("", "/rows", "/encodings")]
+
+
+class StoredOtherwise(NamedTuple):
+    """A row that its stream lacks, and the stream that has it, or has an erased event which may be it."""
+
+    place: Place
+    stream: str
+    is_erased: bool
 
 
 class RereadRows:
-    """The rows of an input that other options have read before, by stream."""
+    """The rows of an input that other options have read before, by stream. The `codec` reads them now, and
+    the `earlier` ones did before. Rows and events are compared in the bytes of the file."""
 
-    def __init__(self) -> None:
+    def __init__(self, codec: str, earlier: list[str]) -> None:
         self.streams: dict[str, bytearray] = {}
+        self._codec = codec
+        self._other_codecs = [other for other in earlier if other != codec]
 
     def add(self, item: Stored, record: Record, given: Fields) -> None:
-        whole = data = _hash(record.text)
+        whole = data = _hash(record.text, self._codec)
         if "data" in given:
             with suppress(InvalidRequest):  # no options store it as an event
-                data = _hash(event_of({**given, "type": b'"T"'}, NO_ID).data)
+                data = _hash(event_of({**given, "type": b'"T"'}, NO_ID).data, self._codec)
         own_id = None
         with suppress(InvalidRequest):
             own_id = id_in(given)
         packed = _ROW.pack(item.event.id, whole, data, hash(own_id), *item.place)
         self.streams.setdefault(item.stream, bytearray()).extend(packed)
 
-    async def first_stored_otherwise(
-        self, destination: Destination, stream: str
-    ) -> tuple[Place, bool] | None:
-        """The first row that the stream lacks, although one of its other events has the row's data or its
-        `id`, or is erased. The flag says that only the latter holds."""
+    async def first_stored_otherwise(self, destination: Destination, stream: str) -> StoredOtherwise | None:
+        """The first row that the stream lacks, although another event has the row's data or its `id`, or
+        is erased. That event is in the stream, or in one that an earlier codec has named otherwise."""
+        if (contents := await self._contents(destination, stream)) is None:
+            return None
+        found, others = contents
+        missing = [row for row in _ROW.iter_unpack(self.streams[stream]) if row[0] not in found]
+        if (first := _first_among(missing, stream, others)) is not None or not missing:
+            return first
+        for name in other_names(stream, self._codec, self._other_codecs):
+            with suppress(AccessDenied):  # most of these names were never used
+                contents = await self._contents(destination, name)
+                if contents is not None and (first := _first_among(missing, name, contents[1])) is not None:
+                    return first
+        return None
+
+    async def _contents(self, destination: Destination, stream: str) -> tuple[set[bytes], _Hashes] | None:
+        """The ids of the rows that a stream has, and its other events. None if it is deleted forever."""
         if (head := await destination.head(stream)) is None:
             return None
-        rows = list(_ROW.iter_unpack(self.streams[stream]))
-        numbers = {row[0]: number for number, row in enumerate(rows)}
-        copies = {copy_key(stream, row[0]): number for number, row in enumerate(rows)}
-        found, others = set[int](), set[int | None]()
+        ids = {row[0]: row[0] for row in _ROW.iter_unpack(self.streams.get(stream, b""))}
+        ids |= {copy_key(stream, row_id): row_id for row_id in ids}
+        found, others = set[bytes](), _Hashes()
         async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
             async for event in events:
-                if (number := numbers.get(event.id, copies.get(event.id[:COPY_KEY_BYTES]))) is not None:
-                    found.add(number)
+                if row_id := ids.get(event.id) or ids.get(event.id[:COPY_KEY_BYTES]):
+                    found.add(row_id)
+                    continue
+                others.add(hash(event.id))
+                if is_derived(event.id) and event.erased:
+                    others.add(None)
                 elif is_derived(event.id):
-                    others.add(None if event.erased else _hash(event.data))
-                else:
-                    others.add(hash(event.id))
-        for number, (_, whole, data, own_id, line, item) in enumerate(rows):
-            if number not in found and not others.isdisjoint((None, whole, data, own_id)):
-                return Place(line, item), others.isdisjoint((whole, data, own_id))
-        return None
+                    others.update(_hash(event.data, codec) for codec in (self._codec, *self._other_codecs))
+        return found, others
+
+
+def _first_among(rows: list[tuple[Any, ...]], stream: str, others: _Hashes) -> StoredOtherwise | None:
+    for row_id, whole, data, own_id, line, item in rows:
+        is_stored = not others.isdisjoint((whole, data, own_id, hash(row_id)))
+        if is_stored or None in others:
+            return StoredOtherwise(Place(line, item), stream, not is_stored)
+    return None
 
 
 def _digest(text: bytes, size: int) -> bytes:
     return blake2b(text, digest_size=size).digest()
 
 
-def _hash(text: bytes) -> int:
-    return hash(_PADDING.sub(b"", text).translate(None, _NOT_ASCII))
+def _hash(text: bytes, codec: str) -> int:
+    return hash(_PADDING.sub(b"", in_codec(text, codec)).translate(None, _NOT_ASCII))

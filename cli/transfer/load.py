@@ -29,11 +29,10 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from hashlib import blake2b
 from io import BufferedReader
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple, NotRequired, TypedDict, Unpack, get_args
+from typing import Any, NotRequired, TypedDict, Unpack, get_args
 
 import click
 
@@ -54,6 +53,7 @@ from allsource.cli.transfer.checking import (
 from allsource.cli.transfer.completeness import Completeness, LinesMissing
 from allsource.cli.transfer.deletions import DeletedLine, InputStreams, Removal
 from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.export_mark import ExportMark, Section
 from allsource.cli.transfer.input_mark import InputMark
 from allsource.cli.transfer.lines import (
     EVENT_LINES,
@@ -73,10 +73,10 @@ from allsource.cli.transfer.sorting import SortedInput
 from allsource.cli.transfer.source import ReadAhead
 from allsource.cli.transfer.storing import Index, Storing
 from allsource.cli.transfer.timers import InputTimers
-from allsource.client import Client, InvalidRequest, Mark, MarkRefused
+from allsource.client import Client, InvalidRequest
 from allsource.client.client import limits_of
 from allsource.storage.model.deletions import INTACT, DeletionState
-from allsource.storage.model.partition import is_reserved, partition_of
+from allsource.storage.model.partition import is_reserved
 from allsource.storage.model.printable import pluralize
 
 _HELD_BYTES_MAX = 1 << 30
@@ -618,7 +618,7 @@ class Import:
         part = _Part(header, storing, InputStreams(has_all, keeps_all=storing.renumbers), whole, timers)
         if header is not None and self._uses_marks and other_bytes(header) == record.text + b"\n":
             part.size = len(record.text) + 1
-            part.mark = _ImportMark(client, header.export, partitions)
+            part.mark = ExportMark(client, header.export, partitions)
             part.imported = await part.mark.read(again=self._again)
             if part.imported and not all(
                 await asyncio.gather(*map(storing.deleted.load, range(partitions)))
@@ -636,7 +636,7 @@ class Import:
                 if not self._partial:
                     self._completeness.section_end(end)
                 part.section_end(end)
-                part.ended = _Section.ending(part.size, record.text)
+                part.ended = Section.ending(part.size, record.text)
                 part.is_finished = not end.continues
                 return
             if self._reader.is_timer(fields, in_export=part.header is not None):
@@ -656,16 +656,16 @@ class Import:
         if event is not None:
             part.add(event)
             if part.header is None:
-                self._note_row(record)
+                self._note_row(record, event.stream)
 
-    def _note_row(self, record: Record) -> None:
+    def _note_row(self, record: Record, stream: str) -> None:
         """Note a row, and warn at the first with a derived id after the checked part of a pipe."""
-        self._input_mark.note(record, self._reader.derivation)
+        self._input_mark.note(record, stream, self._reader.derivation)
         if self._is_unchecked and self._reader.derivation is not None:
             self._is_unchecked = False
             _warn(f"{record.place}: {_PIPE_UNCHECKED}")
 
-    def _pass_over(self, record: Record, part: _Part, imported: _Section) -> None:
+    def _pass_over(self, record: Record, part: _Part, imported: Section) -> None:
         """Skip a line that was imported earlier, unless its stream has lost events."""
         deleted = part.storing.deleted
         deleted.imported_lines = record.place.line
@@ -684,7 +684,7 @@ class Import:
                 part.section_end(end)
         if part.size < imported.size:
             return
-        is_same = _Section.ending(part.size, record.text) == imported
+        is_same = Section.ending(part.size, record.text) == imported
         if end is None or not is_same or not self._completeness.agrees_with(end):
             raise _other_text(record.place.line)
         self._completeness.section_end(end)
@@ -736,7 +736,7 @@ class Import:
         finally:
             self.progress.events += _handled(storing) - before
 
-    async def _move_mark(self, part: _Part, ended: _Section | None) -> None:
+    async def _move_mark(self, part: _Part, ended: Section | None) -> None:
         if part.mark and ended and (self._skip_deleted or not part.storing.deleted.missing):
             await part.mark.move(ended)
 
@@ -784,8 +784,8 @@ class _Part:
     order: CausalOrder | None = None
     is_finished: bool = False
     """Whether a run of `export` has ended since the last event."""
-    mark: _ImportMark | None = None
-    imported: _Section | None = None
+    mark: ExportMark | None = None
+    imported: Section | None = None
     """The last section that was imported earlier; None once the reader has passed it."""
     passed: int = 0
     """How many events were skipped on the way there."""
@@ -793,7 +793,7 @@ class _Part:
     """The bytes that were read, counting one line break per record."""
     items: list[Stored | Removal] = field(default_factory=list)
     """What was read but not yet stored."""
-    ended: _Section | None = None
+    ended: Section | None = None
     """The last section that ended among them."""
     held_from: int | None = None
     """The index of the first gap among them that no section end has confirmed."""
@@ -824,46 +824,6 @@ class _Part:
             self.items.append(self.streams.remove(line))
         else:
             self.streams.add_deleted(line)
-
-
-class _Section(NamedTuple):
-    """The end of a section."""
-
-    size: int
-    """Its offset in the uncompressed text."""
-    check: int
-    """A checksum of its last line."""
-
-    @classmethod
-    def ending(cls, size: int, line: bytes) -> _Section:
-        return cls(size, int.from_bytes(blake2b(line, digest_size=7).digest()))
-
-
-class _ImportMark:
-    """The mark that records an import's progress. Its generation, which only increases, holds the restart
-    count in the high bits and the byte offset in the low bits. Its position holds the checksum."""
-
-    def __init__(self, client: Client, export: str, partitions: int) -> None:
-        self._client = client
-        self._name = f"import:{export}"
-        self._partition = partition_of(self._name, partitions)
-        self._times = 0
-
-    async def read(self, *, again: bool) -> _Section | None:
-        """The last imported section; None to start from the beginning."""
-        mark = await self._client.read_mark(self._partition, self._name)
-        self._times, size = divmod(mark.generation, _SIZES)
-        if again:
-            self._times += 1
-        return _Section(size, mark.position) if size and not again else None
-
-    async def move(self, section: _Section) -> None:
-        generation = self._times * _SIZES + section.size
-        with suppress(MarkRefused):  # another import is further ahead
-            await self._client.move_marks(self._partition, [Mark(self._name, section.check, generation)])
-
-
-_SIZES = 1 << 44
 
 
 def _other_text(line: int) -> InvalidRequest:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import json
 import re
 from collections.abc import Callable, Iterator
@@ -85,11 +84,9 @@ class Reading(NamedTuple):
     def has_version(self) -> bool:
         return self.schema_version is not None or self.version_field is not None
 
-    def as_in_file(self, text: bytes) -> bytes:
-        """A row in the bytes of the encoding that it was read with, unless that is one of Unicode."""
-        if self.encoding is None or codecs.lookup(self.encoding).name.startswith("utf"):
-            return text
-        return text.decode(errors="replace").encode(self.encoding, "backslashreplace")
+    @property
+    def has_time_format(self) -> bool:
+        return self.names is not None and self.names.time_format is not None
 
     @property
     def options(self) -> str:

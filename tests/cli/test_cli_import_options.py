@@ -127,6 +127,62 @@ def test_another_encoding_is_refused_if_it_changes_the_first_stream(cli):
     assert "earlier options" in refused(cli, text, *NAMED, "--encoding", "windows-1250")
 
 
+def stored(cli):
+    with cli.node.blocking_client() as client:
+        return sorted((event.stream, event.type) for event in client.scan() if event.stream[0] != "$")
+
+
+@pytest.mark.parametrize(
+    ("name", "right", "wrong"),
+    [
+        ("Jörg", "cp1252", "cp850"),
+        ("Jörg", None, "cp1252"),
+        ("Voilà", None, "cp1252"),
+        ("Мария", "cp1251", "cp866"),
+        ("Bogotá", "cp850", "cp1252"),
+        ("山田花子", "shift_jis", "cp850"),
+    ],
+)
+@pytest.mark.parametrize("is_wrong_first", [True, False])
+def test_another_encoding_is_refused_if_it_renames_a_stream(cli, name, right, wrong, is_wrong_first):
+    text = f"who,what,n\n{name},A,x\nAnn,A,x\n{name},B,y\n".encode(right or "utf-8")
+    correct, misread = ((*NAMED, *(("--encoding", each) if each else ())) for each in (right, wrong))
+    first, second = (misread, correct) if is_wrong_first else (correct, misread)
+    assert cli.load(text, *first)[0] == 0
+    (earlier,) = {stream for stream, _ in stored(cli)} - {"Ann"}
+    assert f"such as {earlier!r}, and add --new-times --undelete" in refused(cli, text, *second)
+    if is_wrong_first:
+        with cli.node.blocking_client() as client:
+            client.delete(earlier)
+        assert cli.load(text, *correct, "--new-times", "--undelete")[0] == 0
+        assert "--encoding" in refused(cli, text, *misread)
+    assert cli.load(text + f"{name},C,z\n".encode(right or "utf-8"), *correct)[0] == 0
+    assert stored(cli) == [("Ann", "A"), (name, "A"), (name, "B"), (name, "C")]
+
+
+def test_a_renamed_stream_is_found_after_other_options_have_read_the_input(cli):
+    text = "who,what\nJörg,A\n".encode("cp1252")
+    assert cli.load(text, *NAMED, "--encoding", "cp850")[0] == 0
+    assert cli.load(text, "--stream-name", "all", "--type", "what", "--encoding", "cp1252")[0] == 0
+    assert "J÷rg" in refused(cli, text, *NAMED, "--encoding", "cp1252")
+    assert "J÷rg" in refused(cli, text, "--stream", "who", "--type", "who", "--encoding", "cp1252")
+
+
+@pytest.mark.parametrize("event_id", [UUID(int=1), UUID("00000000-0000-8000-8000-000000000001")], ids=str)
+def test_a_renamed_stream_is_found_if_its_rows_have_ids(cli, event_id):
+    text = f"stream,type,data,id\nJörg,A,1,{event_id}\n".encode("cp1252")
+    assert cli.load(text, "--encoding", "cp850")[0] == 0
+    assert "J÷rg" in refused(cli, text, "--encoding", "cp1252")
+
+
+def test_an_encoding_that_keeps_the_imported_names_takes_a_grown_file(cli):
+    text = "who,what\nJörg,A\n"
+    assert cli.load(text.encode("cp1252"), *NAMED, "--encoding", "latin-1")[0] == 0
+    text += "Jörg,A\nJärg,A\nŒuvre,A\n"
+    assert cli.load(text.encode("cp1252"), *NAMED, "--encoding", "cp1252")[0] == 0
+    assert [stream for stream, _ in stored(cli)] == ["Järg", "Jörg", "Jörg", "Œuvre"]
+
+
 def test_files_that_differ_only_in_other_scripts_are_not_confused(cli):
     assert cli.load("who,what,n\ns,T,Привет\n".encode("cp1251"), *NAMED, "--encoding", "cp1251")[0] == 0
     assert cli.load("who,what,n\ns,T,Заказ\n".encode(), *NAMED)[0] == 0
