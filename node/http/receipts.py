@@ -70,7 +70,8 @@ class ReceiptSlot:
 
     async def settle(self, request: AppendRequest, error: Rejected) -> AppendResult:
         """Make the rejection of a request final, and raise it. Returns the result if a concurrent copy has
-        committed first."""
+        committed first. That can also precede a receipt that a third copy has stored, so the request is
+        always submitted again."""
         await self.store(Receipt.of(error))
         try:
             return await call(self.submit, request._replace(receipt=self.key), AppendResult)

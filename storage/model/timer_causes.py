@@ -92,7 +92,7 @@ class Reach(NamedTuple):
 
     def cancellation(self, cause: Stamp, own: int) -> Action:
         """The action for a cancellation by another consumer of the group, whose partition is `own`."""
-        if own == ALL_PARTITIONS != self.partition and cause.first != cause.last:
+        if own == ALL_PARTITIONS != self.partition and cause.is_batch:
             return Action.DIVIDE if cause.first <= self.point else Action.MAKE  # its partitions are unknown
         if self._covers(cause.last):
             return Action.SKIP
@@ -137,7 +137,7 @@ class Row(NamedTuple):
         if not current.exists or self.ends_own(cause, current):
             return Action.MAKE
         if has_events:
-            return Action.MAKE if cause.first == cause.last else Action.DIVIDE
+            return Action.DIVIDE if cause.is_batch else Action.MAKE
         if self.yields(cause, current):
             return Action.SKIP
         is_overtaken = cause.is_parked and cause.first < self.cancelled.first

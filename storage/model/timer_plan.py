@@ -99,7 +99,8 @@ class Plan:
     def follows_own_timer(self, name: str) -> bool:
         """Whether the name has a pending timer that the consumer may have set before this append."""
         row, current = self._state(name)
-        # A cancellation with events leaves no row if it finds no timer, so a missing row proves nothing.
+        # A missing row proves nothing if the append had events. A cancellation that then finds no timer
+        # leaves no row for a single event, and for a batch only if the append has room.
         follows = row.ends_own if self._is_stored else row.may_be_after
         return current.is_pending and follows(self._cause, current)
 

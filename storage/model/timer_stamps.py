@@ -34,6 +34,10 @@ class Stamp(NamedTuple):
     is_in_order: bool = True
     is_parked: bool = False
 
+    @property
+    def is_batch(self) -> bool:
+        return self.first != self.last
+
     def follows(self, other: Stamp) -> bool:
         """Whether the handler makes this change after the other one, however the batches are cut."""
         return self.step > other.step if self.call == other.call else not self.overlaps(other)
