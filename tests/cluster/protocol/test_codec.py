@@ -55,7 +55,9 @@ from allsource.cluster.protocol.requests import (
     Request,
     Result,
 )
-from allsource.config.schema import Limits
+from allsource.config.fields import fields_of
+from allsource.config.schema import Limits, Settings
+from allsource.config.values import Count
 from allsource.storage.model.chunks import CHUNK_RAW_MAX, EVENT_RAW_MAX, PLAIN, ZSTD, Chunk
 from allsource.storage.model.entry import HEADER_BYTES, ChunkHead, Mark, NewAppend, Part, make_entry
 from allsource.storage.model.entry import Append as Stored
@@ -66,6 +68,7 @@ from allsource.storage.model.errors import (
     Overloaded,
     UpgradeRequired,
 )
+from allsource.storage.model.timers import CancelTimer, Cause, point_of
 from tests.cluster.protocol.wire_samples import (
     BEAT,
     CHUNK,
@@ -102,6 +105,16 @@ def refusal(decode: object, payload: bytes) -> ProtocolError:
 def test_requests_round_trip(request_: Request) -> None:
     payload = batched(Kind.REQUESTS, [encode_request(9, 5000, request_)] * 2)
     assert decode_requests(unpack(payload)) == [(9, 5000, request_)] * 2
+
+
+def test_a_cause_has_a_position_for_as_many_partitions_as_the_settings_allow() -> None:
+    kind = fields_of(Settings)["partitions"].kind
+    assert isinstance(kind, Count)
+    point, positions = point_of(1, kind.maximum - 1, 1), (1,) * kind.maximum
+    cause = Cause(bytes(8), point, point, 1, before=positions, after=positions)
+    request = AppendRequest((), cancelled_timers=(CancelTimer("s", "t", bytes(16)),), cause=cause)
+    payload = batched(Kind.REQUESTS, [encode_request(9, 5000, request)])
+    assert decode_requests(unpack(payload)) == [(9, 5000, request)]
 
 
 @pytest.mark.parametrize("result", RESULTS)

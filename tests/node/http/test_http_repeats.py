@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Awaitable, Callable
 from itertools import count
 from unittest.mock import AsyncMock, Mock
@@ -29,6 +30,7 @@ from allsource.node.http.groups import joins
 from allsource.node.http.guards import preflight_response
 from allsource.node.http.identity import Identity
 from allsource.node.http.submission import ServiceRoutes
+from allsource.node.requests.service import Service
 from allsource.storage.model import deletions, groups
 from allsource.storage.model.append import AppendRequest, deletion_request
 from allsource.storage.model.entry import Mark
@@ -39,6 +41,7 @@ from allsource.storage.model.receipts import Outcome, Receipt, ReceiptKey
 from allsource.testing.node import MemoryNode
 from tests.support import cluster_routes, http_app
 from tests.support.doubling_proxy import doubling_proxy
+from tests.support.typescript import CLIENT
 from tests.waiting import DEADLINE_S
 
 PARTITIONS = 2
@@ -358,15 +361,28 @@ REJECTED = [
 @pytest.fixture(params=["0.5", "0.4"])
 def any_leader(request, monkeypatch):
     """A leader of release 0.4 rejects an append with a receipt's key."""
-    call = ServiceRoutes.call
+    accept = Service.accept
 
-    async def as_in_0_4(self, http_request, asked, *others):
+    def as_in_0_4(self, asked, now_us, timeout_ms, forwarded, reply, *others):
         if getattr(asked, "receipt", None):
-            raise UpgradeRequired("unknown field")
-        return await call(self, http_request, asked, *others)
+            reply(UpgradeRequired("unknown field"))
+        else:
+            accept(self, asked, now_us, timeout_ms, forwarded, reply, *others)
 
     if request.param == "0.4":
-        monkeypatch.setattr(ServiceRoutes, "call", as_in_0_4)
+        monkeypatch.setattr(Service, "accept", as_in_0_4)
+
+
+async def test_a_keyed_append_that_expects_a_version_is_stored_once(scene, without_memory, any_leader):
+    await scene.append()
+    alone = f"{scene.stream}/events", {"events": [EVENT], "expected_version": 1}
+    batch = {"appends": [{"stream": scene.name, "append": {"events": [EVENT], "expected_version": 2}}]}
+    for status in (201, 200):
+        assert (await _keyed(scene, "POST", *alone))[0] == status
+        assert (await _keyed(scene, "POST", "/v1/append/batch", batch))[1]["outcomes"][0][
+            "status"
+        ] == status
+    assert await scene.data() == [1, 1, 1]
 
 
 @pytest.mark.parametrize(("events", "status", "method", "path", "body"), REJECTED)
@@ -455,6 +471,11 @@ async def test_a_batch_stores_a_bounded_number_of_rejections(scene, monkeypatch)
         "outcomes"
     ]
     assert ({each["status"] for each in outcomes}, store.await_count) == ({409}, batches.RECEIPTS_MAX)
+
+
+def test_a_node_stores_every_rejection_of_a_batch_of_the_typescript_client():
+    (keyed_max,) = re.findall(r"const KEYED_MAX = (\d+);", (CLIENT / "src/batches.ts").read_text())
+    assert int(keyed_max) <= batches.RECEIPTS_MAX
 
 
 async def test_a_late_copy_of_a_join_does_not_create_its_deleted_group(scene, without_memory):
