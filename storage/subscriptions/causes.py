@@ -95,6 +95,16 @@ def is_in_handler() -> bool:
     return (call := _CALL.get()) is not None and call.is_running
 
 
+def check_batch_may_commit() -> None:
+    """Raises `InvalidRequest` if the running handler has caught the error that asks to divide its batch."""
+    if (call := _CALL.get()) is not None and call.must_divide:
+        raise InvalidRequest(
+            "an append of this batch was rejected, because another batch may have changed its timers. Let"
+            " this error leave the handler, which then gets the events one at a time",
+            reason=BATCH_OVERLAPS,
+        )
+
+
 async def with_cause(
     request: AppendRequest, send: Send, append: Callable[[Send], Awaitable[AppendResult]]
 ) -> AppendResult:

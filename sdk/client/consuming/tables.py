@@ -37,6 +37,7 @@ from allsource.client.consuming.threads import Threads
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.concurrency.threads import start_thread
 from allsource.storage.model.errors import InvalidRequest, StorageFault
+from allsource.storage.subscriptions.causes import check_batch_may_commit
 
 if TYPE_CHECKING:
     import sqlite3
@@ -263,6 +264,7 @@ class SqlTable(ABC):
 
     def _advancing(self, context: Context, *, in_transaction: bool) -> list[tuple[Context, Statement]]:
         """The statements of `advance`, each with the context whose row it must change."""
+        check_batch_may_commit()
         if not in_transaction:
             raise _outside(context)
         sql = _ADVANCE if self._sql_is_sqlite else f"{_ADVANCE} RETURNING 1"  # a pipeline has no count yet

@@ -69,8 +69,7 @@ async def test_a_batch_is_divided_although_its_handler_catches_the_overlap(clien
 
 
 @ORDERS
-async def test_a_caught_overlap_is_logged_if_the_table_has_advanced(client, model, caplog, ordered):
-    """The handler has committed the batch, so another call would repeat its effects."""
+async def test_a_table_does_not_advance_after_a_caught_overlap(client, model, ordered):
     calls = []
 
     async def handle(events, context):
@@ -79,6 +78,23 @@ async def test_a_caught_overlap_is_logged_if_the_table_has_advanced(client, mode
             await client.append("out", [], cancel_timers=["t"])
         with model.db:
             model.table.advance(context)
+
+    await overlap(client, handle, ordered=ordered, table=model.table)
+    assert calls == [[1], [1, 2], [1], [2]]
+    assert await client.timers("out") == []
+
+
+@ORDERS
+async def test_a_caught_overlap_is_logged_if_the_table_has_advanced(client, model, caplog, ordered):
+    """The handler has committed the batch, so another call would repeat its effects."""
+    calls = []
+
+    async def handle(events, context):
+        calls.append([event.json() for event in events])
+        with model.db:
+            model.table.advance(context)
+        with suppress(InvalidRequest):
+            await client.append("out", [], cancel_timers=["t"])
 
     await overlap(client, handle, ordered=ordered, table=model.table)
     assert calls == [[1], [1, 2]]
