@@ -120,6 +120,7 @@ class InputStreams:
         self._later: dict[str, bytearray] = {}
         """The `later` events of the gaps in this section."""
         self._first_versions: dict[str, int] = {}
+        self._deferred: dict[str, Removal] = {}
 
     def skips(self, stream: str, version: int) -> bool:
         """Whether versions are missing before this one."""
@@ -155,7 +156,24 @@ class InputStreams:
         ]
 
     def remove(self, removal: Removal) -> Removal:
-        """Take the next deletion of a stream. Returns it with what identifies its events."""
+        """Take the next deletion of a stream. Returns it with what identifies its events.
+
+        If the parts show that a later line deletes more, only the erasures apply now. That line may need
+        an append's first event, which this one would delete, to identify the others."""
+        stream, state = removal.stream, removal.state
+        self._deferred.pop(stream, None)
+        since, parts = self._first_versions.get(stream, 1), self._deleted.get(stream)
+        if parts and not removal.is_inferred and since < state.first_version <= parts[-1].last_version:
+            self._deferred[stream] = removal
+            removal = removal._replace(state=DeletionState(since, erased=state.erased))
+        return self._completed(removal)
+
+    def end(self) -> list[Removal]:
+        """The deletions that have waited for a line which the input lacks."""
+        deferred, self._deferred = self._deferred, {}
+        return list(map(self._completed, deferred.values()))
+
+    def _completed(self, removal: Removal) -> Removal:
         stream, first = removal.stream, removal.state.first_version
         parts = self._deleted_before(stream, first)
         types = frozenset(filter(self._has_all, {type_ for part in parts for type_ in part.types}))

@@ -455,6 +455,7 @@ class Import:
             _warn(complaint)
         if not self._partial:
             self._check_end(is_blank=splitter.is_blank)
+        await self._store_rest()
         await self._store_in_order()
         if timers := self._sorted or self._part:
             await self._set_timers(client, timers.timers, self._completeness.events, self._is_own)
@@ -562,7 +563,7 @@ class Import:
                     continue
                 fields = fields_of(record)
                 if self._part is None or "allsource_export" in fields:
-                    await self._store()
+                    await self._store_rest()
                     if self._completeness.is_whole:
                         await self._store_in_order()
                     ended, events, was_own = self._part, self._completeness.events, self._is_own
@@ -709,6 +710,12 @@ class Import:
                 f"line {self._last_line}: the export lacks its cursor lines. If you removed them on"
                 " purpose, pass --partial"
             )
+
+    async def _store_rest(self) -> None:
+        """Like `_store`, after the last line of an export."""
+        if self._part is not None:
+            self._part.items += self._part.streams.end()
+        await self._store()
 
     async def _store_in_order(self) -> None:
         """Store what waits in the causal order, and then move the mark."""

@@ -65,6 +65,39 @@ def test_the_next_event_that_stays_shows_where_a_truncation_ends(start, exportin
     assert left(target) == ["a3", "b4"]
 
 
+@pytest.mark.parametrize(
+    ("exporting", "importing"), [((), ()), ((), ["--partial"]), ((), ["--behind"]), (ONLY_A, ())], ids=str
+)
+@pytest.mark.parametrize("first_version", [2, 4, 5])
+def test_a_truncation_and_a_later_deletion_count_as_one(start, exporting, importing, first_version):
+    source, target = start(), start()
+    append(source, "a1", "b2", "b3")
+    append(source, "a4", "b5")
+    transfer(source, target)
+    source.db.truncate("s", first_version)
+    source.db.erase("s", [5])  # the export keeps this record, which has the truncation
+    source.db.delete("s", forever=True)
+    assert MAY_REMAIN not in transfer(source, target, exporting, importing)
+    assert target.state("s") == "forever"
+
+
+@pytest.mark.parametrize("times", [1, 2], ids=["last export", "concatenated"])
+def test_a_truncation_is_applied_if_the_later_deletion_was_cut_off(start, times):
+    source, target = start(), start()
+    for name in ("a1", "a2"):
+        append(source, name)
+    transfer(source, target)
+    source.db.truncate("s", 2)
+    source.db.erase("s")
+    source.db.delete("s")
+    source.file.unlink()
+    source.export()
+    lines = [line for line in source.lines() if "deleted_at" not in line.get("deletion", {})]
+    source.write(lines + lines[: times - 1])
+    target.load("--partial")
+    assert list(target.data("s")) == [2]
+
+
 def test_a_filter_shows_that_events_of_its_type_are_deleted(start):
     source, target = start(), start()
     append(source, "a1", "a2")
