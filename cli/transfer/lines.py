@@ -204,6 +204,7 @@ class EndedTimers(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     cancellations: Annotated[tuple[Cancellation, ...], msgspec.Meta(max_length=HISTORY_MAX)] = ()
     edition: Edition | None = None
     omitted: OmittedKeys = b""
+    retired: FormerKeys = b""
 
 
 class EndedTimersLine(msgspec.Struct, forbid_unknown_fields=True):

@@ -319,7 +319,7 @@ class Import:
             (sum(timers.skipped for timers in self._timers), "skipped in streams that are deleted forever"),
             (
                 sum(timers.outdated for timers in self._timers),
-                "skipped because a later export was imported",
+                "skipped because the cluster has a later state",
             ),
             (self._skipped_timers, "skipped"),
         ):

@@ -1,25 +1,63 @@
-"""Ends the pending copies of fired timers that release 0.4 has set or imported.
+"""Ends the pending copies of timers that the history of a stream does not pair with their originals.
 
-A stream's history pairs a copy with its original, but release 0.4 keeps no history. The id of a copy's
-event derives from that of the original's event, though, which the import has stored if the original has
-fired. The cluster pairs the cancelled ones by their due times, as far as the source knows those.
+Release 0.4 keeps no history, and its exports have none. The id of a copy's event derives from that of the
+original's event, though. The import has that id if the original has fired, or if an earlier run of the
+export lists it. The cluster pairs the other cancelled ones by their due times, if the source knows those.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 from allsource.client import Client, NewEvent, NotFound, PendingTimer, StreamDeleted, Timer, TimerFired
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import ReadTimers
 from allsource.storage.model.errors import UpgradeRequired
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.timer_records import StoredTimer, has_event_of, key_of, setting_of_copy
+from allsource.storage.model.timer_records import (
+    StoredTimer,
+    fingerprint_of,
+    has_event_of,
+    key_of,
+    setting_of_copy,
+)
 from allsource.storage.model.timers import HISTORY_MAX, KEY_BYTES, FiredTimers, timers_of
 
 _REVISIONS = range(4096)
-"""A copy is recognized if its stream's timers had changed less often than this before the import."""
+"""A copy that release 0.4 has set is recognized if its stream's timers had changed less often before."""
+
+
+class Original(NamedTuple):
+    """A timer of the source, with the id of its event."""
+
+    name: str
+    due_us: int
+    id: bytes
+
+    def is_original_of(self, copy: PendingTimer) -> bool:
+        if (self.name, self.due_us) != (copy.name, copy.due_us):
+            return False
+        if fingerprint_of(*self) == fingerprint_of(copy.name, copy.due_us, copy.event.id):
+            return True
+        stored = StoredTimer(copy.name, copy.due_us, (copy.event.id, *copy.event[1:]), copy.labels)
+        timer = Timer(copy.name, copy.due, NewEvent.json(copy.event.type, id=self.id))
+        return has_event_of(stored, timers_of(copy.stream, timer)[0], _REVISIONS)
+
+
+async def cancel_copies(client: Client, stream: str, originals: Iterable[Original]) -> None:
+    """Cancel the stream's pending copies of these timers."""
+    by_name: dict[str, list[Original]] = {}
+    for original in originals:
+        by_name.setdefault(original.name, []).append(original)
+    while names := [
+        timer.name
+        for timer in await client.timers(stream)
+        if any(original.is_original_of(timer) for original in by_name.get(timer.name, ()))
+    ]:
+        with suppress(TimerFired):
+            await client.append(stream, [], cancel_timers=names)
 
 
 async def end_fired(client: Client, source: FiredTimers, pending: Sequence[PendingTimer]) -> FiredTimers:
@@ -54,11 +92,10 @@ async def possible_copies(client: Client, partitions: int, timers: Sequence[Pend
 
 async def _fired_original(client: Client, copy: PendingTimer) -> bytes:
     """The id of the stream's event from which the timer was copied, or empty."""
-    stored = StoredTimer(copy.name, copy.due_us, (copy.event.id, *copy.event[1:]), copy.labels)
     with suppress(NotFound, StreamDeleted):
         async for event in client.stream(copy.stream, types=[copy.event.type]):
-            if event.id[:6] == copy.event.id[:6]:
-                original = Timer(copy.name, copy.due, NewEvent.json(event.type, id=event.id))
-                if has_event_of(stored, timers_of(copy.stream, original)[0], _REVISIONS):
-                    return event.id
+            if event.id[:6] == copy.event.id[:6] and Original(
+                copy.name, copy.due_us, event.id
+            ).is_original_of(copy):
+                return event.id
     return b""

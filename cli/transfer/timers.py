@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
@@ -44,7 +44,7 @@ from allsource.cli.transfer.lines import (
     TimerLine,
     founding_digest,
 )
-from allsource.cli.transfer.old_copies import end_fired, possible_copies
+from allsource.cli.transfer.old_copies import Original, cancel_copies, end_fired, possible_copies
 from allsource.client import AppendResult, Client, PendingTimer, Timer
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import AppendRequest, ReadTimers, TimersPage
@@ -185,6 +185,7 @@ def _ended_of(page: TimersPage, selection: Selection) -> list[EndedTimers]:
             row.earlier,
             row.cleared,
             edition=row.edition,
+            retired=row.retired,
             omitted=b"".join(map(b"".join, omitted[row.stream].items())),
         )
         for row in page.fired
@@ -265,7 +266,7 @@ def _replacing(earlier: FiredTimers | None, ended: EndedTimers) -> FiredTimers:
     """What to import for a line, given the result for the earlier lines of its stream. The result stays the
     same while the state does, so that a continued import is a retry."""
     new = FiredTimers(ended.stream, ended.fired, (), 0, ended.history, ended.earlier, cleared=ended.cleared)
-    new = new._replace(edition=ended.edition, omitted=ended.omitted)
+    new = new._replace(edition=ended.edition, omitted=ended.omitted, retired=ended.retired)
     if earlier is None:
         return new
     if earlier._replace(former_keys=(), number=0) == new:
@@ -299,20 +300,6 @@ def check_timer_line(record: Record) -> None:
     (_ended_in if "ended_timers" in fields_of(record) else _timer_in)(record)
 
 
-class _Original(NamedTuple):
-    """A timer in the lines of an earlier run."""
-
-    name: str
-    likeness: bytes
-    keys: bytes
-    """The keys of its name and of its event's id, with which the history of its copy begins."""
-
-
-def _likeness(timer: PendingTimer) -> bytes:
-    """A digest of what a timer shares with its copy."""
-    return key_of(timer.name, timer.due_us, timer.event[1:], timer.labels)
-
-
 class InputTimers:
     """Collects the timer lines of one export, or of other input, and sets the timers at its end."""
 
@@ -321,13 +308,13 @@ class InputTimers:
         """How many timers were set, were set by an earlier import, and have a stream that is deleted
         forever."""
         self.outdated = 0
-        """How many timers have a later state in the cluster, from the import of another export."""
+        """How many timers have ended or moved since their export, as far as the cluster knows."""
         self._in_export = header is not None
         self._source = key_of(header.cluster_id, founding_digest(header.export)) if header else b""
         self._partial = partial
         self._newest: dict[str, dict[str, tuple[PendingTimer, Place]]] = {}
         """By stream and name."""
-        self._earlier: dict[str, set[_Original]] = {}
+        self._earlier: dict[str, set[Original]] = {}
         """By stream, the timers in the lines of earlier runs."""
         self._events = 0
         """The number of events before the newest lines."""
@@ -378,8 +365,7 @@ class InputTimers:
             for stream, timers in self._newest.items():
                 earlier = self._earlier.setdefault(stream, set())
                 earlier.update(
-                    _Original(timer.name, _likeness(timer), key_of(timer.name) + key_of(timer.event.id))
-                    for timer, _ in timers.values()
+                    Original(timer.name, timer.due_us, timer.event.id) for timer, _ in timers.values()
                 )
             self._newest = {}
 
@@ -401,7 +387,7 @@ class InputTimers:
         async def store_stream(stream: str) -> None:
             timers = self._newest.get(stream, {})
             if outdated := {each for each in self._earlier.get(stream, ()) if each.name not in timers}:
-                await _cancel(destination, stream, outdated)
+                await cancel_copies(client, stream, outdated)
             if stream in self._ended and not self._is_too_old:
                 ended, place = self._ended[stream]
                 ended = self._with_cancelled(ended)._replace(source=self._source)
@@ -549,26 +535,3 @@ async def _append_imported(
     with suppress(UpgradeRequired):
         return await client._append_reserved(request, None)
     return await client.append(stream, [], timers=new, cancel_timers=names)
-
-
-async def _cancel(destination: Destination, stream: str, originals: Collection[_Original]) -> None:
-    """Cancel the stream's pending copies of these timers."""
-    while names := await _copies_of(destination, stream, originals):
-        with suppress(TimerFired):
-            await destination.client.append(stream, [], cancel_timers=names)
-
-
-async def _copies_of(destination: Destination, stream: str, originals: Collection[_Original]) -> list[str]:
-    """The names of the pending timers that are like these, unless the history shows another origin."""
-    client, likenesses = destination.client, {each.likeness for each in originals}
-    names = [each.name for each in await client.timers(stream) if _likeness(each) in likenesses]
-    if not names:
-        return []
-    request = ReadTimers(partition_of(stream, destination.partitions), stream, fired_after=0)
-    try:
-        page: TimersPage = await anext(timer_pages(client, request))
-    except UpgradeRequired:
-        return names
-    others = {keys[: 2 * KEY_BYTES] for row in page.fired for keys in row.ended}
-    own = {keys[:KEY_BYTES] for keys in others.difference(each.keys for each in originals)}
-    return [name for name in names if key_of(name) not in own]

@@ -302,6 +302,7 @@ class RememberedTimers(NamedTuple):
     cleared: Natural
     reaches: Reaches
     edition: Edition
+    retired: FormerKeys
 
 
 class TimersPage(NamedTuple):

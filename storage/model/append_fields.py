@@ -99,7 +99,7 @@ def _of_cancellations(cancellations: Sequence[CancelTimer]) -> Cost:
 
 def _of_fired(fired: FiredTimers) -> Cost:
     count = len(fired.keys) + len(fired.former_keys) + len(fired.cancelled)
-    joined = fired.earlier, fired.source, fired.reaches, fired.omitted
+    joined = fired.earlier, fired.source, fired.reaches, fired.omitted, fired.retired
     count += 3 * len(fired.ended) + sum(map(len, joined)) // KEY_BYTES + len(fired.edition or ())
     return Cost(label_bytes([[fired.stream]]) + (KEY_BYTES + 2) * count, ITEM_BYTES + NAME_BYTES * count)
 

@@ -121,7 +121,6 @@ class ScavengedTimers:
         timers = replace(
             timer_records.without_history(before),
             revision=later.revision,
-            first_set_us=later.first_set_us,
             pending=tuple(sorted(pending, key=attrgetter("due_us"))),
             fired=tuple(fired[-FIRED_MAX:]),
             history=packed(settled),
@@ -130,7 +129,7 @@ class ScavengedTimers:
             ),
             salvaged=Salvaged(later.former, b"".join([life.name_key for life in settled])),
         )
-        return timers, is_doubtful
+        return timer_records.with_retired(before, timers), is_doubtful
 
 
 def _records_in(entry: Entry) -> Iterator[tuple[str, StreamTimers, Place]]:

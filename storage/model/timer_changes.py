@@ -49,6 +49,7 @@ class Asked:
         if self.imported is not None:
             keys = self.import_keys()
             made = {name for name in self.new if keys[name] in timers.imported}
+            made |= timer_imports.already_pending(timers, self.new.values())
             unknown = [timer for name, timer in self.new.items() if name not in made]
             if (error := timer_imports.rejection(timers, unknown, self.imported)) is not None:
                 return error
@@ -69,7 +70,9 @@ class Asked:
             cancelled, new = plan.cancelled, plan.new
             timers = replace(timers, causes=timer_causes.with_rows(timers.causes, plan.rows))
         after = timer_records.cancelled(timers, dict.fromkeys(cancelled))
-        return after if isinstance(after, Rejected) else timer_records.with_set(after, new)
+        if isinstance(after, Rejected):
+            return after
+        return timer_records.with_set(after, new, are_exported=bool(self.imported and self.imported.source))
 
     def _plan(self, cause: Cause, timers: StreamTimers, made: set[str]) -> Plan | Rejected:
         plan = Plan(timers, cause, self.new.values(), has_events=self.has_events)

@@ -3,8 +3,10 @@
 An import first stores what the source remembers (`FiredTimers`), and then sets a *copy* of each pending
 timer. The record pairs the copies with their originals, so that a later export ends them.
 
-The record also has the latest `Edition` that was imported from each source. The timers of an earlier one
-have ended, or the later export has them too, so they are not set.
+A timer and its copies have one fingerprint, and an export has those of the timers that have ended. So a
+timer that has ended in one cluster ends in each that imports from it, and no other export brings it back.
+A stream keeps only its last fingerprints, though. It therefore also has the latest `Edition` from each
+source: the timers of an earlier one have ended, or the later export has them too.
 """
 
 from __future__ import annotations
@@ -30,13 +32,14 @@ from allsource.storage.model.timer_records import (
     INHERITED,
     Imported,
     StreamTimers,
+    copy_id_of,
     digest_of,
     digest_of_setting,
     digests_in,
+    fingerprint_of,
     is_copy,
     key_of,
     life_of,
-    own_id_of,
     was_set,
     with_ended,
     with_former,
@@ -55,7 +58,7 @@ from allsource.storage.model.timers import (
 IMPORTED_MAX = 2 * TIMERS_MAX
 """How many imported timers and states of ended timers a stream remembers."""
 OLDER_EXPORT = "older_export"
-"""The `reason` of the error for the timers of an earlier edition. The error has their `names`."""
+"""The `reason` of the error that has the `names` of timers which have ended or moved since their export."""
 
 _SOURCES_MAX = 8
 """For how many sources a stream remembers the latest edition."""
@@ -69,18 +72,20 @@ def rejection(
     """The error for timers that no import has set, if the stream knows or may know their later state."""
     stream = timers.stream
     names = was_set(timers, new, is_repetition=False)  # an export has identified these copies as ended
+    retired = set(digests_in(timers.retired))
+    names.update(timer.name for timer in new if _fingerprint(timer) in retired)
     if (omitted := _omitted_later(timers, imported)) is not None:
         names.update(
             timer.name for timer in new if omitted.get(key_of(timer.name)) != life_of(timer).id_key
         )
     if names:
         return InvalidRequest(
-            f"stream {stream!r} has the state of timer {min(names)!r} from a later export; leave it out",
+            f"timer {min(names)!r} of stream {stream!r} has ended or moved since its export; leave it out",
             stream=stream,
             names=sorted(names),
             reason=OLDER_EXPORT,
         )
-    if new and not imported.edition and any(_has_same_origin(each, imported) for each in timers.editions):
+    if new and not imported.edition and any(each.source == imported.source for each in timers.editions):
         return InvalidRequest(
             f"the timers of stream {stream!r} were imported from another export of this source. This input"
             " has no `ended_timers` line for the stream, so its timers may have ended since. Pass"
@@ -95,29 +100,45 @@ def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
     if (omitted := _omitted_later(timers, imported)) is not None:
         ended = tuple(setting for setting in imported.ended if setting[:KEY_BYTES] in omitted)
         return _merged(timers, FiredTimers(imported.stream, (), (), 0, ended, b"")) if ended else timers
-    if imported.edition is not None:
-        others = [each for each in timers.editions if not _has_same_origin(each, imported)]
+    if imported.source and imported.edition:
+        others = [each for each in timers.editions if each.source != imported.source]
         editions = (*others, Imported(imported.source, imported.edition, imported.omitted))
         timers = replace(timers, editions=editions[-_SOURCES_MAX:])
-    return _merged(timers, imported)
+    return _retiring(_merged(timers, imported), imported)
+
+
+def already_pending(timers: StreamTimers, new: Iterable[SetTimer]) -> set[str]:
+    """The names of the exported timers that are pending here, as the original or as another copy."""
+    pending = {timer.name: timer for timer in timers.pending}
+    return {
+        timer.name
+        for timer in new
+        if (own := pending.get(timer.name))
+        and fingerprint_of(own.name, own.due_us, own.event[0]) == _fingerprint(timer)
+    }
+
+
+def _fingerprint(timer: SetTimer) -> bytes:
+    return fingerprint_of(timer.name, timer.due_us, unpack_chunks(timer.chunks)[0][0])
+
+
+def _retiring(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
+    """The timers without those whose fingerprints the source has retired."""
+    retired, fired = dict.fromkeys(digests_in(imported.retired)), set(imported.keys)
+    names = {
+        name for name, due, event, _ in timers.pending if fingerprint_of(name, due, event[0]) in retired
+    }
+    timers = with_ended(timers, {name for name in names if key_of(name) in fired}, has_fired=True)
+    newest = [*(key for key in digests_in(timers.retired) if key not in retired), *retired][-TIMERS_MAX:]
+    return replace(with_ended(timers, names), retired=b"".join(newest))
 
 
 def _omitted_later(timers: StreamTimers, imported: FiredTimers) -> dict[bytes, bytes] | None:
     """None unless a later edition was imported. Otherwise its `omitted` timers, by name."""
     for each in timers.editions:
-        if (
-            imported.edition
-            and _has_same_origin(each, imported)
-            and imported.edition[1:] < each.edition[1:]
-        ):
+        if imported.edition and each.source == imported.source and imported.edition < each.edition:
             return _pairs_in(each.omitted)
     return None
-
-
-def _has_same_origin(earlier: Imported, imported: FiredTimers) -> bool:
-    """Whether both are editions of the same timers. A restored cluster is another `source`."""
-    first_set_us = imported.edition.first_set_us if imported.edition else 0
-    return earlier.source == imported.source != b"" or earlier.edition.first_set_us == first_set_us != 0
 
 
 def _merged(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
@@ -161,7 +182,7 @@ def with_copies(timers: StreamTimers, new: Iterable[SetTimer], imported: FiredTi
     pending = {timer.event[0] for timer in timers.pending}
     rows = [row for row in _COPY.iter_unpack(timers.copies) if row[0] in pending]
     for timer in new:
-        own_id = own_id_of(unpack_chunks(timer.chunks)[0][0], timer, timers.revision)
+        own_id = copy_id_of(unpack_chunks(timer.chunks)[0][0], timer, timers.revision)
         rows.append((own_id, imported.source, imported.cleared))
     return replace(timers, copies=b"".join([_COPY.pack(*row) for row in rows]))
 

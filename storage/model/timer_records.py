@@ -69,10 +69,12 @@ _MARKS_BYTES = 200
 """An upper bound for what the marks of one record add to an entry."""
 INHERITED = struct.Struct(f">{KEY_BYTES}s16sQ")
 """The key of a timer's name, the id of its stored event, and its due time."""
+_SHARED_ID_BYTES = 11
+"""How much of its event's id a timer shares with its copies in other clusters."""
 _OWN_IDS_MAX = 4096
 """Bounds the work of `inherited_among`."""
 _SPARE_BYTES_MAX = 4 << 20
-_ABRIDGED_BYTES = 40
+_ABRIDGED_BYTES = 34
 """An upper bound for what the fields of an abridged record take besides its digests and editions."""
 _ABRIDGED_MAX = 16
 """How many timers of its history such a record keeps. It bounds the work for a thousand streams."""
@@ -138,8 +140,8 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     copies: bytes = b""
     """Where the imported timers come from, as `timer_imports` packs it. Some may no longer be pending."""
     salvaged: Salvaged | None = None
-    first_set_us: int = 0
-    """When the stream's first timer was set. Release 0.4 does not keep it."""
+    retired: bytes = b""
+    """The `fingerprint_of` the last timers that have fired, or were cancelled or replaced, oldest first."""
     editions: tuple[Imported, ...] = ()
 
 
@@ -309,12 +311,16 @@ def digests_in(joined: bytes) -> list[bytes]:
 
 
 def with_former(timers: StreamTimers, digests: Iterable[bytes], count: int) -> StreamTimers:
-    """The timers with further `former` ones. Each record stores them again, so they exceed `HISTORY_MAX`
-    only in a stream that has had more timers at once; it has `count` now."""
-    if not (new := [each for each in digests if each not in timers.former and each not in timers.imported]):
-        return timers
-    size = max(KEY_BYTES * (TIMERS_MAX if count > HISTORY_MAX else HISTORY_MAX), len(timers.former))
-    return replace(timers, former=(timers.former + b"".join(new))[-size:])
+    """The timers with further `former` ones. The stream has `count` timers now."""
+    new = [each for each in digests if each not in timers.former and each not in timers.imported]
+    return replace(timers, former=_extended(timers.former, new, count)) if new else timers
+
+
+def _extended(joined: bytes, digests: Iterable[bytes], count: int) -> bytes:
+    """The newest of all these digests. Each record stores them again, so they exceed `HISTORY_MAX` only in
+    a stream that has had more timers at once; it has `count` now."""
+    size = max(KEY_BYTES * (TIMERS_MAX if count > HISTORY_MAX else HISTORY_MAX), len(joined))
+    return (joined + b"".join(digests))[-size:]
 
 
 def with_lives(timers: StreamTimers, new: Sequence[Life], count: int) -> StreamTimers:
@@ -386,11 +392,10 @@ class Undated(NamedTuple):
                     actual=actual,
                 )
         pending.sort(key=attrgetter("due_us"))
-        queued_us, first_us = min(timers.queued_us or now_us, now_us), timers.first_set_us or now_us
-        return _with_pending(replace(timers, queued_us=queued_us, first_set_us=first_us), pending)
+        return _with_pending(replace(timers, queued_us=min(timers.queued_us or now_us, now_us)), pending)
 
 
-def with_set(timers: StreamTimers, new: Sequence[SetTimer]) -> Undated:
+def with_set(timers: StreamTimers, new: Sequence[SetTimer], *, are_exported: bool = False) -> Undated:
     """The timers with new ones, which replace those of their names."""
     if not new:
         return Undated(timers)
@@ -401,21 +406,46 @@ def with_set(timers: StreamTimers, new: Sequence[SetTimer]) -> Undated:
     fired = tuple(key for key in timers.fired if key not in keys)
     return Undated(
         replace(with_lives(timers, lives, len(kept) + len(new)), pending=kept, fired=fired),
-        [(_stored(timer, timers.revision), timer.is_delay) for timer in new],
+        [(_stored(timer, timers.revision, are_exported), timer.is_delay) for timer in new],
     )
 
 
-def _stored(timer: SetTimer, revision: int) -> StoredTimer:
+def _stored(timer: SetTimer, revision: int, is_exported: bool) -> StoredTimer:
     """The event gets an id of its own, because a caller may use one `NewEvent` for many timers."""
     ((event_id, event_type, data, metadata, encoding),) = unpack_chunks(timer.chunks)
-    event = own_id_of(event_id, timer, revision), event_type, data, metadata, encoding
+    own_id = (copy_id_of if is_exported else _own_id)(event_id, timer, revision)
+    event = own_id, event_type, data, metadata, encoding
     return StoredTimer(timer.name, timer.due_us, event, timer.labels)
 
 
-def own_id_of(event_id: bytes, timer: SetTimer, revision: int) -> bytes:
+def _own_id(event_id: bytes, timer: SetTimer, revision: int) -> bytes:
     """A UUID of version 8. It keeps the time of a version 7, so that it stays near the end of the index."""
     digest = blake2b(pack((event_id, timer.stream, timer.name, revision)), digest_size=10).digest()
     return event_id[:6] + bytes([0x80 | digest[0] & 0x0F, digest[1], 0x80 | digest[2] & 0x3F]) + digest[3:]
+
+
+def copy_id_of(event_id: bytes, timer: SetTimer, revision: int) -> bytes:
+    """`_own_id` for a timer of an export, whose event already has such an id."""
+    own_id = _own_id(event_id, timer, revision)
+    return event_id[:_SHARED_ID_BYTES] + own_id[_SHARED_ID_BYTES:] if event_id[6] >> 4 == 8 else own_id
+
+
+def fingerprint_of(name: str, due_us: int, stored_id: bytes) -> bytes:
+    """A digest that is the same for a timer and for all its copies, through any number of imports."""
+    return key_of(name, due_us, stored_id[:_SHARED_ID_BYTES])
+
+
+def with_retired(before: StreamTimers, after: StreamTimers) -> StreamTimers:
+    """`after`, with the fingerprints of the timers that are no longer pending. It keeps as many as of
+    `former` timers."""
+    pending = {timer.event[0] for timer in after.pending} if before.pending else ()
+    gone = [
+        fingerprint_of(name, due, event[0])
+        for name, due, event, _ in before.pending
+        if event[0] not in pending
+    ]
+    new = [each for each in gone if each not in after.retired]
+    return replace(after, retired=_extended(after.retired, new, len(before.pending))) if new else after
 
 
 def revisions_that_moved(timers: StreamTimers, pending: StoredTimer, timer: SetTimer, later: int) -> range:
@@ -433,7 +463,7 @@ def has_event_of(pending: StoredTimer, timer: SetTimer, revisions: range) -> boo
 
 def _is_own_id(own_id: bytes, timer: SetTimer, revisions: range) -> bool:
     event_id = unpack_chunks(timer.chunks)[0][0]
-    return event_id[:6] == own_id[:6] and any(own_id_of(event_id, timer, at) == own_id for at in revisions)
+    return event_id[:6] == own_id[:6] and any(_own_id(event_id, timer, at) == own_id for at in revisions)
 
 
 def fired(timers: StreamTimers, event_ids: Collection[bytes]) -> StreamTimers | Rejected:
@@ -522,7 +552,7 @@ def with_records(
     for before, after in changes:
         if after == before:
             continue
-        changed.append(replace(after, revision=before.revision + 1))
+        changed.append(replace(with_retired(before, after), revision=before.revision + 1))
         marks += _marks_of(changed[-1])
         added += len(after.pending) - len(before.pending)
     if not changed:
@@ -586,7 +616,7 @@ def _abridged(timers: StreamTimers, room: int) -> bytes:
     former = (timers.former + newest)[-KEY_BYTES * min(count, TIMERS_MAX) :]
     imported = timers.imported[max(0, len(timers.imported) + len(former) - KEY_BYTES * count) :]
     timers = replace(without_history(timers), causes={}, inherited=b"", originals=b"", copies=b"")
-    timers = replace(timers, salvaged=None, editions=editions)
+    timers = replace(timers, salvaged=None, retired=b"", editions=editions)
     return pack(replace(timers, former=former, imported=imported))
 
 

@@ -130,10 +130,9 @@ def point_of(timestamp_us: int, partition: int, position: int) -> bytes:
 
 
 class Edition(NamedTuple):
-    """Which timer record of a stream an export has. `first_set_us` identifies the stream's timers, also
-    after a restore. A restore reuses revisions, so records are ordered by `changed_us` first."""
+    """Which timer record of a stream an export has. A forced recovery reuses revisions, so the time comes
+    first."""
 
-    first_set_us: Natural
     changed_us: Natural
     revision: Natural
 
@@ -148,7 +147,7 @@ class FiredTimers(NamedTuple):
     `source` identifies the exporting cluster, and `cleared` is the stream's `StreamTimers.cleared` there. A
     copy ends if it was imported from the same source with a lower value. `reaches` has the events of this
     cluster up to which groups have cancelled timers in the source. After the import of an `edition`, an
-    earlier one changes only the timers that are `omitted` from it."""
+    earlier one changes only the timers that are `omitted` from it. `retired` is as in `StreamTimers`."""
 
     stream: str
     keys: NameKeys
@@ -162,6 +161,7 @@ class FiredTimers(NamedTuple):
     reaches: Reaches = b""
     edition: Edition | None = None
     omitted: OmittedKeys = b""
+    retired: FormerKeys = b""
 
 
 class Firing(NamedTuple):

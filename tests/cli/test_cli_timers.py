@@ -409,7 +409,9 @@ def test_an_older_export_revives_no_timer_after_a_newer_one(start, count):
         source.write(lines)
         said = target.load()
         assert pending(target) == pending(source)
-        assert (f"{4 * count:,} timers skipped because a later export" in said) == (lines is older)
+        assert (f"{4 * count:,} timers skipped because the cluster has a later state" in said) == (
+            lines is older
+        )
     assert target.verify() == []
 
 
@@ -458,30 +460,78 @@ def test_the_export_of_another_source_is_not_older(start):
     assert {each.name for each in target.db.timers("a")} == {"first", "second"}
 
 
-def test_an_export_from_before_a_restore_revives_no_timer(start, tmp_path, capsys):
+def test_an_older_export_revives_no_timer_that_has_moved_more_often_than_a_stream_remembers(start):
+    source, target = start(), start()
+    source.db.append("a", [], timers=[timer("t")])
+    older = export_anew(source)
+    for _ in range(HISTORY_MAX + 2):
+        source.db.append("a", [], timers=[timer("t", 2 * NEVER)])
+    for lines in (export_anew(source), older):
+        source.write(lines)
+        target.load()
+        assert pending(target) == pending(source)
+
+
+def test_an_older_continued_export_does_not_cancel_an_equal_later_timer(start):
+    source, target, due = start(), start(), datetime(2300, 1, 1, tzinfo=UTC)
+    source.db.append("a", [], timers=[timer("t", due)])
+    source.export()
+    source.db.append("a", [], cancel_timers=["t"])
+    source.export()
+    older = source.lines()
+    source.db.append("a", [], timers=[timer("t", due)])
+    for lines in (export_anew(source), older):
+        source.write(lines)
+        target.load()
+        assert pending(target) == pending(source) != []
+
+
+def copy(source, target):
+    export_anew(source)
+    target.load()
+
+
+@pytest.mark.parametrize("changer", range(3), ids=["the source", "its copy", "the copy of that"])
+def test_a_timer_that_has_ended_in_a_chain_of_clusters_stays_ended_in_each(start, changer):
+    chain = start(), start(), start()
+    chain[0].db.append("a", [], timers=[timer("stays"), timer("goes"), timer("moves")])
+    older = export_anew(chain[0])
+    for number, cluster in enumerate(chain):
+        if number == changer:
+            cluster.db.append("a", [], cancel_timers=["goes"], timers=[timer("moves", 2 * NEVER)])
+        copy(cluster, chain[(number + 1) % 3])
+    expected = pending(chain[changer])
+    assert [each[1] for each in expected] == ["moves", "stays"]
+    copy(chain[0], chain[1])
+    for cluster in chain:
+        cluster.write(older)
+        cluster.load()
+        assert pending(cluster) == expected
+        assert cluster.verify() == []
+
+
+async def test_a_restored_cluster_takes_only_the_later_changes_of_timers_from_an_export(tmp_path, capsys):
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     site, older, newer = Site(tmp_path, capsys), tmp_path / "older", tmp_path / "newer"
 
-    async def export_to(file, config):
-        command = sys.executable, "-m", "allsource", "export", file, "--config", config
+    async def run(*arguments):
+        command = sys.executable, "-m", "allsource", *arguments
         await asyncio.to_thread(subprocess.run, command, check=True, timeout=DEADLINE_S)
 
-    async def restoring():
-        async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as client:
-            await client.append("a", [], timers=[timer("t")])
-            await site.backup()
-            for _ in range(3):  # the restore loses these, so its revisions are lower
-                await client.append("a", [], timers=[timer("t")])
-            await export_to(older, site.old)
-        assert site.restore()[0] == 0
-        async with running(load_settings(site.new)) as nodes, nodes.client() as client:
-            await client.append("a", [], cancel_timers=["t"])
-            await export_to(newer, site.new)
-
-    asyncio.run(restoring())
-    target = start()
-    assert [target.run("import", file)[0] for file in (newer, older)] == [0, 0]
-    assert pending(target) == []
+    async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as client:
+        await client.append("a", [], timers=list(map(timer, ["stays", "goes", "moves", "goes later"])))
+        await run("export", older, "--config", site.old)
+        await client.append("a", [], cancel_timers=["goes"], timers=[timer("moves", 2 * NEVER)])
+        await site.backup()
+        at_backup = await client.timers("a")
+        await client.append("a", [], cancel_timers=["goes later"], timers=[timer("new")])
+        await run("export", newer, "--config", site.old)
+    assert site.restore()[0] == 0
+    async with running(load_settings(site.new)) as nodes, nodes.client() as client:
+        await run("import", older, "--config", site.new)
+        assert await client.timers("a") == at_backup
+        await run("import", newer, "--config", site.new)
+        assert await names(client, "a") == ["stays", "new", "moves"]
 
 
 def as_of_release_0_4(lines):
@@ -497,8 +547,10 @@ def test_an_export_that_cannot_be_dated_sets_no_timer_after_another_one(start):
     source.db.append("a", event(), timers=[timer("t")])
     older = as_of_release_0_4(export_anew(source))
     source.db.append("a", [], cancel_timers=["t"])
-    export_anew(source)
-    target.load()
+    for _ in range(HISTORY_MAX):
+        source.db.append("a", [], timers=[timer("other")])
+    source.db.append("a", [], cancel_timers=["other"])
+    copy(source, target)
     source.write(older)
     assert "--skip-timers" in target.load(status=1)
     target.load("--skip-timers")
@@ -518,7 +570,7 @@ def test_an_older_export_sets_no_timer_whose_event_a_later_one_has_brought(start
     source.write(as_of_release_0_4(newer) if is_old else newer)
     target.load(*([] if is_old else ["--skip-timers"]))
     source.write(as_of_release_0_4(older) if is_old else older)
-    assert "2 timers skipped because a later export" in target.load()
+    assert "2 timers skipped because the cluster has a later state" in target.load()
     assert (pending(target), target.state("a")) == (pending(source), source.state("a"))
 
 

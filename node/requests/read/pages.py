@@ -150,7 +150,8 @@ class Pages(LogReader):
                 each.former,
                 each.cleared,
                 exported(each.causes),
-                Edition(each.first_set_us, changed_us, each.revision),
+                Edition(changed_us, each.revision),
+                each.retired,
             )
             for each, changed_us, index in streams
             if index > after and (after or remembers_timers(each))

@@ -199,8 +199,9 @@ REQUESTS: list[Request] = [
             b"a source",
             4,
             bytes(26),
-            Edition(5, 6, 7),
+            Edition(6, 7),
             bytes(16),
+            b"a finger",
         ),
     ),
     AppendRequest((), repeated_timers=(("order-1", "payment"),)),
@@ -262,7 +263,14 @@ RESULTS: list[Result | AllsourceError] = [
         "",
         (
             RememberedTimers(
-                "order-1", (b"8 bytes!",), (bytes(24),), b"a digest", 4, bytes(26), Edition(5, 6, 7)
+                "order-1",
+                (b"8 bytes!",),
+                (bytes(24),),
+                b"a digest",
+                4,
+                bytes(26),
+                Edition(6, 7),
+                b"a finger",
             ),
         ),
         12,
