@@ -83,9 +83,9 @@ _CANCELLATIONS_DENIED = (
     " may not read all streams with the export's prefix. After an import, start those groups at the end"
 )
 _UNKNOWN_ORIGIN = (
-    "allsource: the cluster keeps {} that the export lacks, such as {!r} of stream {!r}. If an earlier"
-    " import from this source has set such a timer, its original may have ended: cancel it, or continue the"
-    " earlier export and import that"
+    "allsource: the cluster keeps {} that the export lacks, such as {!r} of stream {!r}. If an older"
+    " export of this source has set such a timer, its original may have ended. Look it up in the source,"
+    " and cancel it if so; or continue that export, and import it"
 )
 _MAY_CANCEL_AGAIN = (
     "allsource: a consumer group that handles the imported events again may cancel or set"
