@@ -31,9 +31,8 @@ from allsource.storage.model.errors import (
     InvalidRequest,
     NotFound,
 )
-from allsource.storage.model.timer_records import StreamTimers
 from allsource.storage.model.timers import Firing
-from allsource.storage.reading.timers import NEVER, QueuePage, TimerQueue, pending_count
+from allsource.storage.reading.timers import NEVER, QueuePage, TimerQueue, due_count, pending_count
 
 OVERDUE_US = 1_000_000
 """A timer counts as overdue once it has been due for this long."""
@@ -235,18 +234,18 @@ class Timers:
     async def _count(self, partition: int, state: _Partition) -> int:
         """Update the partition's counts. Returns the pause after that, which grows with the work."""
         now_us = self._timestamp_us()
-        streams: list[StreamTimers] = []
+        streams, overdue, oldest_us = 0, 0, now_us
         async with aclosing(self._pages(partition, state, now_us - OVERDUE_US)) as pages:
             async for page in pages:
-                streams += [stream.timers for stream in page.due]
-                if len(streams) >= OVERDUE_STREAMS_MAX:
+                for timers, _ in page.due:
+                    overdue += due_count(timers, now_us - OVERDUE_US)
+                    oldest_us = min(oldest_us, timers.queued_us)
+                if (streams := streams + len(page.due)) >= OVERDUE_STREAMS_MAX:
                     break
         if self._hosted.get(partition) is state.role[0]:
             state.counts = TimerCounts(
                 pending=pending_count(self._storage, partition, self._replica.commit_index(partition)),
-                overdue=sum(
-                    timer.due_us <= now_us - OVERDUE_US for each in streams for timer in each.pending
-                ),
-                late_ms=(now_us - streams[0].queued_us) // 1000 if streams else 0,
+                overdue=overdue,
+                late_ms=(now_us - oldest_us) // 1000,
             )
-        return PAUSE_US * (1 + 4 * len(streams) // OVERDUE_STREAMS_MAX)
+        return PAUSE_US * (1 + 4 * streams // OVERDUE_STREAMS_MAX)

@@ -12,7 +12,7 @@ import os
 import threading
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator
 from contextlib import closing
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from allsource.cli.output import echo_table
+from allsource.cli.output import echo_table, note
 from allsource.client import Client, Condition, Event, Mark, Match, NewEvent, StreamAppend, Timer
 from allsource.config.admin_key import signed_headers
 from allsource.config.schema import Limits, NodeSettings, Settings
@@ -40,6 +40,7 @@ from scripts.benchmarks.shared import ONE_NODE, temporary
 Request = tuple[str, Callable[[], Awaitable[object]]]
 
 _LABELS, _ITEMS, _TYPES, _BATCH = 32, 64, 256, 1000
+_FULL_STREAMS = 64
 
 
 def events(count: int, size: int = 8) -> list[NewEvent]:
@@ -99,6 +100,18 @@ class Http:
 
     async def json(self, method: str, path: str, body: Any = None) -> Any:
         return msgspec.json.decode(await self.call(method, path, body)())
+
+    def batch(self, streams: list[str], append: Any, status: int = 201) -> Callable[[], Awaitable[object]]:
+        """A batch with this append for each stream. Each must get this status."""
+        body = {"appends": [{"stream": stream, "append": append} for stream in streams]}
+        send = self.call("POST", "/v1/append/batch?timeout=60s", body)
+
+        async def checked() -> None:
+            for outcome in msgspec.json.decode(await send())["outcomes"]:
+                if outcome["status"] != status:
+                    raise RuntimeError(f"an append of a batch got {outcome}")
+
+        return checked
 
     def follow(self, query: str, count: int) -> None:
         """Receive this many events as Server-Sent Events."""
@@ -200,6 +213,39 @@ def firing_requests(client: Client) -> Iterator[Request]:
     yield "timers: fire on most streams", partial(fire, parts, "f")
 
 
+def full_stream_requests(client: Client, http: Http) -> Iterator[Request]:
+    """Small requests and firings, each of which rewrites the record of a stream with the most timers."""
+
+    async def store(names: list[str], due: datetime, due_count: int) -> None:
+        timers = [
+            Timer(f"t{n}", due + timedelta(days=n >= due_count), event)
+            for n, event in enumerate(events(TIMERS_MAX, 100))
+        ]
+        for stream in names:
+            await client.append(stream, [], timers=timers)
+
+    async def fill(names: list[str], due_count: int) -> None:
+        """A trial with a quarter of the streams shows how soon all can be due together."""
+        began = datetime.now(UTC)
+        await store([f"trial-{name}" for name in names[::4]], began, 0)
+        due = began + 8 * (datetime.now(UTC) - began)
+        await store(names, due, due_count)
+        if datetime.now(UTC) > due:
+            note("some timers have fired before all were set, so the figure for their firing is too low")
+
+    for title, prefix, due_count in (
+        ("all timers", "{j}", TIMERS_MAX),
+        ("all timers, in all partitions", "spread", TIMERS_MAX),
+        ("one timer of each", "{k}", 1),
+    ):
+        full = [f"{prefix}-{number}" for number in range(_FULL_STREAMS)]
+        yield f"timers: fill the streams {prefix}-*", partial(fill, full, due_count)
+        fired = client.subscribe(prefix=prefix)
+        yield f"timers: fire full streams, {title}", partial(take, fired, len(full) * due_count)
+    yield "HTTP batch: cancel one timer in each of those", http.batch(full, {"cancel_timers": ["t1"]})
+    yield "timers: delete those streams at once", lambda: asyncio.gather(*map(client.delete, full))
+
+
 def subscription_requests(client: Client, http: Http, most: int) -> Iterator[Request]:
     yield "subscribe: most prefixes and types", lambda: take(client.subscribe(**_FILTER), most)
     yield "subscribe: ordered", lambda: take(client.subscribe(ordered=True, **_FILTER), most)
@@ -280,18 +326,7 @@ def http_requests(http: Http, limits: Limits) -> Iterator[Request]:
 
 
 def batch_requests(http: Http, limits: Limits) -> Iterator[Request]:
-    def batch(streams: list[str], append: Any, status: int = 201) -> Callable[[], Awaitable[object]]:
-        body = {"appends": [{"stream": stream, "append": append} for stream in streams]}
-        send = http.call("POST", "/v1/append/batch?timeout=60s", body)
-
-        async def checked() -> None:
-            for outcome in msgspec.json.decode(await send())["outcomes"]:
-                if outcome["status"] != status:
-                    raise RuntimeError(f"an append of a batch got {outcome}")
-
-        return checked
-
-    most, small = names("batch", APPENDS_MAX), {"type": "T", "data": 0}
+    batch, most, small = http.batch, names("batch", APPENDS_MAX), {"type": "T", "data": 0}
     size = body_bytes_max(limits) // APPENDS_MAX - 200
     timers = [{"name": f"t{n}", "delay_ms": 10**9, "event": small} for n in range(50)]
     yield "HTTP batch: most appends", batch(most, {"events": [small]})
@@ -323,6 +358,7 @@ def requests(client: Client, http: Http, limits: Limits) -> Iterator[Request]:
     yield from administration_requests(client, http)
     yield from batch_requests(http, limits)
     yield from crowded_requests(client)
+    yield from full_stream_requests(client, http)
 
 
 def longest_wait_ms(node: NodeSettings, pid: int, is_done: threading.Event) -> float:

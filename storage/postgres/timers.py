@@ -6,15 +6,15 @@ place of the marks with which a log finds its records (`model.timer_records`).
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any
 
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.entry import Place, TimerRecord
-from allsource.storage.model.timed_append import DueStream
 from allsource.storage.model.timer_records import StreamTimers, timers_in
 from allsource.storage.postgres.log_tables import HAS_LABELS, RAISE_FORMAT_FOR_LABELS
-from allsource.storage.reading.timers import NEVER, QueuePage
+from allsource.storage.reading.timers import DueStreams, QueuePage
 
 Fetch = Callable[..., Awaitable[list[Any]]]
 
@@ -68,9 +68,17 @@ async def due(fetch: Fetch, now_us: int) -> AsyncGenerator[QueuePage, None]:
     """Yield the streams that are due."""
     rows = await fetch(_QUEUE, 0, "", now_us)
     while rows:
-        streams = [DueStream(timers_in(record), at) for _, _, at, record in rows if record is not None]
-        yield QueuePage(streams, "", rows[len(streams)][0] if len(streams) < len(rows) else NEVER)
-        rows = await fetch(_QUEUE, *rows[-1][:2], now_us) if len(streams) == STREAMS_AT_ONCE else []
+        page = DueStreams(now_us)
+        for queued_us, _, changed_us, record in rows:
+            if record is None:
+                yield QueuePage(page.streams, "", queued_us)
+                return
+            if page.is_full:
+                yield QueuePage(page.streams, "")
+                page = DueStreams(now_us)
+            page.add(record, changed_us)
+        yield QueuePage(page.streams, "")
+        rows = await fetch(_QUEUE, *rows[-1][:2], now_us) if len(rows) == STREAMS_AT_ONCE else []
 
 
 async def pending(fetch: Fetch) -> AsyncIterator[StreamTimers]:
@@ -81,3 +89,4 @@ async def pending(fetch: Fetch) -> AsyncIterator[StreamTimers]:
             timers = timers_in(record)
             after = timers.stream
             yield timers
+            await asyncio.sleep(0)  # each record can have a thousand timers

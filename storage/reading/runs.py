@@ -92,6 +92,7 @@ class PageBuilder:
         "_entries",
         "_fetched",
         "_fetched_bytes",
+        "_last_fetched",
         "_partition",
         "_wanted",
         "_work_left",
@@ -130,6 +131,8 @@ class PageBuilder:
         self._wanted = wanted
         self.matches_all = wanted.matches_all
         self._fetched = self._fetched_bytes = 0
+        self._last_fetched: Entry | None = None
+        """It can hold a thousand slices of the page, and be too large for the cache."""
 
     @property
     def is_full(self) -> bool:
@@ -228,6 +231,11 @@ class PageBuilder:
         entries, partition = self._entries, self._partition
         at = 0
         while at < len(indexes) and not self.is_full:
+            if (last := self._last_fetched) is not None and last.index == indexes[at]:
+                at += 1
+                self._work_left -= _SLICE_WORK
+                yield last
+                continue
             count = _ENTRIES_AT_FIRST
             if self._fetched:
                 budget = min(self.bytes_left, self._work_left)
@@ -240,6 +248,7 @@ class PageBuilder:
             self._fetched += len(some)
             self._fetched_bytes += cost
             self._work_left -= cost + _SLICE_WORK * len(some)
+            self._last_fetched = fetched[-1]
             yield from fetched
 
     # -- within one part

@@ -6,6 +6,8 @@ at which they are due, and a `TimerQueue` only remembers how far that order has 
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from operator import attrgetter
 from typing import NamedTuple
 
 from allsource.storage.interface import INDEX_MAX, Storage
@@ -35,6 +37,10 @@ _MARKS_AT_ONCE = 64
 _PAGE_MARKS = 256
 _PAGE_BYTES = 256 << 10
 _DECODED_BYTES = 2 << 20
+_FIRING_BYTES = 1 << 10
+"""Firing a timer counts as this many bytes of a page."""
+_UNDECODED_RATIO = 8
+"""Reading an entry costs about this many times less than decoding as many bytes of its timer records."""
 
 
 class DecodedRecords:
@@ -46,6 +52,16 @@ class DecodedRecords:
         self._records: dict[tuple[int, int, str], tuple[bytes, int]] = {}
         """By log index, ordinal and mark."""
         self._bytes = 0
+        self.begin_page()
+
+    def begin_page(self) -> None:
+        """Start to count for `has_read_much`."""
+        self._entries_read = self._cost = 0
+
+    @property
+    def has_read_much(self) -> bool:
+        """Whether a page must end. Even a small record can lie in an entry of megabytes."""
+        return self._entries_read > 1 and self._cost > _DECODED_BYTES
 
     def at(self, mark: MarkAt, name: str) -> tuple[bytes, int]:
         """The record to which the mark with this name points, and its timestamp. Raises `Corrupt`."""
@@ -63,10 +79,13 @@ class DecodedRecords:
         if self._bytes > _DECODED_BYTES:
             self.clear()
         (entry,) = self._log.entries_at(self._partition, [index])
+        before = self._bytes
         for ordinal, append in enumerate(entry.appends):
             for name, content in append.timers:
                 self._records[index, ordinal, name] = content, entry.timestamp_us
                 self._bytes += len(name) + len(content)
+        self._entries_read += 1
+        self._cost += self._bytes - before + len(entry.record) // _UNDECODED_RATIO
 
     def clear(self) -> None:
         """Forget all records."""
@@ -160,7 +179,7 @@ def timer_page(
         if (found := records.pending(name, None if by_time else changed_after)) is not None:
             streams.append((timers_in(found[0]), *found[1:]))
             size += len(found[0])
-            if size >= _PAGE_BYTES and not stream:
+            if (size >= _PAGE_BYTES or records.decoded.has_read_much) and not stream:
                 return streams, name.removeprefix(prefix)
     return streams, names[-1].removeprefix(prefix) if len(names) == _PAGE_MARKS else ""
 
@@ -173,9 +192,11 @@ def _queue_start(log: Storage, partition: int, bound: int) -> str:
 class _Records:
     """Looks up records as of one point. Streams that are due together were often set in one entry."""
 
-    def __init__(self, log: Storage, partition: int, point: TimersAsOf) -> None:
+    def __init__(
+        self, log: Storage, partition: int, point: TimersAsOf, decoded: DecodedRecords | None = None
+    ) -> None:
         self._log, self._partition, self._point = log, partition, point
-        self._decoded = DecodedRecords(log, partition)
+        self.decoded = decoded or DecodedRecords(log, partition)
         self._last: Entry | None = None
 
     def pending(self, name: str, changed_after: int | None = None) -> tuple[bytes, int, int] | None:
@@ -187,7 +208,7 @@ class _Records:
             return None
         if not mark.position and (changed_after is None or mark.index <= changed_after):
             return None
-        return *self._decoded.at(mark, own), mark.index
+        return *self.decoded.at(mark, own), mark.index
 
     def _mark(self, name: str) -> MarkAt | None:
         bound, appends = self._point
@@ -216,6 +237,32 @@ class QueuePage(NamedTuple):
     """On the last page, the next time in the queue."""
 
 
+class DueStreams:
+    """Collects the streams of a `QueuePage`. One loop iteration decodes and fires them, so a page is
+    bounded by the bytes of its records and by the number of its timers that are due."""
+
+    def __init__(self, now_us: int) -> None:
+        self._now_us = now_us
+        self._bytes = 0
+        self.streams: list[DueStream] = []
+
+    def add(self, record: bytes, changed_us: int) -> None:
+        """Add the stream with this timer record, which has the timestamp `changed_us`. Raises `Corrupt`."""
+        stream = DueStream(timers_in(record), changed_us)
+        self.streams.append(stream)
+        self._bytes += len(record) + _FIRING_BYTES * due_count(stream.timers, self._now_us)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the page must end."""
+        return self._bytes >= _PAGE_BYTES
+
+
+def due_count(timers: StreamTimers, now_us: int) -> int:
+    """How many of a stream's timers are due at `now_us`."""
+    return bisect_right(timers.pending, now_us, key=attrgetter("due_us"))
+
+
 class TimerQueue:
     """Reads the streams that are due from one replica's log. A leader needs a new one, because a follower's
     log can lack a mark whose successor has not arrived yet."""
@@ -230,10 +277,19 @@ class TimerQueue:
         """The timestamp at `_bound`. Later entries queue nothing before it."""
         self._stored = ""
         self._stale_count = 0
+        self._decoded = DecodedRecords(log, partition)
+        """Kept until the last page, because streams with one due time are not sorted by their entries."""
 
     def page(self, bound: int, now_us: int, after: str = "") -> QueuePage:
         """One short step through the streams that are due at `now_us`, as of the committed log index
         `bound`. Raises `Corrupt`."""
+        self._decoded.begin_page()
+        page = self._page(bound, now_us, after)
+        if not page.next_after:
+            self._decoded.clear()
+        return page
+
+    def _page(self, bound: int, now_us: int, after: str) -> QueuePage:
         log, partition = self._log, self._partition
         if bound != self._bound:
             self._stored = _queue_start(log, partition, bound)
@@ -241,17 +297,18 @@ class TimerQueue:
             self._bound, self._bound_us = bound, log.entries_at(partition, [bound])[0].timestamp_us
         is_at_start = after <= self._after
         names = log.mark_names(partition, QUEUE_MARKS, max(after, self._after), _MARKS_AT_ONCE)
-        due: list[DueStream] = []
-        records = _Records(log, partition, TimersAsOf(bound))
+        due, records = DueStreams(now_us), _Records(log, partition, TimersAsOf(bound), self._decoded)
         for name in names:
             if (time_us := queued_at(name)) > now_us:
-                return QueuePage(due, "", time_us)
+                return QueuePage(due.streams, "", time_us)
             if (found := records.pending(name)) is not None:
-                due.append(DueStream(timers_in(found[0]), found[1]))
-            elif is_at_start and not due:
+                due.add(found[0], found[1])
+                if due.is_full or records.decoded.has_read_much:
+                    return QueuePage(due.streams, name)
+            elif is_at_start and not due.streams:
                 self._after = name
                 self._stale_count += 1
-        return QueuePage(due, names[-1] if len(names) == _MARKS_AT_ONCE else "")
+        return QueuePage(due.streams, names[-1] if len(names) == _MARKS_AT_ONCE else "")
 
     def start_to_store(self) -> int:
         """A new `Firing.queue_from_us`, or 0 unless it would spare the next leader much work."""

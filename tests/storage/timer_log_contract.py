@@ -144,6 +144,48 @@ def records_in(entries):
 class TimerLogContract:
     """Needs the fixtures of `StorageContract`."""
 
+    def test_a_page_ends_once_it_has_read_several_large_entries(self, storage, monkeypatch):
+        monkeypatch.setattr(reading, "_DECODED_BYTES", 8 << 10)
+        writer = TimerWriter(storage)
+        for stream in STREAMS:
+            part = append_part(stream, [NewEvent.json("T", writer.random.randbytes(50_000).hex())], "any")
+            assert writer.write(writer.setting(stream, "t", 0)._replace(parts=(part,)))
+        point = TimersAsOf(writer.last)
+        assert len(writer.queue.page(writer.last, writer.now_us).due) == 2
+        assert len(timer_page(storage, P, point)[0]) == 2
+        assert listed(storage, point) == writer.pending
+        writer.fire()
+
+    @pytest.mark.parametrize(
+        ("due", "later", "size", "pages"),
+        [(1, 0, 1, [6]), (130, 0, 1, [2, 2, 2, 0]), (1, 9, 15_000, [2, 2, 2, 0])],
+    )
+    def test_a_page_of_the_queue_is_bounded_by_its_bytes_and_its_due_timers(
+        self, storage, due, later, size, pages
+    ):
+        writer = TimerWriter(storage)
+        for stream in STREAMS:
+            times = [as_datetime(0 if n < due else 1 << 50) for n in range(due + later)]
+            timers = [Timer(f"t{n}", at, NewEvent.json("Due", "x" * size)) for n, at in enumerate(times)]
+            assert writer.write(AppendRequest((), timers=tuple(timers_of(stream, timers))))
+        found, after = [], None
+        while after != "":
+            streams, after, _ = writer.queue.page(writer.last, writer.now_us, after or "")
+            found.append([each.timers.stream for each in streams])
+        assert list(map(len, found)) == pages
+        assert [stream for page in found for stream in page] == STREAMS
+
+    def test_the_pages_of_the_queue_decode_a_shared_entry_once(self, storage, monkeypatch):
+        monkeypatch.setattr(reading, "_PAGE_BYTES", 1)
+        writer = TimerWriter(storage)
+        assert writer.write(*[writer.setting(stream, "t", 0) for stream in STREAMS])
+        page = writer.queue.page(1, writer.now_us)
+        with mock.patch.object(type(storage), "entries_at", side_effect=AssertionError):
+            for _ in STREAMS:
+                assert len(page.due) == 1
+                page = writer.queue.page(1, writer.now_us, page.next_after)
+        assert page[:2] == ([], "")
+
     def test_marks_are_listed_by_name(self, storage):
         writer, names = TimerWriter(storage), ["a", "b", "b 1", "b/", "bé", "c"]
         for generation, moved in enumerate((names[::2], names, names[:3], ["b0"])):

@@ -57,8 +57,9 @@ from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.log_view import LogView
 
 RUN_US = 10_000
-"""Approximate time limit of one run. An append costs from 20 us to, with thousands of events, 10 ms, and
-heartbeats must go out in between. What stays in the queue provides backpressure."""
+"""Approximate time limit of one run. An append costs from 20 us to 10 ms, and heartbeats must go out in
+between. Its size does not tell which, because its decision may read large records, so the run reads the
+clock after each. What stays in the queue provides backpressure."""
 SHARED_RUN_US = 250
 """The time limit while several users are active: about ten appends, or one large one. A longer run is more
 efficient, but other users must wait for it to end."""
@@ -74,7 +75,6 @@ PENDING_US = 250_000
 """How many appends may wait for a quorum: `PENDING_MAX`, or as many as commit in `PENDING_US` if that is
 more. The rest stay in the queue, where they can still fail definitely. A proposed append that is not
 confirmed in time has an unknown outcome."""
-DRAIN_AT_ONCE = 16
 
 
 class Batcher:
@@ -181,33 +181,31 @@ class Batcher:
         slots = self._free_slots()
         shared = self._scheduler.has_many_users()
         budget_us, large_bytes = (SHARED_RUN_US, CHECKED_APART_BYTES) if shared else (RUN_US, HUGE_BYTES)
-        singly = shared or self._until_huge > 0
-        at_once = 1 if singly else DRAIN_AT_ONCE
-        if singly and slots > 0 and (large := self._large_next(large_bytes)) is not None:
+        may_be_large = shared or self._until_huge > 0
+        if may_be_large and slots > 0 and (large := self._large_next(large_bytes)) is not None:
             if large.checked is None:
                 self._check_some(large, budget_us)
             else:
                 self._prepare_some(large)
             return True
         self._checking = None
-        contexts = self._queue.drain(min(slots, at_once)) if slots > 0 else []
-        if not contexts:
+        if slots <= 0:
             return False
         self._pressure = self._store.pressure()
         self._timestamp_us = self._wall_us()
         self._now = self._now_us()
         end = self._now + budget_us
         drained, pending_before = 0, self._responder.pending_count
-        while contexts:
-            drained += len(contexts)
-            for context in contexts:
-                if context.reply is not None:
-                    self._decide(context)
+        while (context := self._queue.try_pop()) is not None:
+            drained += 1
+            if context.reply is not None:
+                self._decide(context)
             self._now = self._now_us()
             slots = self._free_slots()
-            if self._now >= end or slots <= 0 or (singly and self._large_next(large_bytes) is not None):
+            if self._now >= end or slots <= 0:
                 break
-            contexts = self._queue.drain(min(slots, at_once))
+            if may_be_large and self._large_next(large_bytes) is not None:
+                break
         self._preparation = None
         self._until_huge = max(0, self._until_huge - drained)
         for backlog in self._open:

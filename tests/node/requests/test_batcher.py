@@ -15,7 +15,6 @@ from allsource.node.requests.write import batcher as batcher_module
 from allsource.node.requests.write import pending as lanes_module
 from allsource.node.requests.write.batcher import (
     CHECKED_APART_BYTES,
-    DRAIN_AT_ONCE,
     RUN_US,
     SHARED_RUN_US,
 )
@@ -268,22 +267,23 @@ def test_an_expired_append_is_not_proposed() -> None:
 
 def test_a_fast_burst_is_handled_in_one_iteration() -> None:
     write_path = WritePath()
-    for _ in range(10 * DRAIN_AT_ONCE):
+    for _ in range(160):
         write_path.ask(append(("a", events())))
     assert not write_path.turn()
-    assert write_path.proposed() == [10 * DRAIN_AT_ONCE]
+    assert write_path.proposed() == [160]
 
 
-def test_a_slow_burst_yields_to_the_loop() -> None:
+def test_a_run_ends_after_the_first_append_that_uses_up_its_time() -> None:
+    """A small append can be slow, such as a cancellation in a stream with many timers."""
     write_path = WritePath()
-    for _ in range(3 * DRAIN_AT_ONCE):
+    for _ in range(3):
         write_path.ask(append(("a", events())))
     clock = iter(range(0, 100 * RUN_US, RUN_US))
     write_path.batcher._now_us = lambda: next(clock)
     assert write_path.turn()
     assert write_path.turn()
     assert not write_path.turn()
-    assert write_path.proposed() == 3 * [DRAIN_AT_ONCE]
+    assert write_path.proposed() == [1, 1, 1]
 
 
 def shared_write_path() -> WritePath:

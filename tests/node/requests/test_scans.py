@@ -9,11 +9,17 @@ from typing import Any
 import pytest
 
 from allsource.cluster.protocol.requests import of_types
+from allsource.config.schema import Limits
+from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.events import Event
+from allsource.storage.model.log import PartitionWrite
+from allsource.storage.model.pages import ReadTag
 from allsource.storage.reading import runs as runs_module
 from allsource.storage.reading.entries import RecentEntries
+from allsource.storage.reading.reader import LogReader
 from tests.node.requests.read_path import Log
+from tests.storage.logs import LogModel
 
 TYPES = ("Opened", "Paid", "Closed")
 STREAMS = ("a-1", "a-2", "b-1", "{t}a-3")
@@ -226,3 +232,14 @@ def test_an_ordered_read_says_how_far_a_page_without_events_has_come(
         reached.append(page.reached_us)
     assert len(set(reached)) > 10
     assert log.partition(60, prefix="none").reached_us == 0, "other readers get the page that they know"
+
+
+@pytest.mark.parametrize("forward", [True, False])
+def test_a_filtered_page_fetches_an_uncached_entry_once_for_all_its_parts(forward: bool) -> None:
+    log, storage = LogModel(0), MemoryStorage(partition_count=1)
+    entry = log.events(*[(f"{{t}}-{number}", 1) for number in range(300)])
+    storage.write([PartitionWrite(0, entries=[entry])])
+    entries = RecentEntries(storage, 0)
+    request = ReadTag("t", limit=1000, forward=forward, not_types=("Other",))
+    assert len(LogReader(storage, entries, Limits()).read_tag(request, 0, 1).slices) == 300
+    assert entries.fetched_bytes == entry.memory_bytes
