@@ -147,13 +147,14 @@ class _Changes:
     def decide(self, decision: Decision) -> Pausing[Decision | Draft]:
         request = self.request
         key = b"" if request.parts else self.scan.once("key", lambda: _key_of(request))
+        is_batch = request.cause is not None and request.cause.is_batch
+        is_repeated = not key and isinstance(decision, DuplicateIds)
+        if is_batch and (overlap := (yield from self._overlap(is_repeated))):
+            return overlap
         if key and (repeated := (yield from self._repetition(key))) is not None:
             return repeated
         if key and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
             return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
-        is_batch = request.cause is not None and request.cause.is_batch
-        if is_batch and (overlap := (yield from self._overlap(isinstance(decision, DuplicateIds)))):
-            return overlap
         if isinstance(decision, DuplicateIds):
             return (yield from self._unmade(decision.place)) or decision
         if type(decision) is not NewAppend:

@@ -7,6 +7,10 @@ last changes. A cancellation is skipped if that consumer has made one for the sa
 its timer belongs to a later event and has fired. Any other change is made. If it ends a timer that may
 belong to a later event, that timer is *displaced*, and is set again when the handler repeats it.
 
+A batch can fail at any event, so its cause may cover changes that it has not made. Its events then arrive
+singly, and each *claims* one of the batch's cancellations. The last claim shows how far the batch got, and
+the row then covers no later event. A parked event repeats a cancellation only if one is left to claim.
+
 A consumer is a group in one partition, or an ordered group with batches. A group that changes between
 these, or whose events are imported into another cluster, is a new consumer. The `Reach` of its other rows
 then shows which cancellations it has made. `timer_stamps` compares the causes of one consumer.
@@ -130,6 +134,10 @@ class Row(NamedTuple):
     """Whether `timer` was set for events that the consumer had got before, so a later one may end it."""
     is_undone: bool = False
     """Whether `timer` was set after `cancelled`, for an event that may precede that."""
+    unclaimed: int = 0
+    """How many cancellations without events the batch of `cancelled` has made that no event has claimed."""
+    claimed: Stamp = NEVER
+    """While there are some, covers the claims, and the cancellations before the batch."""
 
     def cancellation(self, cause: Stamp, current: Current, *, has_events: bool) -> Action:
         """The action for a cancellation that may be a repetition. `has_events` says that its append has new
@@ -140,12 +148,32 @@ class Row(NamedTuple):
             return Action.DIVIDE if cause.is_batch else Action.MAKE
         if self.yields(cause, current):
             return Action.SKIP
-        is_overtaken = cause.is_parked and cause.first < self.cancelled.first
-        if is_overtaken or not (cause.is_in_order or self.cancelled.is_in_order):
+        is_unknown = cause.is_parked and not (self.may_claim(cause) or cause.call == self.cancelled.call)
+        if is_unknown or not (cause.is_in_order or self.cancelled.is_in_order):
             return Action.MAKE  # only the key of the append can show that it was made
         if not cause.follows(self.cancelled):
             return Action.SKIP if cause.is_covered_by(self.cancelled) else Action.DIVIDE
         return Action.SKIP if current.has_fired and self.is_before(cause, current) else Action.MAKE
+
+    def may_claim(self, cause: Stamp) -> bool:
+        """Whether one of the unclaimed cancellations may belong to an event of this other call."""
+        return self.unclaimed > 0 and self.cancelled.may_hold(cause)
+
+    def counting(self, cause: Stamp, before: Row) -> Row:
+        """The row with a cancellation without events counted, whether that was made or skipped. `before` is
+        the row that it has met. Each call and step must be counted only once."""
+        if before.may_claim(cause):
+            claimed = cause.including(self.claimed)
+            if self.unclaimed > 1:
+                return self._replace(unclaimed=self.unclaimed - 1, claimed=claimed)
+            frontier = claimed if self.frontier.ends_with(self.cancelled) else self.frontier
+            return self._replace(unclaimed=0, claimed=NEVER, cancelled=claimed, frontier=frontier)
+        if not cause.is_batch or self.cancelled == before.cancelled:
+            return self
+        if self.unclaimed:
+            return self._replace(unclaimed=self.unclaimed + 1)
+        is_new = not cause.overlaps(before.cancelled)
+        return self._replace(unclaimed=1, claimed=before.cancelled) if is_new else self
 
     def may_end_own(self, cause: Stamp, current: Current) -> bool:
         """Whether the consumer has set the current timer, and a change with this cause may follow that."""
@@ -201,18 +229,35 @@ class Row(NamedTuple):
         return None
 
     def seen_again(self, cause: Stamp, digests: Collection[bytes], current: Current) -> Row:
-        """The row after the repetition of a timer. If that is the current one, this shows which changes
-        follow it: in a batch that is cut differently, or in a stream that lacks the row."""
-        if not current.exists or current.digest not in digests:
-            return self
-        is_cut_again = cause.call != self.changed.call and not cause.follows(self.changed)
-        if is_cut_again and not self.changed.overlaps(self.cancelled):
-            # The timer was set after the cancellation, which an ordered group may now get after it.
-            is_cut_again = not cause.overlaps(self.cancelled)
-        if current.digest != self.timer or (is_cut_again and not self._was_overtaken(cause)):
+        """The row after the repetition of a timer. If that is the current one or the last change, this
+        shows which changes follow it: in a batch that is cut differently, or if the row was missing."""
+        if self.timer not in digests:
+            if not current.exists or current.digest not in digests:
+                return self
             changed, frontier = cause.replacing(self.changed), cause.including(self.frontier)
             return self._replace(changed=changed, timer=current.digest, frontier=frontier)
-        return self
+        if cause.call == self.changed.call or cause.follows(self.changed) or self._was_overtaken(cause):
+            return self
+        row = self._ending_at(cause)
+        # If the timer was set after the cancellation, an ordered group may now get that after it.
+        is_reordered = cause.overlaps(self.cancelled) and not self.changed.overlaps(self.cancelled)
+        return row._replace(changed=self.changed) if is_reordered else row
+
+    def seen_stored(self, cause: Stamp) -> Row:
+        """The row after the repetition of a cancellation that the ids of its events identify."""
+        batch = self.changed
+        is_last = self.timer == NO_TIMER and batch.is_batch and not cause.is_batch and batch.may_hold(cause)
+        return self._ending_at(cause) if is_last else self
+
+    def _ending_at(self, cause: Stamp) -> Row:
+        """The row after this call has repeated the last change, whose batch has thus made no later one."""
+        changed = cause.replacing(self.changed)
+        end = changed.including(NEVER)
+        frontier = end if self.frontier.ends_with(self.changed) else cause.including(self.frontier)
+        is_same = self.cancelled.call == self.changed.call and not self.unclaimed
+        return self._replace(
+            changed=changed, frontier=frontier, cancelled=end if is_same else self.cancelled
+        )
 
     def after_change(self, cause: Stamp, before: Current, digest: bytes = NO_TIMER) -> Row:
         """The row after the timer with this digest was set, or else after a cancellation."""
@@ -224,6 +269,8 @@ class Row(NamedTuple):
         row = row._replace(is_undone=is_undone)
         if digest == NO_TIMER and not cause.is_covered_by(self.cancelled):
             row = row._replace(cancelled=row.changed.including(self.cancelled))
+            if cause.call != self.cancelled.call:
+                row = row._replace(unclaimed=0, claimed=NEVER)
         if not before.exists or digest == before.digest:
             return row
         if before.digest != self.timer:

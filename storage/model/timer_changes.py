@@ -93,7 +93,7 @@ class Asked:
             return False
         plan = Plan(timers, self.cause, self.new.values(), has_events=False)
         names = [name for name in self.cancelled if name not in self.new]
-        return any(map(plan.repeat, self.new.values())) or any(map(plan.follows_own_timer, names))
+        return any(map(plan.repeat, self.new.values())) or any(map(plan.is_behind, names))
 
     def overlap(self, timers: StreamTimers, *, is_repeated: bool) -> Rejected | None:
         """The error for a batch that must be divided. `is_repeated`: some of its outputs are stored. That

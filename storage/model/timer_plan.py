@@ -77,6 +77,9 @@ class Plan:
         """Take a cancellation. `is_known` says that the stream remembers the whole append. Returns False if
         the batch must be divided."""
         row, current = self._state(name)
+        is_counted = not (is_known or self._has_events)
+        if is_counted and self._cause.is_batch and row.may_claim(self._cause):
+            return False
         action = Action.MAKE
         if is_known and not self.follows_own_timer(name):
             action = Action.SKIP
@@ -86,10 +89,20 @@ class Plan:
                 by_others = cancellation_by_others(self._timers.causes, row, self._cause)
                 if by_others is Action.SKIP or (by_others is Action.DIVIDE and current.exists):
                     action = by_others
+        after = row.seen_stored(self._cause) if self._is_stored else row
         if action is Action.MAKE:
             self.cancelled.append(name)
-            self.rows.append(row.after_change(self._cause, current))
+            after = row.after_change(self._cause, current)
+        if is_counted:
+            after = after.counting(self._cause, row)
+        if action is Action.MAKE or after != row:
+            self.rows.append(after)
         return action is not Action.DIVIDE
+
+    def is_behind(self, name: str) -> bool:
+        """Whether a cancellation that the stream remembers still changes a timer or a row."""
+        row = self._state(name)[0]
+        return self.follows_own_timer(name) or (self._is_stored and row.seen_stored(self._cause) != row)
 
     def _may_end_other(self, row: Row, current: Current) -> bool:
         """Whether a cancellation without events meets no timer that the consumer has set before it. That

@@ -64,6 +64,14 @@ class Stamp(NamedTuple):
             return False
         return not (self.after and other.after) or any(self._own(map(lt, self.before, other.after)))
 
+    def may_hold(self, other: Stamp) -> bool:
+        """Whether the other stamp is of another call, which may have an event of this one."""
+        return other.call != self.call and self.first <= other.last and other.overlaps(self)
+
+    def ends_with(self, other: Stamp) -> bool:
+        """Whether the consumer had got the same events at both changes."""
+        return (self.newest, self.after) == (other.newest, other.after)
+
     def _ends_within(self, positions: tuple[int, ...]) -> bool:
         return all(self._own(map(le, self.after, positions)))
 

@@ -124,6 +124,12 @@ def scenarios():
                 yield events, first, second
 
 
+def looks_failed(batch):
+    """Whether its last change alone looks like a call that has failed after an earlier cancellation."""
+    changes = [each.type for each in batch if each.type != NOTE]
+    return changes[-1:] == [CLOSE] and CLOSE in changes[:-1]
+
+
 def describe(*deliveries):
     return [" ".join("".join(each.type for each in batch) for batch in batches) for batches in deliveries]
 
@@ -176,6 +182,8 @@ async def test_a_replay_of_single_events_ends_with_the_same_timer(store, is_batc
 @pytest.mark.parametrize("outputs", ["", OPEN, CLOSE, NOTE, OPEN + CLOSE + NOTE], ids="[{}]".format)
 async def test_a_repeated_change_leaves_the_timer_of_another_writer(store, outputs, nets):
     for events, first, second in scenarios():
+        if nets and any(map(looks_failed, first)):
+            continue
         handler = Handler(store, outputs, nets)
         await handler.deliver(first)
         other = Timer("t", timedelta(1), NewEvent.json("Due", 99))
@@ -466,3 +474,98 @@ async def test_an_ordered_group_makes_each_change_once_whatever_the_clocks_say(s
                 for each in batch:
                     model.add(each)
         assert await handler.pending() in model.outcomes(), f"seed {seed}: {trace}"
+
+
+class FailingGroup(Handler):
+    """A group that parks, with a model in which a change takes effect when its append first returns. All
+    events are of one stream. A `fault` ends the call before or after the event's append. An outage begins
+    after the append, and lets further calls fail at once."""
+
+    def __init__(self, store, outputs):
+        super().__init__(store, outputs)
+        self.faults, self.parked, self.made, self.expected, self.trace = {}, [], set(), [], []
+        self.is_down = False
+
+    async def handle(self, events):
+        (event,) = events
+        if self.is_down or (fault := self.faults.get(event)) == "before":
+            raise Crash
+        await super().handle(events)
+        if event not in self.made:
+            self.expected = pending_after(events, self.expected)
+        self.made.add(event)
+        self.trace.append(f"{event.type}{event.position}")
+        if fault:
+            self.is_down = fault == "outage"
+            raise Crash
+
+    async def succeeds(self, batch):
+        self.trace.append([each.position for each in batch])
+        with suppress(Crash):
+            await self.deliver([batch])
+            return True
+        return False
+
+    async def consume(self, batch):
+        if batch and not self.parked and (await self.succeeds(batch) or await self.succeeds(batch)):
+            return
+        for event in batch:
+            if self.parked or not await self.succeeds([event]):
+                self.parked.append(event)
+            self.positions[event.partition] = event.position
+
+    async def replay(self):
+        self.is_parked = True
+        self.trace.append("replay")
+        while self.parked and await self.succeeds(self.parked[:1]):
+            del self.parked[0]
+        self.is_parked = False
+
+    async def reset(self, batches):
+        self.parked, self.positions = [], {}
+        self.trace.append("reset")
+        for batch in batches:
+            await self.consume(batch)
+
+    async def let_another_writer_set(self):
+        await self.store.append(self.stream, [], timers=[Timer("t", timedelta(1), NewEvent.json("D", 99))])
+        self.expected = [99]
+        self.trace.append("other")
+
+
+@pytest.mark.parametrize("partition", [0, None], ids=["one partition", "ordered"])
+@pytest.mark.parametrize("outputs", ["", OPEN, CLOSE], ids="[{}]".format)
+async def test_each_change_is_made_once_after_failed_batches_replays_and_resets(store, outputs, partition):
+    for seed in range(SEEDS // 3):
+        rng, group = random.Random(seed), FailingGroup(store, outputs)
+        group.partition, events, stored = partition, events_of(rng.choices("OOCCN", k=8)), 0
+        faults = [None] * 8 + ["before", "before", "after", "outage"]
+        group.faults = {each: rng.choice(faults) for each in events}
+        for step in rng.choices(["consume", "other", "replay", "reset"], [3, 2, 2, 1], k=10):
+            if step == "other":
+                await group.let_another_writer_set()
+            elif step == "consume":
+                batch = events[stored : stored + rng.randint(1, 4)]
+                stored += len(batch)
+                await group.consume(batch)
+            elif stored:
+                group.is_down = False
+                group.faults.update({each: None for each in events[:stored] if rng.random() < 0.6})
+                cut = rng.choice(list(cuts_of(events[:stored])))
+                await (group.replay() if step == "replay" else group.reset(cut))
+            assert await group.pending() == group.expected, f"seed {seed}: {group.trace}"
+
+
+@pytest.mark.parametrize("partition", [0, None], ids=["one partition", "ordered"])
+async def test_a_reset_completes_a_partial_replay_of_a_failed_batch(store, partition):
+    events = events_of(CLOSE + OPEN + CLOSE + NOTE)
+    for cut in cuts_of(events):
+        group = FailingGroup(store, "")
+        group.partition, group.faults = partition, dict.fromkeys(events[1:3], "before")
+        await group.consume(events[:3])
+        del group.faults[events[1]]
+        await group.replay()
+        assert await group.pending() == [2]
+        group.faults.clear()
+        await group.reset(cut)
+        assert await group.pending() == [], describe(cut)
