@@ -18,6 +18,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
+from itertools import filterfalse
 from typing import IO, NamedTuple
 
 from allsource.cli.event_fields import Fields, fields_of
@@ -40,6 +41,7 @@ from allsource.cli.transfer.repeats import (
     shifted_ids,
 )
 from allsource.cli.transfer.reused_ids import ReusedIds
+from allsource.cli.transfer.text_encodings import StreamNames
 from allsource.cli.transfer.timers import check_timer_line
 from allsource.client import AccessDenied, InvalidRequest
 from allsource.storage.concurrency.tasks import for_each
@@ -83,7 +85,7 @@ _OTHER_NAME = (
     "an import with another --encoding has read the stream name {stream!r} as {earlier!r}, so this one"
     " would store its events under both names. Repeat the earlier --encoding. If that was wrong, delete the"
     " streams that it has misread, such as {earlier!r}, and add --new-times --undelete. The original times"
-    " need another cluster"
+    " need another cluster. If these are other events that only look the same, give them new ids"
 )
 _MAY_BE_ERASED = (
     "this input was imported with other options, and stream {stream!r} has an erased event that may be this"
@@ -217,6 +219,8 @@ class InputCheck:
         self._newest = newest
         self._mark = mark
         self._marked_rows = 0
+        self._streams: set[str] = set()
+        """Those of the rows, unless the cluster is unused."""
         self._may_be_imported = not is_unused
         self._bytes_max = event_bytes_max
         self._latest_us = time.time_ns() // 1000 + CLOCK_TOLERANCE_US
@@ -292,8 +296,13 @@ class InputCheck:
                 self._add_event(item)
                 self._sample(item, record, fields)
                 if not self._in_export:
-                    self._marked_rows += self._mark.note(record, item.stream, reader.derivation)
+                    self._note_row(record, item.stream)
             completeness.event()
+
+    def _note_row(self, record: Record, stream: str) -> None:
+        self._marked_rows += self._mark.note(record, stream, self._reader.derivation)
+        if self._may_be_imported and not is_reserved(stream):
+            self._streams.add(stream)
 
     def _end_export(self) -> None:
         if self._reused is not None:
@@ -351,8 +360,7 @@ class InputCheck:
             raise InvalidRequest(f"line {self._last_line}: {error.message}") from None
         if self._may_be_imported:
             await for_each(self._samples.values(), partial(_check_options, destination))
-            if (rows := await self._mark.reread_rows(destination)) is not None:
-                await self._check_reread(destination, again, rows)
+            await self._check_reread(destination, again)
         if self._decrease is not None:
             raise self._decrease
         await for_each(self._doubtful, partial(self._check_stream, destination))
@@ -411,15 +419,31 @@ class InputCheck:
                 self._suspects[item.stream].append(file.tell())
                 pickle.dump(Row(item, derivation), file)
 
-    async def _check_reread(self, destination: Destination, again: _Batches, rows: RereadRows) -> None:
-        """Raise `InvalidRequest` if the earlier options may have given a row another id or stream name."""
+    async def _earlier_streams(self, destination: Destination) -> dict[str, list[str]]:
+        """For each stream, those in which other options may have stored its rows. Without a mark that says
+        so, only a new name that is not ASCII is a reason to list the cluster's streams."""
+        names, earlier = StreamNames(self._streams, self._mark.codec), dict[str, list[str]]()
+        if await self._mark.has_other_options(destination):
+            earlier = {stream: [stream] for stream in self._streams}
+        elif not await _is_one_new(destination, filterfalse(str.isascii, self._streams)):
+            return {}
+        async for other in destination.streams("" if earlier else names.common_prefix, names.prefixes):
+            for stream in names.read_as(other):
+                earlier.setdefault(stream, []).append(other)
+        return earlier
+
+    async def _check_reread(self, destination: Destination, again: _Batches) -> None:
+        """Raise `InvalidRequest` if earlier options may have given a row another id or stream name."""
+        if not (earlier := await self._earlier_streams(destination)):
+            return
+        rows = RereadRows(self._mark.codec)
         async for item, _, record, fields in self._rows(again):
-            if not is_reserved(item.stream):
+            if item.stream in earlier:
                 rows.add(item, record, fields)
 
         async def check(stream: str) -> None:
             try:
-                found = await rows.first_stored_otherwise(destination, stream)
+                found = await rows.first_stored_otherwise(destination, stream, earlier[stream])
             except AccessDenied:
                 raise InvalidRequest(_UNREADABLE.format(stream=stream)) from None
             if found is not None:
@@ -447,6 +471,14 @@ class InputCheck:
         if search.may_be_lost:
             with suppress(AccessDenied):  # the append reports that with its line
                 await _check_deleted(destination, rows, is_sorted=self._is_sorted)
+
+
+async def _is_one_new(destination: Destination, streams: Iterable[str]) -> bool:
+    for stream in streams:
+        with suppress(AccessDenied):
+            if (head := await destination.head(stream)) is not None and not head.has_events:
+                return True
+    return False
 
 
 def _add_to(streams: dict[str, bytearray], item: Stored) -> None:

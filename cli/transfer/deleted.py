@@ -26,6 +26,10 @@ from allsource.storage.model.recent import Recent
 
 IDS_MAX = 1_000_000
 """About how many ids of stored events are cached. An evicted stream is read again."""
+_DELETED_ID = (
+    "the cluster has deleted an event with this id, and still knows the id. Pass --undelete to store this"
+    " event with a new id"
+)
 
 
 class _Content(NamedTuple):
@@ -203,16 +207,35 @@ class DeletedEvents:
         part = await self._destination.part_from(incoming)
         return 0 if part is None else max(0, min(part.last + 1, state.first_version) - part.first)
 
+    async def with_free_id(self, incoming: Stored) -> Stored | None:
+        """A copy of an event whose id the cluster has rejected, if a deleted event has that id, such as one
+        in a stream with a misread name. Without `--undelete`, that raises `StreamMismatch`."""
+        stream = incoming.stream
+        if incoming.copy_id or not await self._destination.is_deleted_id(stream, incoming.event.id):
+            return None
+        if not self._undelete:
+            raise at_line(incoming.place, StreamMismatch(_DELETED_ID))
+        return _copy(incoming, self.state_of(stream))
+
     def _copy_or_skip(self, incoming: Stored, state: DeletionState) -> Stored | None:
         if self._undelete and not state.forever:
-            # An earlier copy may be deleted too, and its id would count as a retry.
-            generation = (state.first_version % (1 << 48)).to_bytes(16 - COPY_KEY_BYTES)
-            return incoming._replace(copy_id=copy_key(incoming.stream, incoming.event.id) + generation)
+            return _copy(incoming, state)
         self.skipped += 1
         is_truncated = state.first_version > state.deleted_at + 1
         if not (is_truncated and incoming.place.line <= self.imported_lines):  # as by a retention policy
             self.missing[incoming.stream] = incoming.version or NUMBER_MAX
         return None
+
+
+def _copy(incoming: Stored, state: DeletionState) -> Stored:
+    # An earlier copy may be deleted too, and its id would count as a retry.
+    generation = (state.first_version % (1 << 48)).to_bytes(16 - COPY_KEY_BYTES)
+    return incoming._replace(copy_id=copy_key(incoming.stream, incoming.event.id) + generation)
+
+
+def is_copy(event: Event, incoming: Stored) -> bool:
+    """Whether `--undelete` has stored this event for that one."""
+    return event.id[6] >> 4 == 8 and event.id.startswith(copy_key(event.stream, incoming.event.id))
 
 
 def _digest(event: Event | NewEvent) -> int | None:

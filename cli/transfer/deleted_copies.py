@@ -84,13 +84,13 @@ class DeletedCopies:
         self._run: _Run | None = None
         self._unsure: dict[int, int] = {}
         """The `originals` for which the third condition is unknown so far."""
-        self._front_types: set[str] = set()
-        """The types of the other events with data that precede every event which the input keeps."""
+        self._other_types: set[str] = set()
+        """The types of the other events with data."""
         self._unsure_types: set[str] = set()
         self._is_in_front = True
 
     def begin_within(self, part: DeletedPart, version: int, timestamp_us: int) -> None:
-        """The stream begins at this version of a part, whose first event was stored at this time."""
+        """The stream begins at this version of a part, whose first event was stored at this time, or 0."""
         before = version - part.first_version
         self._run = _Run(part, before, part.first_id, timestamp_us, before)
 
@@ -109,8 +109,8 @@ class DeletedCopies:
         elif run is not None and run.continues_with(event):
             self._run = _Run(run.part, run.events + 1, event.id, event.timestamp_us, first=run.first)
             self._follow(run, event)
-        elif self._is_in_front and not event.erased:
-            self._front_types.add(event.type)
+        elif not event.erased:
+            self._other_types.add(event.type)
 
     def _identify(self, version: int, original: int) -> None:
         # A copy that `--undelete` has made follows newer events.
@@ -134,11 +134,19 @@ class DeletedCopies:
             self.doubt = Doubt(run.first, event.version)
 
     @property
-    def may_remain(self) -> bool:
+    def may_keep_erased(self) -> bool:
+        """Whether an unidentified event can be the copy of an erased one that the input does not name."""
+        state = self._state
+        named = {at for at in self._versions.values() if at >= state.first_version and state.blanks(at, at)}
+        erased = sum(high + 1 - low for low, high in state.erased)
+        return bool(self._other_types or self._unsure_types) and len(named) < erased
+
+    @property
+    def may_keep_deleted(self) -> bool:
         """Whether an unidentified event can be the copy of a deleted one that the input does not name."""
         deleted = range(self._since, self._state.first_version)
         named = {*self._versions.values(), *self.originals.values()}
-        types, listed = self._front_types | self._unsure_types, 0
+        types, listed = self._other_types | self._unsure_types, 0
         for part in self._parts.values():
             following = range(part.first_version + 1, part.last_version + 1)
             if not (types.isdisjoint(part.types) or named.issuperset(following)):

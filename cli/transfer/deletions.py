@@ -23,7 +23,7 @@ from allsource.cli.records import Place
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES, DeletedCopies
 from allsource.cli.transfer.destination import Destination, Head, StreamMismatch, at_line
 from allsource.cli.transfer.lines import Stored
-from allsource.client import AccessDenied, InvalidRequest, NewEvent, WrongExpectedVersion
+from allsource.client import AccessDenied, Event, InvalidRequest, NewEvent, WrongExpectedVersion
 from allsource.storage.model.deleted_parts import PARTS_MAX, DeletedPart, Remembered
 from allsource.storage.model.deletions import Deletion, DeletionState, Ranges, erasures, merged
 from allsource.storage.model.errors import UpgradeRequired
@@ -45,9 +45,13 @@ _IN_DOUBT = (
     " stream, or erase them if other events precede them. Then repeat the import"
 )
 _MAY_REMAIN = (
-    "the input deletes events that it cannot identify, and copies of them may remain in {}, such as {!r}."
-    " If an earlier import has stored them, continue that export and import it again, or compare the"
-    " first events with the source, and truncate or erase the deleted ones"
+    "the input deletes or erases events that it cannot identify, and copies of them may remain in {}, such"
+    " as {!r}. If an earlier import has stored them, continue that export and import it again, or compare"
+    " the events with the source, and truncate or erase the copies"
+)
+_OTHER_EVENTS = (
+    "the input deletes events of stream {!r}, which has other events in the cluster; nothing was removed"
+    " from it. Delete those events yourself, or pass --behind to keep them"
 )
 _TOO_OLD = "a node runs a release before 0.5"
 _NO_GAP = "the import has not created the gap at their versions"
@@ -94,6 +98,12 @@ class Removal(NamedTuple):
     def earlier_events(self) -> Iterator[tuple[int, bytes]]:
         """The version and id of each of `earlier`."""
         return _EVENT.iter_unpack(self.earlier)
+
+    @property
+    def id_after_gap(self) -> bytes:
+        """The id of the event whose version has shown this gap."""
+        first = self.state.first_version
+        return next((event_id for at, event_id in _EVENT.iter_unpack(self.later) if at == first), b"")
 
     def copies(self) -> DeletedCopies:
         """A search for the events that the input has or deletes."""
@@ -208,11 +218,13 @@ class Removing:
         """By stream, why the cluster does not know the ids of its deleted events."""
         self._may_remain: set[str] = set()
         """The streams that may keep copies of deleted events."""
+        self._may_keep_erased: set[str] = set()
+        """The same for erased events, according to the stream's last removal."""
 
     def warnings(self) -> Iterator[str]:
         """Say which deleted events may remain, and which of their ids are left out."""
-        if self._may_remain:
-            yield _MAY_REMAIN.format(pluralize(len(self._may_remain), "stream"), min(self._may_remain))
+        if unsure := self._may_remain | self._may_keep_erased:
+            yield _MAY_REMAIN.format(pluralize(len(unsure), "stream"), min(unsure))
         for why in sorted(set(self._left_out.values())):
             streams = [stream for stream, own in self._left_out.items() if own == why]
             yield _IDS_LEFT_OUT.format(pluralize(len(streams), "stream"), min(streams), why)
@@ -277,45 +289,64 @@ class Removing:
         if self._renumbers:
             return await self._by_ids(removal, head, is_repeated=is_repeated)
         state = removal.state
-        if removal.is_inferred and head.version >= state.first_version:
-            return []  # the event after the gap is compared next, and a deletion line follows
-        version, event_id = next(removal.earlier_events(), (0, b""))
-        existing, _ = await self._destination.read(removal.stream, max(version, head.first_version), 1)
-        known = version if [event.id for event in existing] == [event_id] else 0
+        spans_gap = removal.is_inferred and head.version >= state.first_version
+        if spans_gap and not await self._has(removal.stream, state.first_version, removal.id_after_gap):
+            return []  # the event after the gap is compared next
         last_deleted = head.version if state.forever else min(head.version, state.first_version - 1)
-        if known < last_deleted and await self._has_deleted(removal, head, last_deleted):
-            known = last_deleted
-        if max(last_deleted, version) >= max(known + 1, head.first_version):
-            raise StreamMismatch(
-                f"the input deletes events of stream {removal.stream!r}, which has other events in the"
-                " cluster; nothing was removed from it. Delete those events yourself, or pass --behind to"
-                " keep them"
-            )
-        return await self._at_versions(removal, head, known)
-
-    async def _has_deleted(self, removal: Removal, head: Head, version: int) -> bool:
-        """Whether the import of an earlier file has stored the input's deleted parts in their places, up to
-        and including this version."""
         parts = [
             part
             for part in removal.parts
-            if head.first_version <= part.last_version and part.first_version <= version
+            if head.first_version <= part.last_version and part.first_version <= last_deleted
         ]
-        if not parts or parts[-1].last_version < version:
-            return False
+        uncut = [part for part in parts if head.first_version <= part.first_version]
+        # `--behind` can store an event at its original version after the stream's own ones.
+        was_kept = is_repeated and head.first_version <= last_deleted
+        if was_kept or not await self._has_in_place(removal, head, uncut, last_deleted):
+            raise StreamMismatch(_OTHER_EVENTS.format(removal.stream))
+        if spans_gap:
+            return []  # a deletion line follows
+        version, event_id = next(removal.earlier_events(), (0, b""))
+        is_in_place = await self._has(removal.stream, max(version, head.first_version), event_id)
+        known = version if is_in_place else 0
+        is_listed = bool(parts) and known < last_deleted <= parts[-1].last_version
+        if is_listed and (parts == uncut or await self._has_in_place(removal, head, parts, last_deleted)):
+            known = last_deleted
+        if max(last_deleted, version) >= max(known + 1, head.first_version):
+            raise StreamMismatch(_OTHER_EVENTS.format(removal.stream))
+        return await self._at_versions(removal, head, known)
+
+    async def _has(self, stream: str, version: int, event_id: bytes) -> bool:
+        existing, _ = await self._destination.read(stream, version, 1)
+        return [event.id for event in existing] == [event_id]
+
+    async def _has_in_place(
+        self, removal: Removal, head: Head, parts: Sequence[DeletedPart], version: int
+    ) -> bool:
+        """Whether the import of an earlier file has stored these parts in their places, as far as they lie
+        between the stream's beginning and this version."""
+        if not parts:
+            return True
         copies, start = removal.copies(), max(parts[0].first_version, head.first_version)
         async for event in self._destination.events(removal.stream, start, version):
             if parts[0].first_version < start == event.version:
-                first = NewEvent(parts[0].types[0], b"0", id=parts[0].first_id)
-                probe = Stored(removal.stream, 0, first, removal.place, labels=event.labels)
-                if (stored := await self._destination.part_from(probe)) is not None:
-                    copies.begin_within(parts[0], start, stored.timestamp_us)
+                copies.begin_within(parts[0], start, await self._time_of(parts[0], event, removal.place))
             copies.add(event)
         return all(
             copies.originals.get(at) == at
             for part in parts
             for at in range(max(part.first_version, start), min(part.last_version, version) + 1)
         )
+
+    async def _time_of(self, part: DeletedPart, later: Event, place: Place) -> int:
+        """When the cluster stored a part's first event, which it has deleted since; 0 if that is unknown.
+        `later` is the first event that the stream still has."""
+        destination = self._destination
+        position = await destination.append_with(later.stream, part.first_id)
+        if position is not None and position == await destination.append_with(later.stream, later.id):
+            return later.timestamp_us
+        first = NewEvent(part.types[0], b"0", id=part.first_id)  # it matches once its data is scavenged
+        stored = await destination.part_from(Stored(later.stream, 0, first, place, labels=later.labels))
+        return 0 if stored is None else stored.timestamp_us
 
     async def _at_versions(self, removal: Removal, head: Head, known: int) -> list[Deletion]:
         """The commands for a stream that has the input's events, up to version `known`, in their places."""
@@ -369,16 +400,20 @@ class Removing:
     async def _originals(self, removal: Removal, head: Head, *, is_repeated: bool) -> dict[int, int]:
         """For the stream's events that the input has or deletes, their versions in the source. Raises
         `StreamMismatch` if the input does not decide that."""
-        if not removal.earlier and removal.since >= removal.state.first_version:
+        if not (removal.earlier or removal.state.erased) and removal.since >= removal.state.first_version:
             return {}
         copies = removal.copies()
         async for event in self._destination.events(removal.stream, head.first_version, head.version):
             copies.add(event)
-        if not self._spares(removal.state):
-            if copies.doubt is not None:
-                raise StreamMismatch(_IN_DOUBT.format(stream=removal.stream, **copies.doubt._asdict()))
-            if copies.may_remain and not is_repeated:
-                self._may_remain.add(removal.stream)
+        deletes = not self._spares(removal.state)
+        if deletes and copies.doubt is not None:
+            raise StreamMismatch(_IN_DOUBT.format(stream=removal.stream, **copies.doubt._asdict()))
+        if deletes:  # this removal erases or deletes all that the previous one has erased
+            self._may_keep_erased.discard(removal.stream)
+        if deletes and copies.may_keep_deleted and not is_repeated:
+            self._may_remain.add(removal.stream)
+        if copies.may_keep_erased and not is_repeated:
+            self._may_keep_erased.add(removal.stream)
         return copies.originals
 
     def _spares(self, state: DeletionState) -> bool:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import NamedTuple, ParamSpec, TypeVar
 
 import msgspec
@@ -31,6 +33,7 @@ from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.errors import Rejected
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.expected import NEVER_MET
+from allsource.storage.model.partition import partition_of
 
 CALL_S = 30.0
 """The client's timeout. A slow disk needs several seconds for 32 concurrent large appends."""
@@ -127,6 +130,51 @@ class Destination:
         except (WrongExpectedVersion, StreamDeleted, InvalidRequest, AccessDenied):
             return None  # the real append reports an error with its line
         return StoredPart(done.streams[0].first_version, done.streams[0].last_version, done.timestamp_us)
+
+    async def append_with(self, stream: str, event_id: bytes) -> int | None:
+        """The first position of the append in which this id began a part, even a deleted one. The append
+        is in the stream's partition."""
+        probe = NewEvent("?", b"0", id=event_id)
+        try:
+            await self.retrying(self.client.append, stream, probe, NEVER_MET, timeout_s=CALL_S)
+        except EventIdConflict as conflict:
+            position: int | None = conflict.details.get("first_position")
+            return position
+        except (WrongExpectedVersion, StreamDeleted, InvalidRequest, AccessDenied):
+            pass
+        return None
+
+    async def is_deleted_id(self, stream: str, event_id: bytes) -> bool:
+        """Whether the stream's partition knows this id only as that of a deleted event."""
+        if (position := await self.append_with(stream, event_id)) is None:
+            return False
+        partition, times = partition_of(stream, self.partitions), set[int]()
+        read = partial(self.client.read_partition, partition, limit=_PAGE, timeout_s=CALL_S)
+        with suppress(AccessDenied):
+            while len(times) < 2:  # an append has one time
+                page = await self.retrying(read, from_position=position)
+                if any(event.id == event_id or not any(event.id) for event in page.events):  # or is hidden
+                    return False
+                if not position < page.next_from <= page.last_position:
+                    break
+                position = page.next_from
+                times.update(event.timestamp_us for event in page.events)
+            return True
+        return False
+
+    async def streams(self, prefix: str, narrower: Iterable[str] = ()) -> AsyncGenerator[str, None]:
+        """The names with this prefix. If the user may not list them, those with each `narrower` one that
+        the user may list."""
+        after, listed = "", partial(self.client.list_streams, prefix=prefix, limit=_PAGE, timeout_s=CALL_S)
+        try:
+            while page := await self.retrying(listed, after=after):
+                after = page[-1].stream
+                for info in page:
+                    yield info.stream
+        except AccessDenied:
+            for each in narrower:
+                async for stream in self.streams(each):
+                    yield stream
 
     async def first_known(self, stream: str, ids: Sequence[bytes]) -> int | None:
         """The index of the first of these distinct ids that began an append, even a deleted one."""

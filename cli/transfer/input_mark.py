@@ -5,14 +5,14 @@ be that row under another `--time-format`, or an equal row of another time. The 
 named after the input's first row, so a grown file finds it, and another file does not. If it has other
 options, every event that can be a row of the input under another id is taken for that row.
 
-Another `--encoding` can also change the name of a row's stream. A mark therefore has the encodings so far.
+Another `--encoding` can also change the name of a row's stream. `RereadRows` finds that without a mark.
 """
 
 from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from hashlib import blake2b
 from typing import Any, NamedTuple
@@ -26,14 +26,7 @@ from allsource.cli.transfer.events import NO_ID, Derivation
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.reading import Reading
 from allsource.cli.transfer.repeats import is_derived
-from allsource.cli.transfer.text_encodings import (
-    SPACE_BYTES,
-    bits_of,
-    codec_of,
-    codecs_in,
-    in_codec,
-    other_names,
-)
+from allsource.cli.transfer.text_encodings import SPACE_BYTES, codec_of, in_codec, origins
 from allsource.client import AccessDenied, InvalidRequest, Mark, MarkRefused
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.append_fields import UNDATED_US
@@ -44,7 +37,8 @@ _UNKNOWN_ROWS = 1 << 62
 _PADDING = re.compile(rb'"Unnamed: \d+":"\d+",|\\[tnr]|["\\\s]')
 """What depends on the options: a column of row numbers, and the spaces and quotes around a cell. Marks are
 named without these, so this must not change."""
-_NOT_ASCII = bytes(range(128, 256))
+_NOT_COMPARED = bytes(range(128, 256)) + b"@"
+"""The bytes that are not ASCII, and the second byte of an ideographic space in Shift JIS and Big5."""
 _ROW = struct.Struct("<16s5q")
 """An id, the hashes of the whole row, of its `data` and of its own `id`, and a place."""
 _Hashes = set[int | None]
@@ -62,12 +56,12 @@ _PIPE_REREAD = (
 class InputMark:
     """The marks of one input. The position of the first is a digest of options that give every stored row
     its id. That of the second is the most rows that the input has had: a shorter one cannot vouch for them.
-    That of the third has the `bits_of` each encoding that has read the input."""
+    """
 
     def __init__(self, reading: Reading, warn: Callable[[str], object], *, keep_times: bool) -> None:
         self._options = _SEVERAL + 1 + int.from_bytes(_digest(reading.options.encode(), 7))
         self._reading, self._warn, self._keep_times = reading, warn, keep_times
-        self._codec = codec_of(reading.encoding)
+        self.codec = codec_of(reading.encoding)
         self._first: Record | None = None
         """The first row whose id or stream can depend on the options, in the order before `--sort`."""
         self._is_recorded = False
@@ -89,14 +83,13 @@ class InputMark:
         """Whether `record` must precede the next write."""
         return self._first is not None and not self._is_recorded
 
-    async def reread_rows(self, destination: Destination) -> RereadRows | None:
-        """An empty collection for the input's rows, if other options have read them."""
+    async def has_other_options(self, destination: Destination) -> bool:
+        """Whether other options have read the input."""
         with suppress(AccessDenied):  # `record` reports that
             if self._first is not None:
-                _, (options, _, codecs) = await self._read(destination)
-                if options.position not in (0, self._options):
-                    return RereadRows(self._codec, codecs_in(codecs.position))
-        return None
+                _, (options, _) = await self._read(destination)
+                return options.position not in (0, self._options)
+        return False
 
     async def record(self, destination: Destination) -> None:
         """Raises `InvalidRequest` if other options may have stored rows that the check has not seen."""
@@ -106,7 +99,7 @@ class InputMark:
         except (AccessDenied, InvalidRequest) as error:
             self._report(error)
             return
-        options, rows, codecs = (mark.position for mark in old)
+        options, rows = (mark.position for mark in old)
         is_same = options in (0, self._options)
         if self.is_unchecked and not is_same:
             raise InvalidRequest(_PIPE_REREAD)
@@ -114,9 +107,8 @@ class InputMark:
         positions = (
             self._options if is_same or self.checked_rows >= rows else _SEVERAL,
             max(rows, self.checked_rows) if is_counted else _UNKNOWN_ROWS,
-            codecs | bits_of(self._codec),
         )
-        if positions != (options, rows, codecs):
+        if positions != (options, rows):
             new = zip(old, positions, strict=True)
             marks = tuple(Mark(mark.name, position, mark.generation + 1) for mark, position in new)
             try:
@@ -144,7 +136,7 @@ class InputMark:
     async def _read(self, destination: Destination) -> tuple[int, list[Mark]]:
         """The partition and the marks. They depend on the bytes of the row, and not on its encoding."""
         assert self._first is not None
-        row = in_codec(self._first.text, self._codec).translate(None, SPACE_BYTES)
+        row = in_codec(self._first.text, self.codec).translate(None, SPACE_BYTES)
         digest = _digest(_PADDING.sub(b"", row), 12)
         partition, client = int.from_bytes(digest) % destination.partitions, destination.client
 
@@ -152,7 +144,7 @@ class InputMark:
             mark = await destination.retrying(client.read_mark, partition, name, timeout_s=CALL_S)
             return Mark(name, mark.position, mark.generation)
 
-        return partition, [await read(f"import:{digest.hex()}{end}") for end in ("", "/rows", "/encodings")]
+        return partition, [await read(f"import:{digest.hex()}{end}") for end in ("", "/rows")]
 
 
 class StoredOtherwise(NamedTuple):
@@ -164,39 +156,36 @@ class StoredOtherwise(NamedTuple):
 
 
 class RereadRows:
-    """The rows of an input that other options have read before, by stream. The `codec` reads them now, and
-    the `earlier` ones did before. Rows and events are compared in the bytes of the file."""
+    """The rows of an input that other options may have read before, by stream. The `codec` reads them now.
+    Rows and events are compared in the bytes of the file."""
 
-    def __init__(self, codec: str, earlier: list[str]) -> None:
+    def __init__(self, codec: str) -> None:
         self.streams: dict[str, bytearray] = {}
         self._codec = codec
-        self._other_codecs = [other for other in earlier if other != codec]
 
     def add(self, item: Stored, record: Record, given: Fields) -> None:
-        whole = data = _hash(record.text, self._codec)
+        whole = data = _hash(in_codec(record.text, self._codec))
         if "data" in given:
             with suppress(InvalidRequest):  # no options store it as an event
-                data = _hash(event_of({**given, "type": b'"T"'}, NO_ID).data, self._codec)
+                data = _hash(in_codec(event_of({**given, "type": b'"T"'}, NO_ID).data, self._codec))
         own_id = None
         with suppress(InvalidRequest):
             own_id = id_in(given)
         packed = _ROW.pack(item.event.id, whole, data, hash(own_id), *item.place)
         self.streams.setdefault(item.stream, bytearray()).extend(packed)
 
-    async def first_stored_otherwise(self, destination: Destination, stream: str) -> StoredOtherwise | None:
+    async def first_stored_otherwise(
+        self, destination: Destination, stream: str, names: Iterable[str]
+    ) -> StoredOtherwise | None:
         """The first row that the stream lacks, although another event has the row's data or its `id`, or
-        is erased. That event is in the stream, or in one that an earlier codec has named otherwise."""
-        if (contents := await self._contents(destination, stream)) is None:
+        is erased. That event is in a stream with one of these names."""
+        if (own := await self._contents(destination, stream)) is None:
             return None
-        found, others = contents
-        missing = [row for row in _ROW.iter_unpack(self.streams[stream]) if row[0] not in found]
-        if (first := _first_among(missing, stream, others)) is not None or not missing:
-            return first
-        for name in other_names(stream, self._codec, self._other_codecs):
-            with suppress(AccessDenied):  # most of these names were never used
-                contents = await self._contents(destination, name)
-                if contents is not None and (first := _first_among(missing, name, contents[1])) is not None:
-                    return first
+        missing = [row for row in _ROW.iter_unpack(self.streams[stream]) if row[0] not in own[0]]
+        for name in names if missing else ():
+            contents = own if name == stream else await self._contents(destination, name)
+            if contents is not None and (first := _first_among(missing, name, contents[1])) is not None:
+                return first
         return None
 
     async def _contents(self, destination: Destination, stream: str) -> tuple[set[bytes], _Hashes] | None:
@@ -215,7 +204,9 @@ class RereadRows:
                 if is_derived(event.id) and event.erased:
                     others.add(None)
                 elif is_derived(event.id):
-                    others.update(_hash(event.data, codec) for codec in (self._codec, *self._other_codecs))
+                    others.update(
+                        map(_hash, {event.data, *origins(event.data.decode(errors="replace")).values()})
+                    )
         return found, others
 
 
@@ -231,5 +222,5 @@ def _digest(text: bytes, size: int) -> bytes:
     return blake2b(text, digest_size=size).digest()
 
 
-def _hash(text: bytes, codec: str) -> int:
-    return hash(_PADDING.sub(b"", in_codec(text, codec)).translate(None, _NOT_ASCII))
+def _hash(raw: bytes) -> int:
+    return hash(_PADDING.sub(b"", raw).translate(None, _NOT_COMPARED))

@@ -31,7 +31,7 @@ from allsource.cli.output import note
 from allsource.cli.records import Place
 from allsource.cli.schema_versions import before_version
 from allsource.cli.transfer.checking import time_decreases
-from allsource.cli.transfer.deleted import DeletedEvents
+from allsource.cli.transfer.deleted import DeletedEvents, is_copy
 from allsource.cli.transfer.deletions import Removal, Removing
 from allsource.cli.transfer.destination import CALL_S, Destination, StreamMismatch, at_line
 from allsource.cli.transfer.events import is_same_value
@@ -76,7 +76,10 @@ _EARLIER_VERSION = (
     "an earlier version of the stream has this id. If an import with --partial has stored this event,"
     f" repeat that option. If the source has used the id twice, do one of these. {_REUSED_ID}"
 )
-_ONLY_MISSING = "to append the missing events, import only their lines"
+_ONLY_MISSING = (
+    "to append the missing events, import only their lines. But if you have imported a later export, look"
+    " them up in the source first. If it has deleted them, remove their lines instead, and pass --partial"
+)
 
 
 Index = Literal["auto", "all", "first"]
@@ -298,8 +301,11 @@ class Storing:
                 runs.append(Undeleted(incoming.version, version, 1))
 
     async def _append_first_half(self, events: Sequence[Stored], error: Rejected) -> Sequence[Stored]:
-        """Halve a rejected append, until it fits or one event is the cause. Returns the other half."""
+        """Halve a rejected append, until it fits or one event is the cause. Returns what is left."""
         if len(events) == 1:
+            is_conflict = isinstance(error, EventIdConflict) and not self._whole
+            if is_conflict and (copy := await self.deleted.with_free_id(events[0])) is not None:
+                return [copy]
             raise at_line(events[0].place, error)
         cuts = [at for at in range(1, len(events)) if events[at].place not in self.unindexed]
         half = cuts[len(cuts) // 2] if cuts else len(events) // 2
@@ -461,7 +467,7 @@ class Storing:
             limit = min(2 * limit, APPEND_EVENTS_MAX)
             for event in page:
                 seen = event.version
-                if event.id == events[there].event.id:
+                if event.id == events[there].event.id or is_copy(event, events[there]):
                     self._compare(events[there], event)
                     there += 1
                     if there == len(events):

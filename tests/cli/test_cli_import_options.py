@@ -141,6 +141,7 @@ def stored(cli):
         ("Мария", "cp1251", "cp866"),
         ("Bogotá", "cp850", "cp1252"),
         ("山田花子", "shift_jis", "cp850"),
+        ("ávila", "cp850", "cp1252"),
     ],
 )
 @pytest.mark.parametrize("is_wrong_first", [True, False])
@@ -173,6 +174,66 @@ def test_a_renamed_stream_is_found_if_its_rows_have_ids(cli, event_id):
     text = f"stream,type,data,id\nJörg,A,1,{event_id}\n".encode("cp1252")
     assert cli.load(text, "--encoding", "cp850")[0] == 0
     assert "J÷rg" in refused(cli, text, "--encoding", "cp1252")
+
+
+@pytest.mark.parametrize(
+    ("name", "right", "wrong"),
+    [("Иван", "cp1251", "cp1252"), ("Jörg", "utf-8", "cp1252"), ("山田\u3000\u3000", "shift_jis", "cp437")],
+)
+@pytest.mark.parametrize("is_wrong_first", [True, False])
+def test_a_renamed_stream_is_found_without_a_mark(cli, name, right, wrong, is_wrong_first):
+    first, second = (wrong, right) if is_wrong_first else (right, wrong)
+    assert cli.load(f"who,what\nu-{name},A\n".encode(right), *NAMED, "--encoding", first)[0] == 0
+    ((earlier, _),) = stored(cli)
+    text = f"who,what\nu-Ann,A\nu-{name},A\n".encode(right)
+    assert f"such as {earlier!r}" in refused(cli, text, *NAMED, "--encoding", second)
+    assert cli.load(f"who,what\nu-{name},B\n".encode(right), *NAMED, "--encoding", second)[0] == 0
+
+
+def test_a_renamed_stream_is_found_by_a_user_who_may_read_only_some_prefixes(tmp_path, capsys):
+    with starting(tmp_path, capsys) as start:
+        target = start(clerk=[grant("read", "append", streams="a-* b-*")])
+        target.user = "clerk"
+        target.file.write_bytes("who,what\na-Ann,A\nb-Jörg,A\n".encode("cp1252"))
+        target.load(*NAMED, "--encoding", "cp850")
+        assert "such as 'b-J÷rg'" in target.load(*NAMED, "--encoding", "cp1252", status=1)
+
+
+def test_similar_names_in_other_files_are_accepted(cli):
+    for name in ("Jörg", "Järg", "Jürg", "u-", "u-я", "u-\u0412", "u-\u041a"):
+        assert cli.load(f"who,what\n{name},A\n".encode(), *NAMED) == (0, "1 event imported\n")
+
+
+@pytest.mark.parametrize("window_ms", [86_400_000, 0])
+def test_the_advice_for_a_misread_name_works_if_the_ids_stay_in_one_partition(tmp_path, capsys, window_ms):
+    def load(count, encoding, *options, status=0):
+        names = ["Иван", "Иван", "Bob", "Анна", "Иван", "Анна"][:count]
+        text = "".join(f"{name},T,{UUID(int=at)},[{at}]\n" for at, name in enumerate(names, 1))
+        target.file.write_bytes(f"stream,type,id,data\n{text}".encode("cp1251"))
+        return target.load("--encoding", encoding, *options, status=status)
+
+    with starting(tmp_path, capsys) as start:
+        target = start(partitions=1, window_ms=window_ms)
+        load(5, "cp1252")
+        assert "add --new-times --undelete" in load(5, "cp1251", status=1)
+        for misread in ("Èâàí", "Àííà"):
+            target.db.delete(misread)
+        if window_ms:
+            assert "Pass --undelete" in load(5, "cp1251", status=1)
+        load(5, "cp1251", "--new-times", "--undelete")
+        assert load(5, "cp1251", "--undelete") == "0 events imported, 5 were there already"
+        assert load(6, "cp1251") == "1 event imported, 5 were there already"
+        data = [list(target.data(name).values()) for name in ("Иван", "Bob", "Анна")]
+        assert data == [[[1], [2], [5]], [[3]], [[4], [6]]]
+
+
+def test_undelete_does_not_copy_an_event_whose_id_another_stream_still_has(tmp_path, capsys):
+    with starting(tmp_path, capsys) as start:
+        target = start(partitions=1)
+        for stream, status in (("s", 0), ("t", 1)):
+            target.write([{"stream": stream, "type": "T", "data": 1, "id": str(UUID(int=1))}])
+            printed = target.load("--undelete", status=status)
+        assert ("event_id_conflict" in printed, target.state("t")) == (True, None)
 
 
 def test_an_encoding_that_keeps_the_imported_names_takes_a_grown_file(cli):

@@ -237,3 +237,103 @@ def test_own_events_are_not_reported_if_the_input_names_all_that_it_deletes(star
     assert MAY_REMAIN not in target.load("--partial")
     assert MAY_REMAIN not in transfer(source, target, (), ["--behind"])
     assert left(target) == ["a-own", None, None, "a3"]
+
+
+@pytest.mark.parametrize("importing", [(), ("--undelete",)], ids=str)
+@pytest.mark.parametrize("has_later", [False, True])
+def test_an_erasure_that_a_filter_hides_is_reported_and_the_advice_works(start, importing, has_later):
+    source, target = start(), start()
+    append(source, "b1")
+    transfer(source, target)
+    earlier = source.file.read_bytes()
+    if has_later:
+        append(source, "a2")
+    source.db.erase("s", [1])
+    assert MAY_REMAIN in transfer(source, target, ONLY_A, importing)
+    source.file.write_bytes(earlier)
+    source.export()
+    target.load()
+    assert left(target) == left(source)
+    assert MAY_REMAIN not in transfer(source, target, ONLY_A, importing)
+
+
+def test_own_events_are_not_reported_if_the_input_names_all_that_it_erases(start):
+    source, target = start(), start()
+    append(target, "a-own")
+    append(source, "a1", "b2")
+    transfer(source, target, ONLY_A)
+    source.db.erase("s", [1])
+    assert MAY_REMAIN not in transfer(source, target, ONLY_A)
+    assert left(target) == ["a-own", None]
+
+
+def test_a_deleted_copy_after_an_event_that_stays_is_reported(start):
+    source, target = start(), start()
+    append(source, "a1", "b2")
+    append(source, "a3")
+    transfer(source, target, ONLY_A)
+    transfer(source, target, ("--type", "b"))
+    source.db.truncate("s", 3)
+    assert MAY_REMAIN in transfer(source, target, (*ONLY_A, "--type", "b"))
+    assert left(target) == ["a3", "b2"]
+
+
+@pytest.mark.parametrize(("count", "new_id"), [(4, uuid4), (4, new_event_id), (20, new_event_id)])
+@pytest.mark.parametrize("kept", [0, 1])
+def test_an_append_can_be_truncated_twice(start, count, new_id, kept):
+    source, target = start(), start()
+    source.db.append("s", [NewEvent.json("ab"[at % 2], at + 1, id=new_id()) for at in range(count)])
+    transfer(source, target)
+    for first_version in (2, count + 1 - kept):
+        source.db.truncate("s", first_version)
+        transfer(source, target)
+        assert target.state("s") == source.state("s")
+
+
+@pytest.mark.parametrize(
+    ("is_new_file", "window_ms"), [(True, 86_400_000), (False, 86_400_000), (False, 0)]
+)
+def test_an_own_event_before_a_copy_at_its_original_version_stays(start, is_new_file, window_ms):
+    source, target = start(window_ms=window_ms), start()
+    append(target, "a-own")
+    append(source, "a1")
+    append(source, "a2")
+    source.db.truncate("s", 2)
+    transfer(source, target, (), ["--behind"])
+    append(source, "a3")
+    if is_new_file:
+        source.file.unlink()
+    source.export()
+    assert "--behind" in target.load(status=1)
+    target.load("--behind")
+    assert left(target) == ["a-own", "a2", "a3"]
+
+
+def test_the_advice_for_an_older_file_brings_no_deleted_event_back(start):
+    source, target = start(), start()
+    append(source, "a1", "a2")
+    source.export(*ONLY_A)
+    older = source.lines()
+    source.db.truncate("s", 2)
+    transfer(source, target, ONLY_A)
+    source.write(older)
+    assert "remove their lines instead, and pass --partial" in target.load(status=1)
+    source.write([line for line in older if line.get("version") != 1])
+    target.load("--partial")
+    assert left(target) == ["a2"]
+
+
+@pytest.mark.parametrize("is_truncated_first", [False, True])
+def test_an_own_event_between_copies_at_their_original_versions_stays(start, is_truncated_first):
+    source, target = start(), start()
+    append(source, "a1", "b2")
+    transfer(source, target, ONLY_A)
+    append(target, "b-own")
+    append(source, "a3")
+    transfer(source, target, ONLY_A)
+    if is_truncated_first:
+        target.db.truncate("s", 2)
+    source.db.truncate("s", 3 + is_truncated_first)
+    assert "--behind" in transfer(source, target, status=1)
+    target.load("--behind")
+    assert left(target)[0] == "b-own"
