@@ -37,7 +37,13 @@ from allsource.node.http.operations import WITH_BODY, Errors, Operation, Paramet
 from allsource.node.http.schemas import COUNT, EXPECTED, OWN_NAME, Schema, does_something, either, in_base64
 from allsource.node.http.shapes import Error
 from allsource.storage.model.append import MARKS_MAX
-from allsource.storage.model.errors import AccessDenied, AllsourceError, InvalidRequest, Overloaded
+from allsource.storage.model.errors import (
+    AccessDenied,
+    AllsourceError,
+    InvalidRequest,
+    Overloaded,
+    TooLarge,
+)
 
 PATH = "/v1/openapi.json"
 ON_REQUEST = "x-content-on-request"
@@ -339,7 +345,8 @@ def _content(schema: Schema, example: Any) -> dict[str, Any]:
 def _errors(operation: Operation) -> Errors:
     """All errors that a route can return."""
     of_body = WITH_BODY if operation.body is not None else ()
-    return (*_ALWAYS, *operation.errors, *of_body, *[NotSigned] * operation.is_signed)
+    of_lists = [TooLarge] * operation.takes_query_body
+    return (*_ALWAYS, *operation.errors, *of_body, *of_lists, *[NotSigned] * operation.is_signed)
 
 
 def _error_responses(operation: Operation) -> dict[str, Any]:

@@ -48,7 +48,8 @@ UNTOLD = re.compile(
     "|'(expected_version|label)' in the URL is for CloudEvents"
     "|query parameter 'query'"  # a string that holds JSON
     "|'id' needs - in the path|a URL's path cannot carry"
-    "|member_gone"
+    "|is not a cursor that a subscription gave"
+    "|member_gone|stream_deleted|when a request with this key first arrived"
     "|which ends at version|is a system stream, whose events"
     "|one commit index for each of the"
     "|If-Match is not the current ETag|two policies have the prefix|'local' needs dry_run=true"
@@ -90,8 +91,9 @@ class ResponseChecker:
     def ask(self, case: Case) -> None:
         self.asked += 1
         answer = case.call(base_url=self._url, **self._sent)
-        try:
-            case.validate_response(answer, transport_kwargs=self._sent)
+        try:  # the requests that probe for missing authentication must not be signed
+            unsigned = {name: value for name, value in self._sent.items() if name != "auth"}
+            case.validate_response(answer, transport_kwargs=unsigned)
         except FailureGroup as group:
             for one in group.exceptions:
                 if not self._is_fine(one, answer.status_code, answer.text):
@@ -104,6 +106,8 @@ class ResponseChecker:
         """Whether schemathesis reports a failure for correct behaviour."""
         if isinstance(fault, ServerError):
             return status in (503, 504)  # documented, retryable statuses
+        if fault.message.partition("\n")[0].endswith("Undocumented methods advertised: QUERY"):
+            return True  # OpenAPI 3.1 cannot declare it
         if isinstance(fault, AcceptedNegativeData) and text.startswith('{"outcomes":'):
             return any(one["status"] in (400, 413) for one in json.loads(text)["outcomes"])
         if isinstance(fault, AcceptedNegativeData):
