@@ -23,10 +23,11 @@ from allsource.cli.records import Place
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES, DeletedCopies
 from allsource.cli.transfer.destination import Destination, Head, StreamMismatch, at_line
 from allsource.cli.transfer.lines import Stored
-from allsource.client import AccessDenied, Event, InvalidRequest, NewEvent, WrongExpectedVersion
+from allsource.client import AccessDenied, Event, InvalidRequest, Mark, NewEvent, WrongExpectedVersion
 from allsource.storage.model.deleted_parts import PARTS_MAX, DeletedPart, Remembered
 from allsource.storage.model.deletions import Deletion, DeletionState, Ranges, erasures, merged
 from allsource.storage.model.errors import UpgradeRequired
+from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
 
 _EVENT = struct.Struct(">Q16s")
@@ -52,6 +53,10 @@ _MAY_REMAIN = (
 _OTHER_EVENTS = (
     "the input deletes events of stream {!r}, which has other events in the cluster; nothing was removed"
     " from it. Delete those events yourself, or pass --behind to keep them"
+)
+_NOT_RECORDED = (
+    "cannot record in a mark that streams such as {!r} keep their own events. Pass --behind to every later"
+    " import, or it may delete them"
 )
 _TOO_OLD = "a node runs a release before 0.5"
 _NO_GAP = "the import has not created the gap at their versions"
@@ -220,11 +225,14 @@ class Removing:
         """The streams that may keep copies of deleted events."""
         self._may_keep_erased: set[str] = set()
         """The same for erased events, according to the stream's last removal."""
+        self._not_recorded: set[str] = set()
 
     def warnings(self) -> Iterator[str]:
         """Say which deleted events may remain, and which of their ids are left out."""
         if unsure := self._may_remain | self._may_keep_erased:
             yield _MAY_REMAIN.format(pluralize(len(unsure), "stream"), min(unsure))
+        if self._not_recorded:
+            yield _NOT_RECORDED.format(min(self._not_recorded))
         for why in sorted(set(self._left_out.values())):
             streams = [stream for stream, own in self._left_out.items() if own == why]
             yield _IDS_LEFT_OUT.format(pluralize(len(streams), "stream"), min(streams), why)
@@ -300,7 +308,9 @@ class Removing:
         ]
         uncut = [part for part in parts if head.first_version <= part.first_version]
         # `--behind` can store an event at its original version after the stream's own ones.
-        was_kept = is_repeated and head.first_version <= last_deleted
+        was_kept = head.first_version <= last_deleted and (
+            is_repeated or head.first_version <= (await self._kept(removal.stream)).position
+        )
         if was_kept or not await self._has_in_place(removal, head, uncut, last_deleted):
             raise StreamMismatch(_OTHER_EVENTS.format(removal.stream))
         if spans_gap:
@@ -371,7 +381,15 @@ class Removing:
     async def _by_ids(self, removal: Removal, head: Head, *, is_repeated: bool) -> list[Deletion]:
         """The commands for a stream in which the input's events may be anywhere."""
         stream, state = removal.stream, removal.state
-        if not (originals := await self._originals(removal, head, is_repeated=is_repeated)):
+        originals = await self._originals(removal, head, is_repeated=is_repeated)
+        deleted = range(min(head.version, state.first_version - 1), head.first_version - 1, -1)
+        if (
+            self._whole
+            and not self._undelete
+            and (last := next((at for at in deleted if at not in originals), 0))
+        ):
+            await self._keep(removal, last)
+        if not originals:
             return []
         in_place = len(originals) == head.version + 1 - head.first_version
         if self._whole and in_place and all(map(int.__eq__, originals, originals.values())):
@@ -415,6 +433,26 @@ class Removing:
         if copies.may_keep_erased and not is_repeated:
             self._may_keep_erased.add(removal.stream)
         return copies.originals
+
+    async def _kept(self, stream: str) -> Mark:
+        """Its position is the last version that `--behind` has kept, although its input deletes that."""
+        name = f"import:kept/{blake2b(stream.encode(), digest_size=12).hexdigest()}"
+        with suppress(AccessDenied):
+            return await self._destination.mark(partition_of(stream, self._destination.partitions), name)
+        return Mark(name, 0, 0)
+
+    async def _keep(self, removal: Removal, version: int) -> None:
+        """Record that the stream's event at this version is no copy, for an import without `--behind`."""
+        mark, destination = await self._kept(removal.stream), self._destination
+        if mark.position < version:
+            partition, moved = (
+                partition_of(removal.stream, destination.partitions),
+                Mark(mark.name, version, mark.generation + 1),
+            )
+            try:
+                await destination.move_marks(partition, (moved,), keep_times=bool(removal.timestamp_us))
+            except (AccessDenied, InvalidRequest):
+                self._not_recorded.add(removal.stream)
 
     def _spares(self, state: DeletionState) -> bool:
         return self._undelete and not state.forever

@@ -19,6 +19,8 @@ from allsource.client import (
     Event,
     EventIdConflict,
     InvalidRequest,
+    Mark,
+    MarkRefused,
     NewEvent,
     NotFound,
     OutcomeUnknown,
@@ -27,7 +29,8 @@ from allsource.client import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.answers import removals_of
-from allsource.storage.model.append import deletion_request
+from allsource.storage.model.append import AppendRequest, deletion_request
+from allsource.storage.model.append_fields import UNDATED_US
 from allsource.storage.model.deleted_parts import Remembered
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.errors import Rejected
@@ -175,6 +178,21 @@ class Destination:
             for each in narrower:
                 async for stream in self.streams(each):
                     yield stream
+
+    async def mark(self, partition: int, name: str) -> Mark:
+        mark = await self.retrying(self.client.read_mark, partition, name, timeout_s=CALL_S)
+        return Mark(name, mark.position, mark.generation)
+
+    async def move_marks(self, partition: int, marks: tuple[Mark, ...], *, keep_times: bool) -> None:
+        """The partition keeps its time if its leader allows that, so that it can still take history."""
+        append, request = self.client._append_reserved, AppendRequest((), marks=marks, partition=partition)
+        with suppress(MarkRefused):  # a lost attempt has moved them
+            try:
+                await self.retrying(append, request._replace(timestamp_us=UNDATED_US), CALL_S)
+            except (AccessDenied, InvalidRequest):
+                if keep_times:
+                    raise
+                await self.retrying(append, request, CALL_S)
 
     async def first_known(self, stream: str, ids: Sequence[bytes]) -> int | None:
         """The index of the first of these distinct ids that began an append, even a deleted one."""

@@ -21,15 +21,13 @@ from allsource.cli.event_fields import Fields, event_of, id_in
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import copy_key
-from allsource.cli.transfer.destination import CALL_S, Destination
+from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.events import NO_ID, Derivation
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.reading import Reading
 from allsource.cli.transfer.repeats import is_derived
 from allsource.cli.transfer.text_encodings import SPACE_BYTES, codec_of, in_codec, origins
-from allsource.client import AccessDenied, InvalidRequest, Mark, MarkRefused
-from allsource.storage.model.append import AppendRequest
-from allsource.storage.model.append_fields import UNDATED_US
+from allsource.client import AccessDenied, InvalidRequest, Mark
 
 _SEVERAL = 1
 """In place of a digest of options: the stored rows may come from different ones."""
@@ -112,7 +110,7 @@ class InputMark:
             new = zip(old, positions, strict=True)
             marks = tuple(Mark(mark.name, position, mark.generation + 1) for mark, position in new)
             try:
-                await self._move(destination, AppendRequest((), marks=marks, partition=partition))
+                await destination.move_marks(partition, marks, keep_times=self._keep_times)
             except (AccessDenied, InvalidRequest) as error:
                 self._report(error)
 
@@ -122,29 +120,13 @@ class InputMark:
             is_old = isinstance(error, InvalidRequest)
             self._warn(_NOT_RECORDED.format(reason="a node runs 0.4" if is_old else error.message))
 
-    async def _move(self, destination: Destination, request: AppendRequest) -> None:
-        """The partition keeps its time if its leader allows that, so that it can still take history."""
-        append = destination.client._append_reserved
-        with suppress(MarkRefused):  # a lost attempt has moved them
-            try:
-                await destination.retrying(append, request._replace(timestamp_us=UNDATED_US), CALL_S)
-            except (AccessDenied, InvalidRequest):
-                if self._keep_times:
-                    raise
-                await destination.retrying(append, request, CALL_S)
-
     async def _read(self, destination: Destination) -> tuple[int, list[Mark]]:
         """The partition and the marks. They depend on the bytes of the row, and not on its encoding."""
         assert self._first is not None
         row = in_codec(self._first.text, self.codec).translate(None, SPACE_BYTES)
         digest = _digest(_PADDING.sub(b"", row), 12)
-        partition, client = int.from_bytes(digest) % destination.partitions, destination.client
-
-        async def read(name: str) -> Mark:
-            mark = await destination.retrying(client.read_mark, partition, name, timeout_s=CALL_S)
-            return Mark(name, mark.position, mark.generation)
-
-        return partition, [await read(f"import:{digest.hex()}{end}") for end in ("", "/rows")]
+        partition, name = int.from_bytes(digest) % destination.partitions, f"import:{digest.hex()}"
+        return partition, [await destination.mark(partition, name + end) for end in ("", "/rows")]
 
 
 class StoredOtherwise(NamedTuple):

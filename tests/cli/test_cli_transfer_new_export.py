@@ -337,3 +337,23 @@ def test_an_own_event_between_copies_at_their_original_versions_stays(start, is_
     assert "--behind" in transfer(source, target, status=1)
     target.load("--behind")
     assert left(target)[0] == "b-own"
+
+
+@pytest.mark.parametrize("has_ids", [True, False], ids=["with the deleted ids", "without them"])
+def test_own_events_in_the_place_of_deleted_ones_survive_an_import_without_behind(start, has_ids):
+    source, target = start(), start()
+    append(target, "a-own")
+    append(source, "a1")
+    append(source, "a2")
+    source.db.truncate("s", 2)
+    transfer(source, target, (), ["--behind"])
+    source.file.unlink()
+    source.export()
+    if not has_ids:
+        lines = [line for line in source.lines() if "deleted_events" not in line]
+        source.write([line | {"deletions": 1} if line.get("deletions") else line for line in lines])
+    assert "pass --behind to keep them" in target.load(status=1)
+    target.load("--behind")
+    assert left(target) == ["a-own", "a2"]
+    target.db.truncate("s", 2)
+    target.load("--again")
