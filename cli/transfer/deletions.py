@@ -308,9 +308,9 @@ class Removing:
         ]
         uncut = [part for part in parts if head.first_version <= part.first_version]
         # `--behind` can store an event at its original version after the stream's own ones.
-        was_kept = head.first_version <= last_deleted and (
-            is_repeated or head.first_version <= (await self._kept(removal.stream)).position
-        )
+        was_kept = head.first_version <= last_deleted and is_repeated
+        if head.first_version <= last_deleted and (removal.is_inferred or not removal.earlier):
+            was_kept |= head.first_version <= (await self._kept(removal.stream)).position
         if was_kept or not await self._has_in_place(removal, head, uncut, last_deleted):
             raise StreamMismatch(_OTHER_EVENTS.format(removal.stream))
         if spans_gap:

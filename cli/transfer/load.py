@@ -322,6 +322,7 @@ class Import:
                 "skipped because the cluster has a later state",
             ),
             (self._skipped_timers, "skipped"),
+            (sum(timers.ended for timers in self._timers), "ended"),
         ):
             if count:
                 words.append(f"{pluralize(count, 'timer')} {what}")
@@ -614,7 +615,7 @@ class Import:
         if self._check is not None:
             storing.unindexed |= self._check.unindexed
         self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))
-        timers = InputTimers(header, partial=self._partial)
+        timers = InputTimers(header, partial=self._partial, undelete=self._undelete)
         has_all = header.selects if header is not None and not self._partial else lambda _: False
         part = _Part(header, storing, InputStreams(has_all, keeps_all=storing.renumbers), whole, timers)
         if header is not None and self._uses_marks and other_bytes(header) == record.text + b"\n":

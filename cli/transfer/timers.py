@@ -34,6 +34,8 @@ from allsource.cli.output import note
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.cancellations import ExportedEvents, ImportedEvents
 from allsource.cli.transfer.completeness import LinesMissing
+from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
+from allsource.cli.transfer.deletions import copy_key
 from allsource.cli.transfer.destination import CALL_S, Destination, at_line
 from allsource.cli.transfer.lines import (
     Cancellation,
@@ -45,7 +47,7 @@ from allsource.cli.transfer.lines import (
     founding_digest,
 )
 from allsource.cli.transfer.old_copies import Original, cancel_copies, end_fired, possible_copies
-from allsource.client import AppendResult, Client, PendingTimer, Timer
+from allsource.client import AppendResult, Client, NewEvent, NotFound, PendingTimer, Timer
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import AppendRequest, ReadTimers, TimersPage
 from allsource.storage.concurrency.tasks import for_each
@@ -59,11 +61,12 @@ from allsource.storage.model.errors import (
     UpgradeRequired,
 )
 from allsource.storage.model.labels import labels_of
+from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import check_name, check_stream_id, partition_of, tag_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Cursor, EventSource, Selection
 from allsource.storage.model.timer_imports import OLDER_EXPORT
-from allsource.storage.model.timer_records import REQUESTS_MAX, key_of
+from allsource.storage.model.timer_records import REQUESTS_MAX, SHARED_ID_BYTES, key_of
 from allsource.storage.model.timers import (
     FIRED_MAX,
     KEY_BYTES,
@@ -303,19 +306,24 @@ def check_timer_line(record: Record) -> None:
 class InputTimers:
     """Collects the timer lines of one export, or of other input, and sets the timers at its end."""
 
-    def __init__(self, header: Header | None, *, partial: bool) -> None:
+    def __init__(self, header: Header | None, *, partial: bool, undelete: bool = False) -> None:
         self.set_count = self.known = self.skipped = 0
-        """How many timers were set, were set by an earlier import, and have a stream that is deleted
-        forever."""
+        """How many timers were set, were set by an earlier import or have fired, and have a stream that
+        is deleted forever."""
         self.outdated = 0
         """How many timers have ended or moved since their export, as far as the cluster knows."""
+        self.ended = 0
+        """How many of the cluster's pending timers have ended during the import, without a new one."""
+        self._undelete = undelete
         self._in_export = header is not None
         self._source = key_of(header.cluster_id, founding_digest(header.export)) if header else b""
         self._partial = partial
         self._newest: dict[str, dict[str, tuple[PendingTimer, Place]]] = {}
         """By stream and name."""
-        self._earlier: dict[str, set[Original]] = {}
-        """By stream, the timers in the lines of earlier runs."""
+        self._listed: dict[str, set[Original]] = {}
+        """By stream, the timers in the lines of earlier runs, until a later run shows their state."""
+        self._gone: dict[str, set[Original]] = {}
+        """By stream, those that the complete list of a later run lacks."""
         self._events = 0
         """The number of events before the newest lines."""
         self._lines = 0
@@ -359,14 +367,20 @@ class InputTimers:
                 )
         if not lines:
             self._supersede()
+        if lines == end.timers and not end.continues:
+            for stream, listed in self._listed.items():
+                if gone := listed - self._originals(stream):
+                    self._gone.setdefault(stream, set()).update(gone)
+            self._listed = {}
+
+    def _originals(self, stream: str) -> set[Original]:
+        timers = self._newest.get(stream, {}).values()
+        return {Original(timer.name, timer.due_us, timer.event.id) for timer, _ in timers}
 
     def _supersede(self) -> None:
         if self._in_export:
-            for stream, timers in self._newest.items():
-                earlier = self._earlier.setdefault(stream, set())
-                earlier.update(
-                    Original(timer.name, timer.due_us, timer.event.id) for timer, _ in timers.values()
-                )
+            for stream in self._newest:
+                self._listed.setdefault(stream, set()).update(self._originals(stream))
             self._newest = {}
 
     def end(self, events: int) -> int:
@@ -379,14 +393,14 @@ class InputTimers:
         """Cancel the timers that an import of an earlier run has set, store the ended ones, and set the
         pending ones. With `keep_times`, the ended ones do not advance the time of their partition.
         `is_unordered` says that the events' times are not in their original order."""
-        partitions = len((await client.cluster())["partitions"]) if self._ended or self._earlier else 0
+        partitions = len((await client.cluster())["partitions"]) if self._ended or self._gone else 0
         destination = Destination(client, partitions)
         events = await self._events_of_cancellations(destination, is_unordered=is_unordered)
         unlisted = await self._unlisted(client)
 
         async def store_stream(stream: str) -> None:
             timers = self._newest.get(stream, {})
-            if outdated := {each for each in self._earlier.get(stream, ()) if each.name not in timers}:
+            if outdated := {each for each in self._gone.get(stream, ()) if each.name not in timers}:
                 await cancel_copies(client, stream, outdated)
             if stream in self._ended and not self._is_too_old:
                 ended, place = self._ended[stream]
@@ -395,7 +409,7 @@ class InputTimers:
                 ended = ended._replace(reaches=events.reaches(self._cancellations[stream]))
                 await self._store_ended(destination, ended, place, keep_times=keep_times)
             every = await _not_fired(destination, stream, [timer for timer, _ in timers.values()])
-            self.outdated += len(timers) - len(every)
+            self.known += len(timers) - len(every)
             for some in [every] if len(every) > REQUESTS_MAX // 2 else [[timer] for timer in every]:
                 try:
                     await self._set(client, stream, some)
@@ -406,11 +420,15 @@ class InputTimers:
                 except Rejected as error:
                     raise at_line(timers[some[0].name][1], error) from None
 
-        await for_each(sorted({*self._newest, *self._earlier, *self._ended}), store_stream)
+        await for_each(sorted({*self._newest, *self._gone, *self._ended}), store_stream)
         if self._is_too_old:
             note(_ENDED_LEFT_OUT.format("import"))
+        remaining = await self._unlisted(client) if unlisted else {}
+        self.ended += sum(
+            len({*own}.difference(remaining.get(stream, ()))) for stream, own in unlisted.items()
+        )
         if not self._partial:
-            await self._warn_of_copies(destination, unlisted)
+            await self._warn_of_copies(destination, remaining)
 
     async def _unlisted(self, client: Client) -> dict[str, list[PendingTimer]]:
         """By stream with ended timers, the cluster's pending timers whose names have no line."""
@@ -476,10 +494,13 @@ class InputTimers:
         except Rejected as error:
             raise at_line(place, error) from None
 
-    async def _set(self, client: Client, stream: str, timers: list[PendingTimer]) -> None:
+    async def _set(
+        self, client: Client, stream: str, timers: list[PendingTimer], *, are_new: bool = False
+    ) -> None:
+        """Set copies of the timers. With `are_new`, they have no original."""
         names = [timer.name for timer in timers]
-        origin = FiredTimers(stream, (), (), 0, (), b"", source=self._source)
-        if stream in self._ended:
+        origin = FiredTimers(stream, (), (), 0, (), b"", source=b"" if are_new else self._source)
+        if stream in self._ended and not are_new:
             ended = self._ended[stream][0]
             origin = origin._replace(cleared=ended.cleared, edition=ended.edition)
         while timers:
@@ -496,10 +517,12 @@ class InputTimers:
             except InvalidRequest as error:
                 if error.details.get("reason") != OLDER_EXPORT:
                     raise
-                older = set(error.details["names"])
+                older, deleted = set(error.details["names"]), set(error.details["deleted"])
+                undeleted = [_undeleted(each) for each in timers if self._undelete and each.name in deleted]
+                await self._set(client, stream, undeleted, are_new=True)
                 timers = [each for each in timers if each.name not in older]
                 names = [name for name in names if name not in older]
-                self.outdated += len(older)
+                self.outdated += len(older) - len(undeleted)
                 continue
             if result.duplicate:
                 self.known += len(timers)
@@ -508,16 +531,30 @@ class InputTimers:
             return
 
 
+def _undeleted(timer: PendingTimer) -> PendingTimer:
+    """A deleted timer comes back as another one, because other clusters may know that it has ended. Its id
+    stays the same in a repeated import, but differs from that of an undeleted event."""
+    event_id = copy_key(timer.stream, timer.event.id + b"timer") + timer.event.id[COPY_KEY_BYTES:]
+    return timer._replace(event=new_tuple(NewEvent, (event_id, *timer.event[1:])))
+
+
 async def _not_fired(
     destination: Destination, stream: str, timers: list[PendingTimer]
 ) -> list[PendingTimer]:
     """The timers, except those whose events a later export has brought. That export may be of release 0.4,
     or may have been imported without its timers."""
     now_us = time.time_ns() // 1000
-    ids, fired = list({timer.event.id for timer in timers if timer.due_us <= now_us}), set()
+    due = [timer for timer in timers if timer.due_us <= now_us]
+    ids, fired = list({timer.event.id for timer in due}), set()
     while (at := await destination.first_known(stream, ids)) is not None:
         fired.add(ids[at])
         del ids[: at + 1]
+    if copies := {
+        each.event.id[:SHARED_ID_BYTES]: each.event.id for each in due if each.event.id[6] >> 4 == 8
+    }:
+        with suppress(NotFound, StreamDeleted, AccessDenied):
+            async for event in destination.client.stream(stream):  # a copy's id differs in its last bytes
+                fired.add(copies.get(event.id[:SHARED_ID_BYTES], b""))
     return [timer for timer in timers if timer.event.id not in fired]
 
 

@@ -534,6 +534,55 @@ async def test_a_restored_cluster_takes_only_the_later_changes_of_timers_from_an
         assert await names(client, "a") == ["stays", "new", "moves"]
 
 
+@pytest.mark.parametrize("is_erased", [False, True], ids=["deleted", "also erased"])
+def test_undelete_brings_back_only_the_timers_that_a_deletion_has_cancelled(start, is_erased):
+    source, spare, follower = start(), start(), start()
+    source.db.append("a", event(), timers=[timer("deleted"), timer("cancelled")])
+    copy(source, spare)
+    source.db.append("a", [], cancel_timers=["cancelled"])
+    source.db.delete("a")
+    if is_erased:
+        source.db.erase("a")
+    copy(source, follower)
+    export_anew(spare)
+    for _ in range(2):
+        source.load("--undelete")
+        assert [each[1] for each in pending(source)] == ([] if is_erased else ["deleted"])
+    copy(source, follower)
+    assert pending(follower) == pending(source)
+
+
+def test_an_export_that_is_cut_before_its_timers_cancels_none(start):
+    source, target = start(), start()
+    source.db.append("a", event(), timers=[timer("stays"), timer("goes")])
+    copy(source, target)
+    source.db.append("a", event())
+    source.export()
+    lines = source.lines()
+    source.write(lines[: max(at for at, line in enumerate(lines) if "stream" in line) + 1])
+    target.load("--partial")
+    assert pending(target) == pending(source)
+    source.write(lines)
+    source.db.append("a", [], cancel_timers=["goes"])
+    source.export()
+    assert "1 timer ended" in target.load()
+    assert pending(target) == pending(source)
+
+
+def test_a_timer_does_not_fire_again_if_the_event_of_its_copy_is_stored(start):
+    source, middle, target = start(), start(), start()
+    source.node._node.parts.participation.member.timers._earliest_us = lambda: 0  # nothing fires
+    source.db.append("a", [], timers=[timer("t", NOW)])
+    middle.db.append("a", [], timers=[timer("other")])
+    copy(source, middle)
+    wait(lambda: len(pending(middle)) == 1)
+    export_anew(middle)
+    target.load("--skip-timers")
+    export_anew(source)
+    assert "1 timer set earlier" in target.load()
+    assert (pending(target), len(target.data("a"))) == ([], 1)
+
+
 def as_of_release_0_4(lines):
     return [
         {key: value for key, value in line.items() if not key.startswith("ended_timers")}
@@ -570,7 +619,7 @@ def test_an_older_export_sets_no_timer_whose_event_a_later_one_has_brought(start
     source.write(as_of_release_0_4(newer) if is_old else newer)
     target.load(*([] if is_old else ["--skip-timers"]))
     source.write(as_of_release_0_4(older) if is_old else older)
-    assert "2 timers skipped because the cluster has a later state" in target.load()
+    assert "timers set earlier" in target.load()
     assert (pending(target), target.state("a")) == (pending(source), source.state("a"))
 
 

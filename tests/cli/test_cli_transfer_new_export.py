@@ -357,3 +357,21 @@ def test_own_events_in_the_place_of_deleted_ones_survive_an_import_without_behin
     assert left(target) == ["a-own", "a2"]
     target.db.truncate("s", 2)
     target.load("--again")
+
+
+def test_a_continued_export_deletes_the_copies_that_behind_could_not_identify(start):
+    source, target = start(), start()
+    append(source, "a1")
+    append(source, "a2")
+    transfer(source, target)
+    earlier = source.file.read_bytes()
+    source.db.truncate("s", 2)
+    source.file.unlink()
+    source.export()
+    lines = [line for line in source.lines() if "deleted_events" not in line]
+    source.write([line | {"deletions": 1} if line.get("deletions") else line for line in lines])
+    assert MAY_REMAIN in target.load("--behind")
+    source.file.write_bytes(earlier)
+    source.export()
+    target.load()
+    assert left(target) == ["a2"]

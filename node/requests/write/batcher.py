@@ -189,7 +189,7 @@ class Batcher:
                 self._prepare_some(large)
             return True
         self._checking = None
-        if slots <= 0:
+        if slots <= 0 or len(self._queue) == 0:
             return False
         self._pressure = self._store.pressure()
         self._timestamp_us = self._wall_us()
