@@ -27,8 +27,9 @@ from allsource.storage.model.recent import Recent
 IDS_MAX = 1_000_000
 """About how many ids of stored events are cached. An evicted stream is read again."""
 _DELETED_ID = (
-    "the cluster has deleted an event with this id, and still knows the id. Pass --undelete to store this"
-    " event with a new id"
+    "the cluster has deleted an event with this id, and still knows the id. If the event is to stay"
+    " deleted, remove its line, and pass --partial for an export. Pass --undelete to store it with a new"
+    " id, which also brings back every other deleted event of the input"
 )
 
 

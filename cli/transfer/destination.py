@@ -129,7 +129,8 @@ class Destination:
             details = conflict.details
             if "last_version" not in details:
                 return None
-            return StoredPart(details["stored"][0][1], details["last_version"], details["timestamp_us"])
+            first = details.get("first_version") or details["stored"][0][1]
+            return StoredPart(first, details["last_version"], details["timestamp_us"])
         except (WrongExpectedVersion, StreamDeleted, InvalidRequest, AccessDenied):
             return None  # the real append reports an error with its line
         return StoredPart(done.streams[0].first_version, done.streams[0].last_version, done.timestamp_us)

@@ -125,7 +125,23 @@ def result_of_retry(
         if len(parts) == 1:  # an import asks in this way which of its events a deleted part held
             ends = [part.last_version for part in stored.parts if part.stream == parts[0].stream]
             conflict.details["last_version"] = max(ends)
+    elif (part := _part_begun_by_erased(parts, stored)) is not None:
+        conflict.details.update(
+            first_version=part.first_version,
+            last_version=part.last_version,
+            timestamp_us=stored.timestamp_us,
+        )
     return conflict
+
+
+def _part_begun_by_erased(parts: Sequence[AppendPart], stored: StoredAppend) -> Part | None:
+    """The stored part that begins with a request's only event, if that is an erased one of an import. Until
+    scavenging, the log has the original data and labels, which that event cannot repeat."""
+    if [chunk.count for part in parts for chunk in part.chunks] != [1]:
+        return None
+    (event,) = unpack_chunks(parts[0].chunks)
+    begun = (part for part in stored.parts if (part.stream, part.first_id) == (parts[0].stream, event[0]))
+    return next(begun, None) if event[2:] == (b"", b"", JSON) else None
 
 
 def _matches_what_is_left(

@@ -243,6 +243,19 @@ def test_new_events_follow_deleted_ones(target, removal):
     assert target.data("s") == {2: 1, 3: 2}
 
 
+@pytest.mark.parametrize("count", [1, 10])
+def test_a_deleted_event_is_skipped_if_a_filtered_export_has_it_erased(source, target, count):
+    source.add("s", *range(count))
+    source.export("--type", "T")
+    target.load()
+    target.db.delete("s")
+    source.db.erase("s", versions=[1])
+    source.file = target.file = source.file.with_name("later")
+    source.export("--type", "T")
+    assert f"0 events imported, {count} skipped" in target.load("--skip-deleted")
+    assert target.state("s") == count
+
+
 def test_a_stream_that_is_deleted_forever_stops_the_import(target):
     target.add("s", 0)
     target.db.delete("s", forever=True)
