@@ -82,10 +82,16 @@ _OTHER_READING = (
     " streams first, and add --new-times --undelete. The original times need another cluster"
 )
 _OTHER_NAME = (
-    "an import with another --encoding has read the stream name {stream!r} as {earlier!r}, so this one"
-    " would store its events under both names. Repeat the earlier --encoding. If that was wrong, delete the"
-    " streams that it has misread, such as {earlier!r}, and add --new-times --undelete. The original times"
-    " need another cluster. If these are other events that only look the same, give them new ids"
+    "stream {earlier!r} may have this event, because another --encoding reads the name {stream!r} that way."
+    " If these are other events that only look the same, give each a new UUID in a field 'id', and repeat"
+    " the import. If you have imported this input before, repeat the earlier --encoding. Only if that was"
+    " wrong, delete the streams that it has misread, such as {earlier!r}, and add --new-times --undelete."
+    " The original times need another cluster"
+)
+_SIMILAR_NAME = (
+    "{place}: stream {earlier!r} may have an equal event, and another --encoding reads the name {stream!r}"
+    " that way. The import takes them for different streams. That is correct unless you have imported these"
+    " events with another --encoding before"
 )
 _MAY_BE_ERASED = (
     "this input was imported with other options, and stream {stream!r} has an erased event that may be this"
@@ -419,14 +425,13 @@ class InputCheck:
                 self._suspects[item.stream].append(file.tell())
                 pickle.dump(Row(item, derivation), file)
 
-    async def _earlier_streams(self, destination: Destination) -> dict[str, list[str]]:
+    async def _earlier_streams(self, destination: Destination, *, is_marked: bool) -> dict[str, list[str]]:
         """For each stream, those in which other options may have stored its rows. Without a mark that says
         so, only a new name that is not ASCII is a reason to list the cluster's streams."""
-        names, earlier = StreamNames(self._streams, self._mark.codec), dict[str, list[str]]()
-        if await self._mark.has_other_options(destination):
-            earlier = {stream: [stream] for stream in self._streams}
-        elif not await _is_one_new(destination, filterfalse(str.isascii, self._streams)):
+        if not (is_marked or await _is_one_new(destination, [*filterfalse(str.isascii, self._streams)])):
             return {}
+        names = StreamNames(self._streams, self._mark.codec, is_any_codec=is_marked)
+        earlier = {stream: [stream] for stream in self._streams if is_marked}
         async for other in destination.streams("" if earlier else names.common_prefix, names.prefixes):
             for stream in names.read_as(other):
                 earlier.setdefault(stream, []).append(other)
@@ -434,9 +439,10 @@ class InputCheck:
 
     async def _check_reread(self, destination: Destination, again: _Batches) -> None:
         """Raise `InvalidRequest` if earlier options may have given a row another id or stream name."""
-        if not (earlier := await self._earlier_streams(destination)):
+        is_marked = await self._mark.has_other_options(destination)
+        if not (earlier := await self._earlier_streams(destination, is_marked=is_marked)):
             return
-        rows = RereadRows(self._mark.codec)
+        rows, similar = RereadRows(self._mark.codec, is_marked=is_marked), list[tuple[Place, str, str]]()
         async for item, _, record, fields in self._rows(again):
             if item.stream in earlier:
                 rows.add(item, record, fields)
@@ -446,12 +452,17 @@ class InputCheck:
                 found = await rows.first_stored_otherwise(destination, stream, earlier[stream])
             except AccessDenied:
                 raise InvalidRequest(_UNREADABLE.format(stream=stream)) from None
-            if found is not None:
+            if found is not None and found.may_be_chance:
+                similar.append((found.place, stream, found.stream))
+            elif found is not None:
                 why = _MAY_BE_ERASED if found.is_erased else _OTHER_READING
                 why = why if found.stream == stream else _OTHER_NAME
                 raise at_line(found.place, InvalidRequest(why.format(stream=stream, earlier=found.stream)))
 
         await for_each(rows.streams, check)
+        if similar:
+            place, stream, other = min(similar)
+            self._mark.warn(_SIMILAR_NAME.format(place=place, stream=stream, earlier=other))
 
     async def _check_ids(self, destination: Destination, file: IO[bytes], stream: str) -> None:
         """Raise `InvalidRequest` if the stream has or had a missing row under another id."""
@@ -473,12 +484,16 @@ class InputCheck:
                 await _check_deleted(destination, rows, is_sorted=self._is_sorted)
 
 
-async def _is_one_new(destination: Destination, streams: Iterable[str]) -> bool:
-    for stream in streams:
+async def _is_one_new(destination: Destination, streams: Sequence[str]) -> bool:
+    new: list[str] = []
+
+    async def look(stream: str) -> None:
         with suppress(AccessDenied):
-            if (head := await destination.head(stream)) is not None and not head.has_events:
-                return True
-    return False
+            if not new and (head := await destination.head(stream)) is not None and not head.has_events:
+                new.append(stream)
+
+    await for_each(streams, look)
+    return bool(new)
 
 
 def _add_to(streams: dict[str, bytearray], item: Stored) -> None:

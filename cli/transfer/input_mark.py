@@ -5,7 +5,8 @@ be that row under another `--time-format`, or an equal row of another time. The 
 named after the input's first row, so a grown file finds it, and another file does not. If it has other
 options, every event that can be a row of the input under another id is taken for that row.
 
-Another `--encoding` can also change the name of a row's stream. `RereadRows` finds that without a mark.
+Another `--encoding` can also change the name of a row's stream. `RereadRows` finds that without a mark
+too, but another file can then look the same, so it needs more evidence.
 """
 
 from __future__ import annotations
@@ -26,7 +27,14 @@ from allsource.cli.transfer.events import NO_ID, Derivation
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.reading import Reading
 from allsource.cli.transfer.repeats import is_derived
-from allsource.cli.transfer.text_encodings import SPACE_BYTES, codec_of, in_codec, origins
+from allsource.cli.transfer.text_encodings import (
+    END_BYTES,
+    SPACE_BYTES,
+    codec_of,
+    differ_in_one_letter,
+    in_codec,
+    origins,
+)
 from allsource.client import AccessDenied, InvalidRequest, Mark
 
 _SEVERAL = 1
@@ -37,8 +45,11 @@ _PADDING = re.compile(rb'"Unnamed: \d+":"\d+",|\\[tnr]|["\\\s]')
 named without these, so this must not change."""
 _NOT_COMPARED = bytes(range(128, 256)) + b"@"
 """The bytes that are not ASCII, and the second byte of an ideographic space in Shift JIS and Big5."""
+_CONVINCING_ROWS = 3
+"""So many equal rows are no coincidence, even in streams whose names differ in one letter."""
 _ROW = struct.Struct("<16s5q")
 """An id, the hashes of the whole row, of its `data` and of its own `id`, and a place."""
+_NO_OWN_ID = hash(None)
 _Hashes = set[int | None]
 """The hashes of the ids and the data of events; None for an erased one."""
 _NOT_RECORDED = (
@@ -58,7 +69,7 @@ class InputMark:
 
     def __init__(self, reading: Reading, warn: Callable[[str], object], *, keep_times: bool) -> None:
         self._options = _SEVERAL + 1 + int.from_bytes(_digest(reading.options.encode(), 7))
-        self._reading, self._warn, self._keep_times = reading, warn, keep_times
+        self._reading, self.warn, self._keep_times = reading, warn, keep_times
         self.codec = codec_of(reading.encoding)
         self._first: Record | None = None
         """The first row whose id or stream can depend on the options, in the order before `--sort`."""
@@ -118,7 +129,7 @@ class InputMark:
         """Warn that the options are not recorded, unless `OtherReading` finds a change without a mark."""
         if self._reading.has_time_format or self._reading.encoding:
             is_old = isinstance(error, InvalidRequest)
-            self._warn(_NOT_RECORDED.format(reason="a node runs 0.4" if is_old else error.message))
+            self.warn(_NOT_RECORDED.format(reason="a node runs 0.4" if is_old else error.message))
 
     async def _read(self, destination: Destination) -> tuple[int, list[Mark]]:
         """The partition and the marks. They depend on the bytes of the row, and not on its encoding."""
@@ -135,24 +146,27 @@ class StoredOtherwise(NamedTuple):
     place: Place
     stream: str
     is_erased: bool
+    may_be_chance: bool = False
+    """Whether correct files often look like this."""
 
 
 class RereadRows:
     """The rows of an input that other options may have read before, by stream. The `codec` reads them now.
-    Rows and events are compared in the bytes of the file."""
+    Rows and events are compared in the bytes of the file. `is_marked`: the mark has other options."""
 
-    def __init__(self, codec: str) -> None:
+    def __init__(self, codec: str, *, is_marked: bool) -> None:
+        self._is_marked = is_marked
         self.streams: dict[str, bytearray] = {}
         self._codec = codec
 
     def add(self, item: Stored, record: Record, given: Fields) -> None:
-        whole = data = _hash(in_codec(record.text, self._codec))
-        if "data" in given:
-            with suppress(InvalidRequest):  # no options store it as an event
-                data = _hash(in_codec(event_of({**given, "type": b'"T"'}, NO_ID).data, self._codec))
+        whole = data = self._hash(in_codec(record.text, self._codec))
         own_id = None
         with suppress(InvalidRequest):
             own_id = id_in(given)
+        if "data" in given and (self._is_marked or own_id is None):
+            with suppress(InvalidRequest):  # no options store it as an event
+                data = self._hash(in_codec(event_of({**given, "type": b'"T"'}, NO_ID).data, self._codec))
         packed = _ROW.pack(item.event.id, whole, data, hash(own_id), *item.place)
         self.streams.setdefault(item.stream, bytearray()).extend(packed)
 
@@ -164,11 +178,35 @@ class RereadRows:
         if (own := await self._contents(destination, stream)) is None:
             return None
         missing = [row for row in _ROW.iter_unpack(self.streams[stream]) if row[0] not in own[0]]
+        doubtful = None
         for name in names if missing else ():
             contents = own if name == stream else await self._contents(destination, name)
-            if contents is not None and (first := _first_among(missing, name, contents[1])) is not None:
-                return first
-        return None
+            if contents is not None and (first := self._first_among(missing, stream, name, contents[1])):
+                if not first.may_be_chance:
+                    return first
+                doubtful = first
+        return doubtful
+
+    def _first_among(
+        self, rows: list[tuple[Any, ...]], stream: str, name: str, others: _Hashes
+    ) -> StoredOtherwise | None:
+        """The first of a stream's rows that may be among the events of the stream with this name."""
+        first, equal, has_id = None, 0, False
+        for row_id, whole, data, own_id, line, item in rows:
+            is_identified = not others.isdisjoint((own_id, hash(row_id)))
+            is_stored = is_identified or not others.isdisjoint((whole, data))
+            if first is None and (
+                is_stored or (None in others and (self._is_marked or own_id == _NO_OWN_ID))
+            ):
+                first = StoredOtherwise(Place(line, item), name, not is_stored)
+            equal, has_id = equal + is_stored, has_id or is_identified
+        if first is None or self._is_marked or has_id or equal >= _CONVINCING_ROWS:
+            return first
+        return first._replace(may_be_chance=differ_in_one_letter(stream, name))
+
+    def _hash(self, raw: bytes) -> int:
+        """Without a mark, only the bytes of spaces may differ."""
+        return hash(_PADDING.sub(b"", raw).translate(None, _NOT_COMPARED if self._is_marked else END_BYTES))
 
     async def _contents(self, destination: Destination, stream: str) -> tuple[set[bytes], _Hashes] | None:
         """The ids of the rows that a stream has, and its other events. None if it is deleted forever."""
@@ -186,23 +224,10 @@ class RereadRows:
                 if is_derived(event.id) and event.erased:
                     others.add(None)
                 elif is_derived(event.id):
-                    others.update(
-                        map(_hash, {event.data, *origins(event.data.decode(errors="replace")).values()})
-                    )
+                    raws = origins(event.data.decode(errors="replace"), is_any_codec=self._is_marked)
+                    others.update(map(self._hash, {event.data, *raws}))
         return found, others
-
-
-def _first_among(rows: list[tuple[Any, ...]], stream: str, others: _Hashes) -> StoredOtherwise | None:
-    for row_id, whole, data, own_id, line, item in rows:
-        is_stored = not others.isdisjoint((whole, data, own_id, hash(row_id)))
-        if is_stored or None in others:
-            return StoredOtherwise(Place(line, item), stream, not is_stored)
-    return None
 
 
 def _digest(text: bytes, size: int) -> bytes:
     return blake2b(text, digest_size=size).digest()
-
-
-def _hash(raw: bytes) -> int:
-    return hash(_PADDING.sub(b"", raw).translate(None, _NOT_COMPARED))

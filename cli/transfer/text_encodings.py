@@ -6,7 +6,7 @@ import codecs
 import encodings
 import pkgutil
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import cache
 from itertools import takewhile
@@ -14,9 +14,16 @@ from itertools import takewhile
 SPACE_BYTES = b"\x85\x9a\xa0\xc2\xca\xff"
 """The bytes of the spaces that a cell loses at its ends, although they are letters in other encodings: in
 UTF-8, and in the encodings of ISO, Windows, DOS, Mac OS and KOI8. Marks are named without these."""
-_ENDS = SPACE_BYTES + b" \x40\x80\x81\xa1\xe3"
+END_BYTES = SPACE_BYTES + b" \x40\x80\x81\xa1\xe3"
 """These, and the bytes of the ideographic space."""
 _NOT_ASCII = re.compile(r"[^\x00-\x7f]")
+_COMMON = (
+    *("utf-8", "cp437", "cp850", "cp852", "cp866", "cp874", "koi8-r", "koi8-u", "mac-roman"),
+    *(f"cp{number}" for number in range(1250, 1259)),
+    *(f"iso8859-{number}" for number in (1, 2, 5, 7, 9, 15)),
+    *("shift_jis", "cp932", "euc_jp", "gb18030", "big5", "cp949"),
+)
+"""The codecs to suspect if nothing shows that other options have read an input."""
 
 
 def codec_of(encoding: str | None) -> str:
@@ -30,20 +37,35 @@ def in_codec(text: bytes, codec: str) -> bytes:
     return text if codec == "utf-8" else text.decode(errors="replace").encode(codec, "backslashreplace")
 
 
-def origins(text: str) -> dict[str, bytes]:
-    """By codec, the bytes from which it can have read a text. For ASCII, one codec stands for all."""
+def differ_in_one_letter(name: str, other: str) -> bool:
+    """Whether one letter in place of another is the whole difference. Some codec relates many such pairs of
+    correct names."""
+    changes = {one + two for one, two in zip(name, other, strict=False) if one != two}
+    return len(name) == len(other) and len(changes) == 1 and changes.pop().isalpha()
+
+
+def origins(text: str, *, is_any_codec: bool) -> set[bytes]:
+    """The bytes from which a common codec, or any, can have read a text."""
+    return _encoded(text, lambda character: _codecs_with(character, is_any_codec))
+
+
+def _encoded(text: str, codecs_with: Callable[[str], list[str]]) -> set[bytes]:
     if (found := _NOT_ASCII.search(text)) is None:
-        return {"ascii": text.encode()}
-    encoded = {}
-    for codec in _codecs_with(found[0]):
+        return {text.encode()}
+    encoded = set()
+    for codec in codecs_with(found[0]):
         with suppress(UnicodeError):
-            encoded[codec] = text.encode(codec)
+            encoded.add(text.encode(codec))
     return encoded
 
 
 @cache
-def _codecs_with(character: str) -> list[str]:
-    return [codec for codec in _all_codecs() if character.encode(codec, "ignore")]
+def _codecs_with(character: str, is_any_codec: bool) -> list[str]:
+    return [codec for codec in _codecs(is_any_codec) if character.encode(codec, "ignore")]
+
+
+def _codecs(is_any_codec: bool) -> Sequence[str]:
+    return _all_codecs() if is_any_codec else _COMMON
 
 
 @cache
@@ -58,14 +80,17 @@ def _all_codecs() -> list[str]:
 
 
 class StreamNames:
-    """The stream names of an input, which this codec reads."""
+    """The stream names of an input, which this codec reads. Another reading has a common codec, or any."""
 
-    def __init__(self, names: Iterable[str], codec: str) -> None:
+    def __init__(self, names: Iterable[str], codec: str, *, is_any_codec: bool) -> None:
+        self._is_any_codec = is_any_codec
         self._names = set(names)
         self._codec = codec
         self._by_bytes: dict[bytes, list[str]] = {}
         for name in self._names:
-            self._by_bytes.setdefault(in_codec(name.encode(), codec).strip(_ENDS), []).append(name)
+            self._by_bytes.setdefault(in_codec(name.encode(), codec).strip(END_BYTES), []).append(name)
+        self._bytes = set(END_BYTES).union(*self._by_bytes)
+        self._fitting: dict[str, list[str]] = {}
 
     @property
     def prefixes(self) -> set[str]:
@@ -84,12 +109,21 @@ class StreamNames:
             return set()
         return {
             name
-            for raw in set(origins(other).values())
-            for name in self._by_bytes.get(raw.strip(_ENDS), ())
+            for raw in _encoded(other, self._codecs_fitting)
+            for name in self._by_bytes.get(raw.strip(END_BYTES), ())
             if raw.decode(self._codec, "replace").strip() == name or self._loses_spaces(name, other)
         }
+
+    def _codecs_fitting(self, character: str) -> list[str]:
+        """The codecs that read this character from bytes which the names have."""
+        if character not in self._fitting:
+            able = _codecs_with(character, self._is_any_codec)
+            self._fitting[character] = [
+                one for one in able if self._bytes.issuperset(character.encode(one))
+            ]
+        return self._fitting[character]
 
     def _loses_spaces(self, name: str, other: str) -> bool:
         """Whether the other codec has taken the ends of the name for spaces."""
         raw = in_codec(name.encode(), self._codec)
-        return any(raw.decode(codec, "replace").strip() == other for codec in _all_codecs())
+        return any(raw.decode(codec, "replace").strip() == other for codec in _codecs(self._is_any_codec))

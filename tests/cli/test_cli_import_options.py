@@ -204,6 +204,41 @@ def test_similar_names_in_other_files_are_accepted(cli):
         assert cli.load(f"who,what\n{name},A\n".encode(), *NAMED) == (0, "1 event imported\n")
 
 
+@pytest.mark.parametrize(
+    ("one", "other", "encoding", "warns"),
+    [
+        ("i-Äberg,A,x", "i-Øberg,A,x", "cp1252", False),
+        ("7\u0410,A,x", "7\u0431,A,x", "cp1251", True),  # KOI8-R reads the second as the first
+        ("7\u0410\u0411,A,Да", "7\u0431\u0432,A,Нет", "cp1251", False),
+    ],
+)
+def test_another_file_in_the_same_encoding_is_accepted(cli, one, other, encoding, warns):
+    for row in (one, other):
+        status, printed = cli.load(f"who,what,n\n{row}\n".encode(encoding), *NAMED, "--encoding", encoding)
+        assert status == 0, printed
+    assert (len(stored(cli)), "--encoding" in printed, "delete" in printed) == (2, warns, False)
+
+
+@pytest.mark.parametrize(("header", "options"), [("who,what,n", NAMED), ("stream,type,data", ())])
+def test_ids_let_another_file_in_that_looks_like_a_misread_one(cli, header, options):
+    def text(name, has_ids=False):
+        lines = [f"{name},A,{n}" + f",{UUID(int=n)}" * has_ids for n in (1, 2, 3)]
+        return "\n".join([header + ",id" * has_ids, *lines, ""]).encode("cp1251")
+
+    options = (*options, "--encoding", "cp1251")
+    assert cli.load(text("7\u0410"), *options)[0] == 0
+    printed = refused(cli, text("7\u0431"), *options)
+    assert printed.index("a field 'id'") < printed.index("delete")
+    assert cli.load(text("7\u0431", has_ids=True), *options) == (0, "3 events imported\n")
+
+
+@pytest.mark.parametrize("wrong", ["koi8-r", "mac-cyrillic"])
+def test_the_mark_shows_that_one_letter_was_misread(cli, wrong):
+    text = "who,what\n7\u0411,A\n".encode("cp1251" if wrong == "koi8-r" else wrong)
+    assert cli.load(text, *NAMED, "--encoding", wrong)[0] == 0
+    assert "earlier --encoding" in refused(cli, text, *NAMED, "--encoding", "cp1251")
+
+
 @pytest.mark.parametrize("window_ms", [86_400_000, 0])
 def test_the_advice_for_a_misread_name_works_if_the_ids_stay_in_one_partition(tmp_path, capsys, window_ms):
     def load(count, encoding, *options, status=0):
