@@ -137,7 +137,7 @@ class Row(NamedTuple):
     unclaimed: int = 0
     """How many cancellations without events the batch of `cancelled` has made that no event has claimed."""
     claimed: Stamp = NEVER
-    """While there are some, covers the claims, and the cancellations before the batch."""
+    """Covers the cancellations before that batch, and the claims so far."""
 
     def cancellation(self, cause: Stamp, current: Current, *, has_events: bool) -> Action:
         """The action for a cancellation that may be a repetition. `has_events` says that its append has new
@@ -159,21 +159,24 @@ class Row(NamedTuple):
         """Whether one of the unclaimed cancellations may belong to an event of this other call."""
         return self.unclaimed > 0 and self.cancelled.may_hold(cause)
 
-    def counting(self, cause: Stamp, before: Row) -> Row:
-        """The row with a cancellation without events counted, whether that was made or skipped. `before` is
-        the row that it has met. Each call and step must be counted only once."""
-        if before.may_claim(cause):
-            claimed = cause.including(self.claimed)
-            if self.unclaimed > 1:
-                return self._replace(unclaimed=self.unclaimed - 1, claimed=claimed)
-            frontier = claimed if self.frontier.ends_with(self.cancelled) else self.frontier
-            return self._replace(unclaimed=0, claimed=NEVER, cancelled=claimed, frontier=frontier)
-        if not cause.is_batch or self.cancelled == before.cancelled:
-            return self
-        if self.unclaimed:
-            return self._replace(unclaimed=self.unclaimed + 1)
-        is_new = not cause.overlaps(before.cancelled)
-        return self._replace(unclaimed=1, claimed=before.cancelled) if is_new else self
+    def claims(self, cause: Stamp, *, is_known: bool) -> bool:
+        """Whether a cancellation without events takes one of the unclaimed ones, which it does only once.
+        Out of order, `claimed` also covers events that have yet to arrive, and whose append is unknown."""
+        is_exact = is_known or cause.is_in_order or cause.call == self.claimed.call
+        return self.may_claim(cause) and not (is_exact and cause.is_covered_by(self.claimed))
+
+    def after_claim(self, cause: Stamp) -> Row:
+        """The row after a cancellation that `claims`."""
+        claimed = cause.including(self.claimed)
+        if self.unclaimed > 1:
+            return self._replace(unclaimed=self.unclaimed - 1, claimed=claimed)
+        frontier = claimed if self.frontier.ends_with(self.cancelled) else self.frontier
+        return self._replace(unclaimed=0, claimed=NEVER, cancelled=claimed, frontier=frontier)
+
+    def counting(self, cause: Stamp) -> Row:
+        """The row with its latest cancellation counted, if that is of a batch with only new events."""
+        is_new = cause.is_batch and (self.unclaimed > 0 or not cause.overlaps(self.claimed))
+        return self._replace(unclaimed=self.unclaimed + 1) if is_new else self
 
     def may_end_own(self, cause: Stamp, current: Current) -> bool:
         """Whether the consumer has set the current timer, and a change with this cause may follow that."""
@@ -247,7 +250,7 @@ class Row(NamedTuple):
         """The row after the repetition of a cancellation that the ids of its events identify."""
         batch = self.changed
         is_last = self.timer == NO_TIMER and batch.is_batch and not cause.is_batch and batch.may_hold(cause)
-        return self._ending_at(cause) if is_last else self
+        return self._ending_at(cause) if is_last and not self.unclaimed else self
 
     def _ending_at(self, cause: Stamp) -> Row:
         """The row after this call has repeated the last change, whose batch has thus made no later one."""
@@ -270,7 +273,7 @@ class Row(NamedTuple):
         if digest == NO_TIMER and not cause.is_covered_by(self.cancelled):
             row = row._replace(cancelled=row.changed.including(self.cancelled))
             if cause.call != self.cancelled.call:
-                row = row._replace(unclaimed=0, claimed=NEVER)
+                row = row._replace(unclaimed=0, claimed=self.cancelled if cause.is_batch else NEVER)
         if not before.exists or digest == before.digest:
             return row
         if before.digest != self.timer:

@@ -77,8 +77,8 @@ class Plan:
         """Take a cancellation. `is_known` says that the stream remembers the whole append. Returns False if
         the batch must be divided."""
         row, current = self._state(name)
-        is_counted = not (is_known or self._has_events)
-        if is_counted and self._cause.is_batch and row.may_claim(self._cause):
+        claims = self._claims(row, is_known=is_known)
+        if claims and self._cause.is_batch:
             return False
         action = Action.MAKE
         if is_known and not self.follows_own_timer(name):
@@ -93,8 +93,10 @@ class Plan:
         if action is Action.MAKE:
             self.cancelled.append(name)
             after = row.after_change(self._cause, current)
-        if is_counted:
-            after = after.counting(self._cause, row)
+        if claims:
+            after = after.after_claim(self._cause)
+        elif not (is_known or self._has_events) and after.cancelled != row.cancelled:
+            after = after.counting(self._cause)
         if action is Action.MAKE or after != row:
             self.rows.append(after)
         return action is not Action.DIVIDE
@@ -102,7 +104,13 @@ class Plan:
     def is_behind(self, name: str) -> bool:
         """Whether a cancellation that the stream remembers still changes a timer or a row."""
         row = self._state(name)[0]
-        return self.follows_own_timer(name) or (self._is_stored and row.seen_stored(self._cause) != row)
+        if self.follows_own_timer(name) or self._claims(row, is_known=True):
+            return True
+        return self._is_stored and row.seen_stored(self._cause) != row
+
+    def _claims(self, row: Row, *, is_known: bool) -> bool:
+        """A cancellation with events is not counted, because their ids identify it."""
+        return not (self._has_events or self._is_stored) and row.claims(self._cause, is_known=is_known)
 
     def _may_end_other(self, row: Row, current: Current) -> bool:
         """Whether a cancellation without events meets no timer that the consumer has set before it. That

@@ -21,7 +21,7 @@ from typing import Any, Generic, TypeVar
 from allsource.client.consuming.attempts import LastAttempt
 from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.log import LOG
-from allsource.client.consuming.options import Context, Handle, Options, ReplayContext
+from allsource.client.consuming.options import Context, Handle, Options, ParkingTable, ReplayContext, Table
 from allsource.client.consuming.ordered_worker import OrderedWorker
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.rebuild import rebuild
@@ -489,7 +489,7 @@ class Consumer(Generic[_H]):
                     if call.must_divide:
                         raise LastAttempt(_OVERLAPS, context.attempt, parks=False) from error
                     raise
-                if call.must_divide and options.table is None:  # a table's position may have moved
+                if call.must_divide and not await _may_have_advanced(options.table, context):
                     raise LastAttempt(_OVERLAPS, context.attempt, parks=False)
                 if call.must_divide:
                     LOG.get().error("group %s: %s", context.group, _OVERLAP_CAUGHT)
@@ -499,6 +499,13 @@ class Consumer(Generic[_H]):
                 await handler(events[0], context)
 
         return batch if self._options.batch else singly
+
+
+async def _may_have_advanced(table: Table | None, context: Context) -> bool:
+    """Whether the call may have committed, so that another one would repeat its effects."""
+    if isinstance(table, ParkingTable):
+        return await table.position(context.row, context.partition) >= context.position
+    return table is not None
 
 
 def has_start(consumer: Consumer[Any]) -> bool:

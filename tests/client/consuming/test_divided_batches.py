@@ -85,6 +85,23 @@ async def test_a_table_does_not_advance_after_a_caught_overlap(client, model, or
 
 
 @ORDERS
+async def test_a_caught_overlap_divides_the_batch_if_the_table_has_not_advanced(client, model, ordered):
+    calls = []
+
+    async def handle(events, context):
+        calls.append([event.json() for event in events])
+        with suppress(InvalidRequest):
+            await client.append("out", [], cancel_timers=["t"])
+        if len(events) == 1:
+            with model.db:
+                model.table.advance(context)
+
+    await overlap(client, handle, ordered=ordered, table=model.table)
+    assert calls == [[1], [1, 2], [1], [2]]
+    assert await client.timers("out") == []
+
+
+@ORDERS
 async def test_a_caught_overlap_is_logged_if_the_table_has_advanced(client, model, caplog, ordered):
     """The handler has committed the batch, so another call would repeat its effects."""
     calls = []
