@@ -6,108 +6,22 @@ delivery ends at any append, and the second has other batches.
 
 import asyncio
 import random
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from datetime import timedelta
-from itertools import count, pairwise, product
-from uuid import UUID, uuid4, uuid5
+from itertools import product
+from uuid import UUID
 
 import pytest
 
 from allsource.storage.model.answers import StreamAppend
-from allsource.storage.model.append import AppendRequest, append_part
-from allsource.storage.model.errors import InvalidRequest, TimerFired
 from allsource.storage.model.events import Event, NewEvent
-from allsource.storage.model.timers import Firing, Timer
+from allsource.storage.model.timers import Timer
 from allsource.storage.repository import open_repository
 from allsource.storage.subscriptions.causes import HandlerCall
 from allsource.storage.subscriptions.outputs import batch_handler
+from tests.support.deliveries import CLOSE, NOTE, OPEN, Crash, Handler, cuts_of, describe, events_of
 
-OPEN, CLOSE, NOTE = "OCN"
-STREAMS = count()
 SEEDS = 1500
-
-
-class Crash(Exception):
-    pass
-
-
-class Handler:
-    """`outputs` are the types of events for which it appends one. With `nets`, it makes one append for a
-    batch, with the last change of the timer."""
-
-    def __init__(self, store, outputs, nets=False, *, is_batch=True, has_stable_ids=True):
-        self.store, self.outputs, self.nets = store, outputs, nets
-        self.is_batch, self.has_stable_ids = is_batch, has_stable_ids
-        self.stream = f"order-{next(STREAMS)}"
-        self.appends_left = -1
-        self.too_late = set()
-        self.group, self.partition, self.is_in_order = "g", 0, True
-        self.positions, self.is_parked = {}, False
-
-    def where(self):
-        """The partition. None stands for an ordered group, which passes its positions."""
-        return (
-            [self.positions.get(each, 0) for each in range(3)] if self.partition is None else self.partition
-        )
-
-    async def deliver(self, batches):
-        for events in batches:
-            marker = batch_handler() if self.is_batch else nullcontext()
-            call = HandlerCall(self.group, self.where(), events, self.is_in_order, self.is_parked)
-            with marker, call, suppress(InvalidRequest):
-                for some in [events] if self.nets else [[each] for each in events]:
-                    await self.handle(some)
-                self.positions.update({each.partition: each.position for each in events})
-                continue
-            assert call.must_divide
-            assert len(events) > 1
-            await self.deliver([[each] for each in events])
-
-    async def handle(self, events):
-        outputs = [self.event_for(each, "Out") for each in events if each.type in self.outputs]
-        changes = {}
-        for each in events:
-            if each.type == OPEN:
-                changes = {"timers": [Timer("t", timedelta(1), self.event_for(each, "Due"))]}
-            elif each.type == CLOSE:
-                changes, closing = {"cancel_timers": ["t"]}, each.position
-        if outputs or changes:
-            if not self.appends_left:
-                raise Crash
-            self.appends_left -= 1
-            try:
-                await self.store.append(self.stream, outputs, **changes)
-            except TimerFired:
-                self.too_late.add(closing)
-
-    def event_for(self, event, type_):
-        id_ = uuid5(event.uuid, self.stream + type_) if self.has_stable_ids else uuid4()
-        return NewEvent.json(type_, event.version, id=id_)
-
-    async def pending(self):
-        return [int(each.event.data) for each in await self.store.timers(self.stream)]
-
-    async def fire(self):
-        """Fire the pending timer now. Returns its number."""
-        for each in await self.store.timers(self.stream):
-            request = AppendRequest((append_part(self.stream, [each.event], "any"),), firing=Firing())
-            await self.store._append_valid(*self.store._validated(request))
-            return int(each.event.data)
-        return None
-
-
-def events_of(types):
-    return [
-        Event("in", at, 0, at, 1000, UUID(int=at).bytes, type_, b"", b"", 0)
-        for at, type_ in enumerate(types, 1)
-    ]
-
-
-def cuts_of(events):
-    """Every way to divide them into batches."""
-    for is_cut in product((False, True), repeat=len(events) - 1):
-        ends = [0, *(at for at, cut in enumerate(is_cut, 1) if cut), len(events)]
-        yield [events[first:end] for first, end in pairwise(ends)]
 
 
 def pending_after(events, before=()):
@@ -128,10 +42,6 @@ def looks_failed(batch):
     """Whether its last change alone looks like a call that has failed after an earlier cancellation."""
     changes = [each.type for each in batch if each.type != NOTE]
     return changes[-1:] == [CLOSE] and CLOSE in changes[:-1]
-
-
-def describe(*deliveries):
-    return [" ".join("".join(each.type for each in batch) for batch in batches) for batches in deliveries]
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ import pytest
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.timers import Timer
 from allsource.storage.repository import open_repository
-from tests.storage.subscriptions.test_causes import Crash, Handler, cuts_of, describe, events_of
+from tests.support.deliveries import Crash, Handler, cuts_of, describe, events_of
 
 PARTITIONS = pytest.mark.parametrize("partition", [0, None], ids=["one partition", "ordered"])
 
