@@ -310,10 +310,10 @@ class LogRepository(EventStreamRepository):
                     decision, timestamp_us = self._decide(partition, request, checked, checked_to, scan)
         # Callers act on every outcome, so the entry that decides the outcome must be durable first.
         match decision:
-            case DuplicateIds((index, ordinal)):
+            case DuplicateIds((index, ordinal), unmade):
                 entry = storage.entries_at(partition, [index])[0]
                 await self._wait_for_cause(partition, index)
-                answer = result_of_retry(request, entry.stored(ordinal), entry.content(ordinal))
+                answer = result_of_retry(request, entry.stored(ordinal), entry.content(ordinal), unmade)
                 if isinstance(answer, EventIdConflict):
                     raise answer
                 return answer

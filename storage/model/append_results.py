@@ -81,7 +81,10 @@ def _last_tag_number(parts: Sequence[Part], count: int) -> int:
 
 
 def result_of_retry(
-    request: AppendRequest, stored: StoredAppend, content: Sequence[Sequence[Chunk]]
+    request: AppendRequest,
+    stored: StoredAppend,
+    content: Sequence[Sequence[Chunk]],
+    unmade: EventIdConflict | None = None,
 ) -> AppendResult | EventIdConflict:
     """The outcome of an append with `DuplicateIds`. `content` holds the chunks of each stored part, which
     may lack its first events or all of them.
@@ -90,6 +93,10 @@ def result_of_retry(
     streams, labels and marks does not matter. Deleted and erased events are compared by what is left of
     them: no digest of their data is kept, because the data could be guessed from it. Raises `Corrupt` if
     the stored data is corrupt.
+
+    `unmade` is `DuplicateIds.unmade`. A batch handler of release 0.4 sends no cause, and cannot resolve
+    that error. If a longer batch has stored all of its events, it gets their list instead, because that
+    batch's changes of timers are the newer ones.
     """
     if not request.parts:
         marks = StoredAppend(stored.partition, stored.index, stored.first_position, (), stored.timestamp_us)
@@ -110,7 +117,7 @@ def result_of_retry(
             or _matches_what_is_left(wanted, stored.parts, content)
         )
     ):
-        return result_of(stored, duplicate=True)
+        return unmade or result_of(stored, duplicate=True)
     conflict = EventIdConflict(
         f"the event ids of this append are already stored in partition {stored.partition}, position "
         f"{stored.first_position}, with other content. A retry must repeat the same events "
@@ -131,7 +138,8 @@ def result_of_retry(
             last_version=part.last_version,
             timestamp_us=stored.timestamp_us,
         )
-    return conflict
+    is_shorter = len(conflict.details.get("stored", ())) == len(parts)
+    return conflict if unmade is None or (is_shorter and request.cause is None) else unmade
 
 
 def _part_begun_by_erased(parts: Sequence[AppendPart], stored: StoredAppend) -> Part | None:

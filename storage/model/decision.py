@@ -68,6 +68,7 @@ from allsource.storage.model.entry import (
 )
 from allsource.storage.model.errors import (
     ConditionFailed,
+    EventIdConflict,
     InvalidRequest,
     MarkRefused,
     Rejected,
@@ -137,6 +138,8 @@ class DuplicateIds:
     """Some of these event ids are in the log already; the oldest append that has one is at `place`."""
 
     place: Place
+    unmade: EventIdConflict | None = None
+    """The error if that append lacks some of the request's changes of timers."""
 
 
 @dataclass(slots=True, frozen=True)

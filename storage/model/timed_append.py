@@ -156,7 +156,7 @@ class _Changes:
         if key and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
             return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
         if isinstance(decision, DuplicateIds):
-            return (yield from self._unmade(decision.place)) or decision
+            return DuplicateIds(decision.place, (yield from self._unmade(decision.place)))
         if type(decision) is not NewAppend:
             return decision
         return (yield from self._changing(self._asked(), decision, key))
@@ -254,7 +254,7 @@ class _Changes:
         leaves_rows = cause is not None and (cause.is_batch or not self.request.parts)
         return [(name, False) for name in needed] + [(name, True) for _, name in idle if leaves_rows]
 
-    def _unmade(self, original: Place) -> Pausing[ExpectationFailed | None]:
+    def _unmade(self, original: Place) -> Pausing[EventIdConflict | None]:
         """The conflict of a request whose events are stored at `original`, if that append lacked some of
         its changes, and no later one has overridden them."""
         log, every = self.log, self._asked()
@@ -269,14 +269,13 @@ class _Changes:
         if not (unmade := sorted([stream, name] for stream, names in found.items() for name in names)):
             return None
         stream, name = unmade[0]
-        conflict = EventIdConflict(
+        return EventIdConflict(
             f"the event ids of this append are already stored, by an append that did not change timer"
             f" {name!r} of stream {stream!r}. Change the timer in an append with new events, or without"
             " events",
             reason=TIMERS_UNCHANGED,
             timers=unmade,
         )
-        return ExpectationFailed(conflict, original.index)
 
 
 def _moved_back(stream: str, name: str) -> EventIdConflict:

@@ -225,14 +225,14 @@ class Appending:
         match decision:
             case Unfinished():
                 raise LongSearch
-            case DuplicateIds(place):
+            case DuplicateIds(place, unmade):
                 stored, content = await self._stored(connection, place.index, newest_us)
                 is_deleted = bool(content) and not any(content)
                 if is_deleted and await deleting.forget_append(
                     connection, self.partition, place.index, self.window_start_us
                 ):
                     return await self._decide_then_write(connection)
-                answer = result_of_retry(self.request, stored, content)
+                answer = result_of_retry(self.request, stored, content, unmade)
                 if isinstance(answer, EventIdConflict):
                     raise answer
                 return answer

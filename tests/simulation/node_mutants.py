@@ -17,7 +17,8 @@ from allsource.node.requests.write.pending import PendingAppends, Proposed, Resp
 from allsource.storage.model import decision
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.append_results import result_of, result_of_retry
-from allsource.storage.model.entry import Place, StoredAppend
+from allsource.storage.model.decision import DuplicateIds
+from allsource.storage.model.entry import StoredAppend
 from allsource.storage.model.errors import (
     AllsourceError,
     EventIdConflict,
@@ -99,7 +100,8 @@ def _answer_neighbours(self: Proposed, count_max: int, history: int) -> Any:
 _answers = Proposed.answers
 
 
-def _answer_again_for_all(self: Responder, place: Place, context: RequestContext) -> None:
+def _answer_again_for_all(self: Responder, duplicate: DuplicateIds, context: RequestContext) -> None:
+    place = duplicate.place
     (entry,) = self._entries.at(context.partition, [place.index])
     assert isinstance(context.request, AppendRequest)
     answer = result_of_retry(context.request, entry.stored(place.ordinal), entry.content(place.ordinal))

@@ -202,6 +202,16 @@ class TimerContract:
         assert unmade == ["earlier", "fires", "new", "stays"]
         assert (await api.append(order, placed, timers=timers)).duplicate
 
+    async def test_a_shorter_batch_of_release_04_learns_that_its_events_are_stored(
+        self, api: Any, order: str
+    ) -> None:
+        placed = event()
+        await api.append(order, [placed, event()], cancel_timers=["t"])
+        with pytest.raises(EventIdConflict) as raised:
+            await api.append(order, placed, timers=[timer("t")])
+        assert [each[:2] for each in raised.value.details["stored"]] == [[0, 1]]
+        assert await api.timers(order) == []
+
     @pytest.mark.parametrize("count", [HISTORY_MAX - 1, HISTORY_MAX, HISTORY_MAX + 1])
     async def test_a_retry_is_recognized_beyond_the_history(self, api: Any, order: str, count: int) -> None:
         appends = [(event(), [timer(f"{name}{n}") for n in range(count)]) for name in "ab"]

@@ -351,7 +351,7 @@ class Batcher:
                 self._join_after(backlog, decision, context, request.after_us)
         elif isinstance(decision, DuplicateIds):
             if self._is_proposed(backlog, decision.place.index):
-                self._responder.again(backlog, decision.place, context)
+                self._responder.again(backlog, decision, context)
             else:
                 self._retry(context)
         elif isinstance(decision, Unfinished):

@@ -19,6 +19,7 @@ from allsource.node.requests.context import Consensus, RequestContext
 from allsource.node.requests.queue import LockFreeEventQueue, ServiceRate
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append_results import result_of, result_of_retry
+from allsource.storage.model.decision import DuplicateIds
 from allsource.storage.model.entry import Entry, NewAppend, Place, StoredAppend
 from allsource.storage.model.errors import AllsourceError, Corrupt
 from allsource.storage.model.history import ORIGIN, current_history, history_at, stamped
@@ -40,7 +41,7 @@ class WaitingRetry(NamedTuple):
 
     term: int | None
     """The entry's term when the retry arrived."""
-    place: Place
+    duplicate: DuplicateIds
     context: RequestContext
 
 
@@ -262,10 +263,10 @@ class Responder:
     def _answer_waiting(self, backlog: PendingAppends) -> None:
         waiting, backlog.waiting = backlog.waiting, []
         for retry in waiting:
-            if retry.place.index > backlog.commit:
+            if (index := retry.duplicate.place.index) > backlog.commit:
                 backlog.waiting.append(retry)
-            elif self._replica.entry_term(backlog.view.partition, retry.place.index) == retry.term:
-                self._answer_again(retry.place, retry.context)
+            elif self._replica.entry_term(backlog.view.partition, index) == retry.term:
+                self._answer_again(retry.duplicate, retry.context)
             else:
                 self._lose([retry.context])
 
@@ -295,31 +296,31 @@ class Responder:
             context.lost()
             self._retry(context)
 
-    def again(self, backlog: PendingAppends, place: Place, context: RequestContext) -> None:
+    def again(self, backlog: PendingAppends, duplicate: DuplicateIds, context: RequestContext) -> None:
         """Respond to a retry from the entry that holds its append, once that entry is committed."""
-        partition = context.partition
+        partition, place = context.partition, duplicate.place
         if place.index > self._replica.commit_index(partition):
             context.out = True
             backlog.waiting.append(
-                WaitingRetry(self._replica.entry_term(partition, place.index), place, context)
+                WaitingRetry(self._replica.entry_term(partition, place.index), duplicate, context)
             )
         else:
-            self._answer_again(place, context)
+            self._answer_again(duplicate, context)
 
-    def _answer_again(self, place: Place, context: RequestContext) -> None:
-        """Respond with the result of the one append at `place`, not of its whole entry."""
+    def _answer_again(self, duplicate: DuplicateIds, context: RequestContext) -> None:
+        """Respond with the result of the one append that it repeats, not of its whole entry."""
         if context.reply is not None:
-            request = context.request
+            request, place, unmade = context.request, duplicate.place, duplicate.unmade
             assert isinstance(request, AppendRequest)
             try:
                 (entry,) = self._entries.at(context.partition, [place.index])
                 history = history_at(self._replica.lineage(context.partition), place.index)
                 stored = entry.stored(place.ordinal, history)
-                answer = result_of_retry(request, stored, entry.content(place.ordinal))
+                answer = result_of_retry(request, stored, entry.content(place.ordinal), unmade)
                 if isinstance(answer, AllsourceError) and (newer := self._entries.rewritten(entry)):
                     # A conflict with what scavenging has removed would let a caller guess it.
                     stored = newer.stored(place.ordinal, history)
-                    answer = result_of_retry(request, stored, newer.content(place.ordinal))
+                    answer = result_of_retry(request, stored, newer.content(place.ordinal), unmade)
             except Corrupt as error:
                 self._driver.quarantine(context.partition, error)
                 self._lose([context])
