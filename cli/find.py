@@ -15,7 +15,7 @@ from allsource.cli.output import echo, echo_json, note, say
 from allsource.cli.show import event_json, stream_line
 from allsource.cli.targets import Target, target_options
 from allsource.client import Event, LabelErasure, NotFound
-from allsource.client.client import search_id
+from allsource.client.client import search_id, store_timer_barriers
 from allsource.storage.model.printable import pluralize, printable
 
 PREVIEW_STREAMS = 20
@@ -143,6 +143,8 @@ def erase_by_label(
         except KeyboardInterrupt:
             note("allsource: some of the events may have been erased; run the command again for the rest")
             raise
+    elif not dry_run:
+        run_loop(erase_ended_timers(target))
     if as_json:
         streams = [{"stream": stream, "events": count} for stream, count in result.streams.items()]
         counts = {
@@ -156,6 +158,12 @@ def erase_by_label(
     elif result.streams or result.timers:
         say(NOTHING_CHANGED)
     return 0
+
+
+async def erase_ended_timers(target: Target, tag: str | None = None) -> None:
+    """Cover the data that no search finds, in the tag's partition or else in all."""
+    async with target.connect() as client:
+        await store_timer_barriers(client, tag)
 
 
 def _preview(planned: LabelErasure, streams_max: int) -> list[str]:

@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple
 
 import click
 
-from allsource.cli.find import PREVIEW_STREAMS, erase_by_label
+from allsource.cli.find import PREVIEW_STREAMS, erase_by_label, erase_ended_timers
 from allsource.cli.loop import run_loop
 from allsource.cli.numbers import ranges
 from allsource.cli.options import (
@@ -45,7 +45,13 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.expected import NEVER_MET, Expectation
-from allsource.storage.model.partition import check_beginning, check_tag, partition_of_tag, tag_of
+from allsource.storage.model.partition import (
+    check_beginning,
+    check_tag,
+    partition_of,
+    partition_of_tag,
+    tag_of,
+)
 from allsource.storage.model.printable import pluralize, printable
 
 _VERSION = click.IntRange(1, NUMBER_MAX)
@@ -181,6 +187,8 @@ def _remove(
     try:
         if steps and not dry_run:
             run_loop(_carry_out(target, steps))
+        if removal.cancels_timers and stream is None and not dry_run:
+            run_loop(erase_ended_timers(target, tag))
     finally:  # also say what was done before an error or Ctrl-C
         _report(steps, removal, dry_run=dry_run, as_json=as_json)
     return int(any(step.error or step.removal.forever != removal.forever for step in steps))
@@ -367,7 +375,7 @@ async def plan(client: Client, selection: StreamSelection, removal: RemovalComma
             _check_exact(stream, version, removal)
         first = first_versions[stream]
         step = _step(stream, first or 1, version, removal, selection)
-        if step is None and timers[stream]:
+        if step is None and stream in timers:
             step = StreamChange(stream, version, removal, (), version)
         if step is not None:
             step.is_upper_bound, step.timers = not first, timers[stream]
@@ -407,7 +415,7 @@ async def _send(client: Client, step: StreamChange) -> None:
     try:
         await step.removal.send(client, step.stream, step.expected)
     except NotFound:
-        if not (step.timers and step.removal.forever):
+        if step.version or not step.removal.forever:
             raise
         step.removal = step.removal._replace(forever=False)  # only a stream with a version can be closed
         await step.removal.send(client, step.stream, step.expected)
@@ -454,19 +462,29 @@ async def _version_if_allowed(client: Client, stream: str, removal: RemovalComma
 
 
 async def _pending_timers(client: Client, selection: StreamSelection) -> Counter[str]:
-    """The number of pending timers of each selected stream that has any, and that the user may read."""
+    """The number of pending timers of each selected stream that has any, and that the user may read. A
+    named stream has the number 0 if its timers have all ended."""
     streams: list[str] = []
     # A cluster has no timers until every member is upgraded. A user who may not read gets an error from
     # the listing of the streams, or has named the one stream.
     with suppress(UpgradeRequired, AccessDenied):
         if selection.stream is not None:
             streams = [timer.stream for timer in await client.timers(selection.stream)]
+            if not streams and await _has_ended_timers(client, selection.stream):
+                return Counter({selection.stream: 0})
         elif selection.prefix is not None:
             streams = [timer.stream async for timer in client.scan_timers(prefix=selection.prefix)]
         elif (tag := selection.tag) is not None:
             async for page in timer_pages(client, ReadTimers(await _partition_of_tag(client, tag))):
                 streams += [timer.stream for timer in page.timers() if tag_of(timer.stream) == tag]
     return Counter(streams)
+
+
+async def _has_ended_timers(client: Client, stream: str) -> bool:
+    """Whether the stream's timers have changed since a deletion last removed them all."""
+    partition = partition_of(stream, len((await client.cluster())["partitions"]))
+    page = await anext(timer_pages(client, ReadTimers(partition, stream, fired_after=0)))
+    return any(row.cleared != row.edition.revision for row in page.fired)
 
 
 async def _partition_of_tag(client: Client, tag: str) -> int:

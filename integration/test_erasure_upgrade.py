@@ -13,6 +13,7 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client, NewEvent, TooLarge, UpgradeRequired
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, ask, end
 from tests.releases.builds import FORMAT_4, build_of, upgrade
+from tests.storage.timer_contract import event, timer
 
 pytestmark = pytest.mark.tooling
 
@@ -77,3 +78,16 @@ async def test_a_node_of_release_04_leaves_out_the_ids_of_deleted_events_with_a_
     assert "such as 'new', are left out, because a node runs" in await run("import", "new", old)
     async with Client(old.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
         assert [each.version for each in (await client.read_stream("new")).events] == [2]
+
+
+async def test_an_erasure_by_label_with_ended_timers_works_beside_release_04(clusters: Clusters) -> None:
+    cluster = await clusters.adopt(clusters.config(3, partitions=3))
+    build_of(FORMAT_4).put_into(cluster, "n3")
+    await cluster.start_all()
+    async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+        for stream in STREAMS:
+            await client.append(stream, event(), labels=["ada"], timers=[timer("t", labels=["ada"])])
+            await client.append(stream, [], cancel_timers=["t"])
+        assert (await client.erase_by_label(["ada"])).events == len(STREAMS)
+    words = ("-m", "allsource.node.cli", "scavenge", "--wait", "--config", str(cluster.config))
+    assert await (await asyncio.create_subprocess_exec(sys.executable, *words)).wait() == 0

@@ -18,7 +18,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.errors import Corrupt, Unavailable
 from allsource.storage.model.history import pairs_of
 from allsource.storage.model.partition import deletions_stream
-from allsource.storage.model.scavenge import progress_of, rewritten_as_of
+from allsource.storage.model.scavenge import pending_barrier, progress_of, rewritten_as_of
 
 PAGE_BYTES = 512 << 10
 _LAST_BACKUP = "last-backup"
@@ -53,7 +53,7 @@ class Backups:
             )
         try:
             records = self._storage.records(partition, first, last, PAGE_BYTES) if first <= last else []
-            pending = self._first_pending_deletion(partition)
+            pending = self._first_pending(partition)
         except Corrupt as error:
             member.driver.quarantine(partition, error)
             raise Unavailable(f"this replica is corrupt: {error.message}", partition=partition) from error
@@ -67,6 +67,15 @@ class Backups:
             if pending is None
             else (pending[0], min(pending[1], commit + 1)),
         )
+
+    def _first_pending(self, partition: int) -> tuple[int, int] | None:
+        """`_first_pending_deletion`, but no later than a timer barrier that still waits for pruning."""
+        storage, deletion = self._storage, self._first_pending_deletion(partition)
+        if pending_barrier(storage, partition) is None:
+            return deletion
+        index = progress_of(storage, partition).timers + 1
+        time_us = storage.entries_at(partition, [index])[0].timestamp_us
+        return (min(time_us, deletion[0]), min(index, deletion[1])) if deletion else (time_us, index)
 
     def _first_pending_deletion(self, partition: int) -> tuple[int, int] | None:
         """The timestamp and index of the first deletion record whose data is still in the log. The

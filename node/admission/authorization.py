@@ -155,6 +155,8 @@ def _deletion(rights: Rights, request: AppendRequest, records: str) -> MissingGr
         command = None
     if command is None:
         return MissingGrant("append", "the system stream", records)
+    if command.is_timer_barrier:  # it removes nothing
+        return _options(rights, request) if "delete" in rights.roles else MissingGrant("delete")
     stream = command.stream
     if stream[:1] == SYSTEM_PREFIX:
         return MissingGrant("delete", "the system stream", stream)

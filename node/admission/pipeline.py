@@ -31,6 +31,7 @@ from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.errors import (
     AllsourceError,
     InvalidRequest,
+    NotFound,
     OutcomeUnknown,
     Overloaded,
     Rejected,
@@ -233,9 +234,13 @@ def _audit_deletion(audit: Audit, who: str, address: str, command: Deletion, res
     """Record the `result` of a deletion: `done` or an error code. A check that passed is not recorded."""
     if command.expected == NEVER_MET and result == WrongExpectedVersion.code:
         return
+    if command.is_timer_barrier and result == NotFound.code:  # the partition needed none
+        return
     fields: dict[str, object] = {"operation": command.operation, "stream": command.stream}
     if command.timer_labels:
         fields["timers"] = "by label"  # the labels are to be erased
+    elif command.is_timer_barrier:
+        fields["timers"] = "ended"
     elif command.operation == "truncate":
         fields["before"] = command.before
     elif command.operation == "delete":

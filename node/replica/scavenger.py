@@ -34,7 +34,13 @@ from allsource.storage.interface import INDEX_MAX, Storage
 from allsource.storage.model.errors import AllsourceError, Corrupt, NotFound, Overloaded
 from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.priority import Priority
-from allsource.storage.model.scavenge import Scavenge, ScavengeStore, progress_of, rewritten_as_of
+from allsource.storage.model.scavenge import (
+    Scavenge,
+    ScavengeStore,
+    cleared_of,
+    progress_of,
+    rewritten_as_of,
+)
 
 ROUND_S = 2.0
 AFTER_FAILURE_S = 30.0
@@ -535,7 +541,7 @@ class Scavenger:
         return tuple(
             (partition, self._kept[partition], cleared)
             for partition in self._partitions
-            if partition in self._kept and (cleared := progress_of(self._storage, partition).cleared)
+            if partition in self._kept and (cleared := cleared_of(self._storage, partition))
         )
 
     def _pending_in(self, partition: int) -> int:

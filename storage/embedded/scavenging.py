@@ -26,7 +26,7 @@ from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 from allsource.storage.model.retention import Policies
 from allsource.storage.model.retention_plan import RetentionPlanner, policies_at
-from allsource.storage.model.scavenge import Scavenge
+from allsource.storage.model.scavenge import Scavenge, cleared_of
 
 DEDUPLICATION_WINDOW_S = 86_400.0
 """For how long after a deletion a retried append of the deleted events is recognized, by default."""
@@ -180,7 +180,7 @@ class LogScavenging:
             while await self._advance(steps, run):
                 pass
             removed += scavenge.removed_bytes
-            cleared += scavenge.progress.cleared
+            cleared += cleared_of(self._host.storage(), partition)
         await self._purge(run, cleared)
         return ScavengeResult(expired, removed)
 

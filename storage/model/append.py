@@ -334,7 +334,8 @@ def _check_deletion(request: AppendRequest, partition_count: int) -> None:
     command, stream = deletion_in(request), request.parts[0].stream
     if command is None:
         return
-    if stream != deletions_stream(partition_of(command.stream, partition_count), partition_count):
+    own = deletions_stream(partition_of(command.stream, partition_count), partition_count)
+    if stream != own or (command.is_timer_barrier and command.stream != own):
         raise InvalidRequest(f"{stream!r} is not the deletion stream of stream {command.stream!r}")
 
 

@@ -54,6 +54,7 @@ from allsource.storage.model.deletions import (
     DeletionState,
     applied,
     command_in,
+    mark_name,
     nothing_to_remove,
     record_marks,
 )
@@ -90,7 +91,7 @@ from allsource.storage.model.partition import (
     tag_of,
 )
 from allsource.storage.model.receipts import SLOTS, Receipt, ReceiptKey, key_reused
-from allsource.storage.model.timer_records import TimerLog
+from allsource.storage.model.timer_records import COUNT_MARK, TimerLog
 
 _PART_OVERHEAD = 64
 """Approximate size of a part's header or of a mark, without its names."""
@@ -309,6 +310,8 @@ def _decide_deletion(
     """Return the record to append to the deletion stream, or the reason not to."""
     records, _, chunks = request.parts[0]
     command = command_in(chunks)
+    if command.is_timer_barrier:
+        return _decide_barrier(chunks, command, log)
     stream, expected = command.stream, command.expected
     version, index = log.head(stream)
     if not is_met(expected, max(version, 0)):
@@ -328,6 +331,16 @@ def _decide_deletion(
         from_us = max(state.remembered_from_us, request.remembered.from_us)
         state = msgspec.structs.replace(state, remembered_from_us=from_us)
     return deletion_record(records, chunks, command, state, log)
+
+
+def _decide_barrier(
+    chunks: Sequence[Chunk], command: Deletion, log: DecisionLog
+) -> NewAppend | ExpectationFailed:
+    """A partition needs a timer barrier only if a timer has changed since its last one."""
+    change, last = log.mark(COUNT_MARK), log.mark(mark_name(command.stream)) or MarkAt(0, 0, 0, 0)
+    if change is None or (change.index, change.ordinal) <= (last.index, last.ordinal):
+        return ExpectationFailed(nothing_to_remove(command.stream), last.index)
+    return deletion_record(command.stream, chunks, command, DeletionState(errors_only=True), log)
 
 
 def deletion_record(

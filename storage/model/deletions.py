@@ -42,6 +42,7 @@ from allsource.storage.model.labels import Labels
 from allsource.storage.model.log import MarkAt, StreamHead
 from allsource.storage.model.partition import (
     DELETION_MARKS,
+    DELETIONS,
     GROUPS,
     SYSTEM_PREFIX,
     check_stream_id,
@@ -93,6 +94,11 @@ class Deletion(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
         """Whether it cancels all timers of the stream: it removes all events, whichever they are."""
         return self.operation == "delete" or (self.operation == "erase" and not self.versions)
 
+    @property
+    def is_timer_barrier(self) -> bool:
+        """Whether it is a `timer_barrier`."""
+        return self.stream.startswith(DELETIONS) and self == Deletion("truncate", self.stream)
+
     def as_recorded(self) -> Deletion:
         """The command as its record holds it. Release 0.3 cannot read the last three fields. The record's
         state and its timer record have their effect."""
@@ -119,7 +125,8 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
     archived_before: int = 0
     """How many versions earlier records have archived. It counts a version again if it is erased again."""
     errors_only: bool = False
-    """Whether an erased event loses only its error (`stored_errors`), as in the streams of a group."""
+    """Whether an erased event loses only its error (`stored_errors`), as in the streams of a group.
+    Notices, exports and restores skip a record with this flag, so a timer barrier has it too."""
     remembered_from_us: int = 0
     """The deduplication window begins no earlier than this. An import with the original times dates a
     record by the events around it (`deleted_parts.Remembered`)."""
@@ -290,6 +297,12 @@ def timer_erasure(stream: str, labels: tuple[str, ...]) -> Deletion:
     return Deletion("truncate", _deletable(stream), timer_labels=labels)
 
 
+def timer_barrier(partition: int, partition_count: int) -> Deletion:
+    """The command after which the data of a partition's ended timers counts as deleted (`ended_timers`). It
+    is a truncation of the deletion stream that deletes no record."""
+    return Deletion("truncate", deletions_stream(partition, partition_count))
+
+
 def _deletable(stream: str) -> str:
     check_stream_id(stream)
     if is_system_stream(stream):
@@ -325,7 +338,7 @@ def command_in(chunks: Sequence[Chunk]) -> Deletion:
             raise ValueError("it must delete all versions that it skips")
     except (ValueError, Corrupt) as error:
         raise InvalidRequest(f"invalid deletion request: {error}") from None
-    if not erases_errors(command):
+    if not (erases_errors(command) or command.is_timer_barrier):
         _deletable(command.stream)
     return command
 

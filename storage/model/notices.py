@@ -51,7 +51,7 @@ def is_record(event: Event) -> bool:
 
 
 def only_notices(events: list[Event]) -> list[Event]:
-    """The events without the deletion records that only remove a group's stored errors."""
+    """The events without timer barriers, and without the records that remove a group's stored errors."""
     return [
         event
         for event in events

@@ -37,6 +37,7 @@ from allsource.storage.model.deletions import (
     INTACT,
     DeletionState,
     DeletionView,
+    mark_name,
     record_in,
     state_at,
 )
@@ -60,7 +61,7 @@ from allsource.storage.model.entry import (
     with_content,
 )
 from allsource.storage.model.groups import sets_position
-from allsource.storage.model.log import PartitionState, StreamSlice, forks_in, progress_key
+from allsource.storage.model.log import MarkAt, PartitionState, StreamSlice, forks_in, progress_key
 from allsource.storage.model.partition import (
     ARCHIVE_MARKS,
     DELETION_MARKS,
@@ -114,6 +115,19 @@ def progress_of(store: ScavengeStore, partition: int) -> ScavengeProgress:
     return ScavengeProgress() if stored is None else msgspec.msgpack.decode(stored, type=ScavengeProgress)
 
 
+def pending_barrier(store: ScavengeStore, partition: int, bound: int = NUMBER_MAX) -> MarkAt | None:
+    """The mark of the newest timer barrier up to `bound`, unless the timer records before it are pruned."""
+    name = mark_name(deletions_stream(partition, store.partition_count))
+    mark = store.mark(partition, name, index_max=bound) if store.has_format_4 else None
+    return mark if mark is not None and mark.index > progress_of(store, partition).timers else None
+
+
+def cleared_of(store: ScavengeStore, partition: int) -> int:
+    """`ScavengeProgress.cleared`, limited to the records before the `pending_barrier`."""
+    cleared, barrier = progress_of(store, partition).cleared, pending_barrier(store, partition)
+    return cleared if barrier is None else min(cleared, barrier.position - 1)
+
+
 def rewritten_as_of(store: ScavengeStore, partition: int) -> int:
     """The `bound` of the newest run that rewrote an entry here, or 0. A copy of the log that ends before
     this index may lack the records that justify a rewrite."""
@@ -159,6 +173,8 @@ class Scavenge:
         """By the cursor of each pruning pass."""
         if not is_thorough:
             self._until_us["timers"] = min(prune_until_us, forget_until_us)
+        elif barrier := pending_barrier(store, partition, bound):  # its leader's clock may be ahead
+            self._until_us["timers"] = max(prune_until_us, self._entry(barrier.index).timestamp_us)
         self._prune_entries_max = prune_entries_max
         self._pruned = {cursor: min(getattr(self.progress, cursor), bound) for cursor in self._until_us}
         """The moves up to these indexes displace earlier ones."""

@@ -41,7 +41,7 @@ from allsource.storage.model.log import MarkAt
 from allsource.storage.model.pages import ReadTag
 from allsource.storage.model.partition import ARCHIVE_MARKS, DELETIONS, tag_of
 from allsource.storage.model.timed_append import timed_streams, with_timers
-from allsource.storage.model.timer_records import NOWHERE, StreamTimers
+from allsource.storage.model.timer_records import COUNT_MARK, NOWHERE, StreamTimers
 from allsource.storage.model.times import time_of_append
 from allsource.storage.postgres import deleting, timers
 from allsource.storage.postgres.failures import driver
@@ -279,6 +279,8 @@ class Appending:
             dict(zip(asked, records, strict=True)),
             history_id=self.history,
         )
+        if command and command.is_timer_barrier and await timers.needs_barrier(connection, self.partition):
+            log = replace(log, marks={COUNT_MARK: MarkAt(0, 0, position + 1, 0)})  # no row holds this mark
         if may_change_timers(self.request) and (
             command is None or await timers.may_exist(connection, command)
         ):

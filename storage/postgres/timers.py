@@ -56,6 +56,13 @@ async def may_exist(connection: Any, command: Deletion) -> bool:
     return can_cancel and bool(await connection.fetchval(EVER_USED))
 
 
+async def needs_barrier(connection: Any, partition: int) -> bool:
+    """Whether to store a timer barrier. A purge rewrites the whole table, so one partition's is enough."""
+    if partition != 0 or not await connection.fetchval(EVER_USED):
+        return False
+    return bool(await connection.fetchval("SELECT EXISTS (SELECT FROM timers)"))
+
+
 async def store(connection: Any, records: Sequence[TimerRecord], timestamp_us: int, position: int) -> None:
     """Replace the records of an append's streams."""
     contents = [record.content for record in records]

@@ -50,12 +50,12 @@ class Filter:
 
 def subject_of(entry: Entry, located: LocatedPart, prefix: Prefix = "") -> str:
     """The stream that a deletion record concerns, if it has the prefix. Empty for any other part, and for
-    the removal of a group's stored errors. Raises `Corrupt`."""
+    a timer barrier or the removal of a group's stored errors. Raises `Corrupt`."""
     part = located.part
     if not part.chunks or not part.stream.startswith(DELETIONS):
         return ""
     stream = record_in(entry.chunk(part.chunks[0], located.at))[0].stream
-    return stream if stream.startswith(prefix) and not stream.startswith(GROUPS) else ""
+    return stream if stream.startswith(prefix) and not stream.startswith((GROUPS, DELETIONS)) else ""
 
 
 EVERYTHING = Filter()

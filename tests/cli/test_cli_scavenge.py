@@ -13,8 +13,12 @@ import structlog
 
 from allsource.cli import scavenge as command
 from allsource.cli.app import run
+from allsource.cli.backup.archive import Archive
+from allsource.cli.backup.copying import take_backup
+from allsource.cli.backup.manifest import deleted_since
 from allsource.cli.control.cluster import write_config
 from allsource.cli.control.ports import free_ports
+from allsource.cli.targets import find_target
 from allsource.client import NewEvent
 from allsource.cluster.membership.changes import apply, founding_map, members_of
 from allsource.cluster.membership.cluster_map import MemberState
@@ -24,6 +28,7 @@ from allsource.node.replica.scavenger import Scavenger
 from allsource.storage.model.errors import UpgradeRequired
 from allsource.storage.model.events import BINARY
 from tests.node.members import streams_in
+from tests.storage.timer_contract import timer
 from tests.support.nodes import Nodes
 from tests.waiting import until
 
@@ -34,7 +39,8 @@ MARKER = "q8Zr1Lw5Xc7Vb3Nm"
 
 @pytest.fixture
 async def nodes(tmp_path, monkeypatch):
-    for module in ("scavenge", "checkpoint"):  # a command runs in a thread, which cannot handle signals
+    # A command runs in a thread, which cannot handle signals.
+    for module in ("scavenge", "checkpoint", "remove", "find"):
         monkeypatch.setattr(f"allsource.cli.{module}.run_loop", asyncio.run)
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     config = write_config(
@@ -204,3 +210,42 @@ async def test_a_consumer_group_continues_after_its_old_moves_are_pruned(nodes):
             assert await allsource(nodes, "scavenge", "--wait") == 0
     assert seen == [1, 2, 3, 4, 5, 6]
     assert (await nodes.http("n1", "/v1/scavenge"))[1]["rewritten_entries"]
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["erase a{ada}", "delete a{ada}", "erase --tag ada", "delete --prefix a", "erase --label ada"],
+)
+async def test_a_removal_reports_the_checkpoints_that_hold_an_ended_timer(nodes, line):
+    async with nodes.client() as client:
+        await client.append("a{ada}", [], timers=[timer("t", data=MARKER, labels=["ada"])])
+        assert await allsource(nodes, "checkpoint", "monday") == 0
+        await client.append("a{ada}", [], cancel_timers=["t"])
+    assert await allsource(nodes, *line.split(), "--dry-run") == 0
+    assert await allsource(nodes, "scavenge", "--wait") == 0
+    assert await allsource(nodes, *line.split(), "--yes") == 0
+    assert await allsource(nodes, "scavenge", "--wait") == 1
+    assert not files_with_marker(nodes)
+    assert await allsource(nodes, "checkpoint", "remove", "monday") == 0
+    assert await allsource(nodes, "checkpoint", "tuesday") == 0
+    await allsource(nodes, *line.split(), "--yes")  # no timer has changed since
+    assert await allsource(nodes, "scavenge", "--wait") == 0
+
+
+async def test_no_copy_is_clean_until_the_ended_timers_before_an_erasure_are_pruned(nodes, tmp_path):
+    async def backup_is_clean():
+        target, archive = find_target(nodes.config, (), None, 30), Archive(str(tmp_path / "backups"))
+        taken = await take_backup(target, archive, full=True, progress=lambda events, share: None)
+        return deleted_since([taken.manifest]) is None
+
+    async with nodes.client() as client:
+        await client.append("a", NewEvent.json("T"), timers=[timer("t", data=MARKER, labels=["ada"])])
+        await client.append("a", [], timers=[timer("t")])
+        await client.truncate("a", 2)  # it starts a purge in the background
+        await client.erase_by_label(["ada"])
+    scavenger = nodes.running["n1"].parts.participation.member.scavenger
+    await until(lambda: scavenger.report()["purged_at"] and not scavenger.report()["pending_deletions"])
+    assert not await backup_is_clean()
+    assert await allsource(nodes, "checkpoint", "monday") == 0
+    assert await allsource(nodes, "scavenge", "--wait") == 1
+    assert await backup_is_clean()

@@ -133,3 +133,18 @@ async def test_a_delay_from_a_process_whose_clock_is_behind_is_not_shortened_in_
         await events.append("a", [], timers=[timer("hour", timedelta(hours=1))])
         (pending,) = await events.timers("a")
         assert pending.due.timestamp() * 1e6 >= began_us + 3600 * 10**6
+
+
+async def test_an_erasure_by_label_removes_a_cancelled_timer_without_a_notice(tmp_path):
+    data = Random(0).randbytes(24)
+    async with open_repository(f"rocksdb://{tmp_path}") as events:
+        await events.append(
+            "a", [], timers=[Timer("t", NEVER, NewEvent("Due", data, encoding=BINARY), ["ada"])]
+        )
+        await events.append("a", [], cancel_timers=["t"])
+        await events.erase_by_label(["ada"])
+        await events.scavenge()
+        assert not any(data in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+        await events.append("a", event())
+        async with events.subscribe(notices=True) as subscription:
+            assert (await anext(aiter(subscription))).stream == "a"

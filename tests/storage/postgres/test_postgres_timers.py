@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import AsyncExitStack
 from datetime import timedelta
 
@@ -9,6 +10,7 @@ import pytest
 
 from allsource import open_repository
 from tests.storage.timer_contract import after_firing, timer
+from tests.support.postgres import sql
 
 pytestmark = pytest.mark.postgres
 
@@ -24,3 +26,19 @@ async def test_the_timers_of_a_closed_repository_are_fired_once_by_the_others(po
                 )
         for stream in streams:
             assert [each.json() for each in await after_firing(others[0], stream)] == ["a", "b"]
+
+
+async def test_a_cancelled_timer_is_purged_only_after_an_erasure(postgres_url: str) -> None:
+    async def table_file() -> object:
+        return await asyncio.to_thread(sql, postgres_url, "SELECT pg_relation_filenode('timers')")
+
+    async with open_repository(postgres_url) as events:
+        for _ in range(2):
+            await events.append("a", [], timers=[timer("t", labels=["ada"])])
+            await events.append("a", [], cancel_timers=["t"])
+            before = await table_file()
+            await events.scavenge()
+            assert await table_file() == before
+            await events.erase_by_label(["ada"])
+            await events.scavenge()
+            assert await table_file() != before

@@ -1,0 +1,64 @@
+"""Who stores the timer barrier of an erasure, and who does not see it."""
+
+from __future__ import annotations
+
+import json
+from urllib.request import Request, urlopen
+
+import pytest
+
+from allsource.storage.model.partition import DELETIONS
+from tests.node.users import grant
+from tests.releases.builds import FORMAT_4, build_of
+from tests.storage.timer_contract import event, timer
+from tests.support.transfers import starting
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def start(tmp_path, capsys):
+    with starting(tmp_path, capsys) as start:
+        yield start
+
+
+def with_replaced_timer(cluster):
+    cluster.db.append("a", event(), timers=[timer("t", labels=["ada"])])
+    cluster.db.append("a", [], timers=[timer("t")])
+    return cluster
+
+
+def records(cluster):
+    return sum(info.current_version for info in cluster.db.list_streams(prefix=DELETIONS))
+
+
+def test_a_barrier_needs_the_role_delete(start):
+    users = {"reader": [grant("read")], "eraser": [grant("read"), grant("delete", streams="a")]}
+    cluster = with_replaced_timer(start(**users))
+    for cluster.user, count in (("reader", 0), ("eraser", 1)):
+        assert cluster.run("erase", "--label", "ada", "--yes")[0] == 0
+        assert records(cluster) == count
+
+
+def test_an_erasure_over_http_stores_a_barrier_that_no_export_has(start):
+    source, target = with_replaced_timer(start()), start()
+    for dry_run, count in ((True, 0), (False, 1), (False, 1)):
+        body = json.dumps({"labels": ["ada"], "dry_run": dry_run}).encode()
+        urlopen(
+            Request(f"{source.node.http}/v1/erasures", body, {"Content-Type": "application/json"})
+        ).close()
+        assert records(source) == count
+    assert source.verify() == []
+    source.export()
+    target.load()
+    assert (records(target), len(target.db.timers("a"))) == (0, 1)
+
+
+@pytest.mark.tooling
+def test_release_04_exports_a_cluster_with_a_barrier(start):
+    source, target = with_replaced_timer(start()), start()
+    assert source.run("erase", "--label", "ada", "--yes")[0] == 0
+    options = ("--node", source.node.address, "--secret-file", str(source.file.with_name("key")))
+    build_of(FORMAT_4).allsource("export", str(source.file), *options)
+    target.load()
+    assert (records(target), len(target.db.timers("a"))) == (0, 1)
