@@ -41,7 +41,6 @@ from allsource.node.http.queries import (
 )
 from allsource.node.http.receipts import ReceiptSlot, receipt_key
 from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
-from allsource.storage.concurrency.ended_timers import erase_ended_timers
 from allsource.storage.model import deletions, queries
 from allsource.storage.model.append import deletion_request
 from allsource.storage.model.errors import (
@@ -266,12 +265,9 @@ class LabelRoutes(ServiceRoutes):
 
         if slot is not None and (receipt := await slot.read()) is not None:
             return LabelErasure({}, is_restricted=receipt.outcome == Outcome.RESTRICTED)
-        erased = await searches.erase_by_label(
+        return await searches.erase_by_label(
             search, self.partitions, fetch, timers(), remove, dry_run=dry_run
         )
-        if not dry_run:
-            await erase_ended_timers(remove, self.partitions)
-        return erased
 
     async def _fetch(
         self, request: web.Request, left_ms: Callable[[], int], read: Search, *, is_kept: bool = True

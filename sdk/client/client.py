@@ -72,7 +72,6 @@ from allsource.cluster.protocol.requests import (
     TimersPage,
 )
 from allsource.config import compat
-from allsource.storage.concurrency.ended_timers import erase_ended_timers
 from allsource.storage.concurrency.forwarding import constructor
 from allsource.storage.model import deletions, queries
 from allsource.storage.model.answers import PartitionStats, StreamAppend, StreamInfo
@@ -390,7 +389,7 @@ class Client:
         Raises `AccessDenied` before the first change if the user may not erase one of them. The streams are
         then changed one at a time. If that stops, it raises `OutcomeUnknown`, and it is safe to repeat it.
         """
-        erased = await searches.erase_by_label(
+        return await searches.erase_by_label(
             queries.find_read(labels),
             self._partition_count(),
             partial(paging.search_page, self._send),
@@ -398,9 +397,6 @@ class Client:
             partial(self._remove, timeout_s=None),
             dry_run=flag("dry_run", dry_run),
         )
-        if not dry_run:
-            await erase_ended_timers(partial(self._remove, timeout_s=None), self._partition_count())
-        return erased
 
     async def retention(self, *, timeout_s: float | None = None) -> list[RetentionPolicy]:
         """Return the cluster's retention policies."""
@@ -1049,7 +1045,9 @@ compat.install(__name__)
 
 async def store_timer_barriers(client: Client, tag: str | None) -> None:
     """`erase_ended_timers`, for the commands `delete` and `erase`."""
-    await erase_ended_timers(partial(client._remove, timeout_s=None), client._partition_count(), tag)
+    await searches.erase_ended_timers(
+        partial(client._remove, timeout_s=None), client._partition_count(), tag
+    )
 
 
 def timer_pages(client: Client, first: ReadTimers) -> AsyncGenerator[TimersPage, None]:

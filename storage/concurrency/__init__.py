@@ -6,7 +6,6 @@ Modules
     forwarding   derives the methods of a blocking class from the asynchronous ones
     event_loop   uvloop where it is installed, and restarts of background tasks
     tasks        runs many requests with a bounded number in flight
-    ended_timers sends the last requests of an erasure, one to each partition
     exiting      pauses the threads just before the interpreter finalizes
 
 Constraints

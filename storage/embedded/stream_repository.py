@@ -34,7 +34,6 @@ from typing import Any, ClassVar, Self
 
 from allsource.config import compat
 from allsource.config.schema import Limits
-from allsource.storage.concurrency.ended_timers import erase_ended_timers
 from allsource.storage.embedded import paging
 from allsource.storage.embedded.firing import TimerFiring
 from allsource.storage.embedded.scavenging import (
@@ -576,7 +575,7 @@ class EventStreamRepository(ABC):
 
     async def erase_by_label(self, labels: Iterable[str], *, dry_run: bool = False) -> LabelErasure:
         """Erase all events that have all the `labels`; see `Client.erase_by_label`."""
-        erased = await searches.erase_by_label(
+        return await searches.erase_by_label(
             queries.find_read(labels),
             self.partition_count,
             self._search,
@@ -584,9 +583,6 @@ class EventStreamRepository(ABC):
             self._remove,
             dry_run=flag("dry_run", dry_run),
         )
-        if not dry_run:
-            await erase_ended_timers(self._remove, self.partition_count)
-        return erased
 
     async def _remove(self, command: deletions.Deletion, timeout_s: float | None = None) -> AppendResult:
         async with self._call(timeout_s, writes=True):

@@ -298,8 +298,8 @@ def timer_erasure(stream: str, labels: tuple[str, ...]) -> Deletion:
 
 
 def timer_barrier(partition: int, partition_count: int) -> Deletion:
-    """The command after which the data of a partition's ended timers counts as deleted (`ended_timers`). It
-    is a truncation of the deletion stream that deletes no record."""
+    """The command after which the data of a partition's ended timers counts as deleted. It is a
+    truncation of the deletion stream that deletes no record."""
     return Deletion("truncate", deletions_stream(partition, partition_count))
 
 

@@ -14,9 +14,20 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from allsource.storage.concurrency.tasks import for_each
-from allsource.storage.model.deletions import Deletion, Ranges, erasure, erasures, merged, timer_erasure
+from allsource.storage.model.deletions import (
+    Deletion,
+    Ranges,
+    erasure,
+    erasures,
+    merged,
+    timer_barrier,
+    timer_erasure,
+)
 from allsource.storage.model.errors import (
+    AccessDenied,
     AllsourceError,
+    InvalidRequest,
+    NotFound,
     OutcomeUnknown,
     TooLarge,
     UpgradeRequired,
@@ -26,6 +37,7 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.finding import FindEvents, Found, MergedFind, Search, TagEventList, seen_up_to
 from allsource.storage.model.pages import ReadTag
+from allsource.storage.model.partition import partition_of_tag
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.timers import PendingTimer
 
@@ -143,7 +155,32 @@ async def erase_by_label(
             raise refusals[0]
     except AllsourceError as error:
         raise _incomplete(sum(erased.values()), sum(planned.values()), error) from error
+    await erase_ended_timers(remove, partition_count)
     return LabelErasure(dict(sorted(erased.items())), is_restricted, pending.total())
+
+
+async def erase_ended_timers(remove: Remove, partition_count: int, tag: str | None = None) -> None:
+    """Store a *timer barrier* in the tag's partition, or else in all. Raises `OutcomeUnknown`.
+
+    The data of ended timers stays in superseded timer records, where no search finds it. A barrier is a
+    deletion record that removes nothing. It counts as cleared only when scavenging has pruned the timer
+    records before it, so purges and the checks of checkpoints and backups cover them.
+    """
+
+    async def store(partition: int) -> None:
+        # The partition needs none, the user may delete nothing, or a node before 0.5 has refused it.
+        with suppress(NotFound, AccessDenied, InvalidRequest, UpgradeRequired):
+            await remove(timer_barrier(partition, partition_count))
+
+    partitions = range(partition_count) if tag is None else [partition_of_tag(tag, partition_count)]
+    try:
+        await for_each(partitions, store)
+    except AllsourceError as error:
+        raise OutcomeUnknown(
+            "the removal may not cover the data of cancelled and replaced timers, and it is safe to repeat"
+            f" it: {error.message}",
+            cause=error.code,
+        ) from error
 
 
 async def _versions_found(
