@@ -17,7 +17,7 @@ are four passes, each with its own cursor (`ScavengeProgress`):
    resets stay (`groups.sets_position`).
 4. **Prune timers.** A timer record and its marks are removed once a later record of the stream is older
    than the deduplication window, so that a restore to an earlier point finds them. Clearing removes them
-   at once for a deletion that is meant to remove the data of timers. The empty record of a deletion stays
+   at once for a deletion that removes timers or the event of one. The empty record of a deletion stays
    as long as the deletion's own record, because a backup may still hold the timers that it cancelled.
 
 An entry with nothing left becomes a *gap*, and merges with adjacent gaps of its term, except across
@@ -70,7 +70,13 @@ from allsource.storage.model.partition import (
     deletions_stream,
 )
 from allsource.storage.model.retention_sizes import RetentionLog
-from allsource.storage.model.timer_records import COUNT_MARK, STREAM_MARKS, stream_mark, stream_mark_of
+from allsource.storage.model.timer_records import (
+    COUNT_MARK,
+    STREAM_MARKS,
+    may_be_timer_id,
+    stream_mark,
+    stream_mark_of,
+)
 
 STEP_BYTES = 32 << 10
 """The approximate memory of the entries that one step examines."""
@@ -240,19 +246,35 @@ class Scavenge:
             erased = set(state.erased).difference(previous.erased)
             ranges = [(previous.first_version, state.first_version - 1), *erased]
         yield
-        if self._store.has_format_4 and (command.operation != "truncate" or command.before == 1):
-            yield from self._collect_timers(stream_mark(command.stream), piece.index, indexes)
+        removed: set[int] = set()
         for version, last in ranges:
             while version <= last:
                 slices = self._slices(command.stream, version, min(_SLICES_AT_ONCE, last - version + 1))
-                indexes.update(piece.index for piece in slices if piece.first_version <= last)
+                removed.update(piece.index for piece in slices if piece.first_version <= last)
                 version = slices[-1].first_version + slices[-1].count if slices else last + 1
                 yield
+        indexes.update(removed)
+        if self._store.has_format_4:
+            clears_all = command.operation != "truncate" or command.before == 1
+            until = piece.index if clears_all else (yield from self._last_firing(command.stream, removed))
+            yield from self._collect_timers(stream_mark(command.stream), until, indexes)
         return True
 
+    def _last_firing(self, stream: str, indexes: set[int]) -> Generator[None, None, int]:
+        """The last of these entries in which a timer of the stream has fired, or 0. The timer records
+        before it have a copy of that event."""
+        name, first, index = stream_mark(stream), min(indexes, default=1), max(indexes, default=0)
+        while index >= first and (record := self._store.mark(self._partition, name, index_max=index)):
+            parts = self._entry(record.index).parts if record.index in indexes else ()
+            if any(part.stream == stream and may_be_timer_id(part.first_id) for part in parts):
+                return record.index
+            index = record.index - 1
+            yield
+        return 0
+
     def _collect_timers(self, name: str, index: int, indexes: set[int]) -> Iterator[None]:
-        """Add the indexes of a stream's timer records up to the deletion at `index`."""
-        while record := self._store.mark(self._partition, name, index_max=index):
+        """Add the indexes of a stream's timer records up to `index`."""
+        while index and (record := self._store.mark(self._partition, name, index_max=index)):
             self._timers_cleared[name] = max(record.index, self._timers_cleared.get(name, 0))
             indexes.add(record.index)
             index = record.index - 1

@@ -288,6 +288,11 @@ def was_set(timers: StreamTimers, candidates: Collection[SetTimer], *, is_repeti
     return names
 
 
+def may_have_forgotten(timers: StreamTimers) -> bool:
+    """Whether the stream may have dropped the key of an append, or the digest of a timer."""
+    return len(timers.requests) >= REQUESTS_MAX or len(timers.former) >= KEY_BYTES * HISTORY_MAX
+
+
 def inherited_among(timers: StreamTimers, candidates: Collection[SetTimer]) -> Iterator[str]:
     """The names of the candidates that are `inherited`. Only the id of the stored event identifies one, and
     that depends on the revision at which it was set. A delay matches any due time."""
@@ -426,10 +431,15 @@ def _own_id(event_id: bytes, timer: SetTimer, revision: int) -> bytes:
     return event_id[:6] + bytes([0x80 | digest[0] & 0x0F, digest[1], 0x80 | digest[2] & 0x3F]) + digest[3:]
 
 
+def may_be_timer_id(event_id: bytes) -> bool:
+    """Whether it has the UUID version that the event of every timer has."""
+    return event_id[6] >> 4 == 8
+
+
 def copy_id_of(event_id: bytes, timer: SetTimer, revision: int) -> bytes:
     """`_own_id` for a timer of an export, whose event already has such an id."""
     own_id = _own_id(event_id, timer, revision)
-    return event_id[:SHARED_ID_BYTES] + own_id[SHARED_ID_BYTES:] if event_id[6] >> 4 == 8 else own_id
+    return event_id[:SHARED_ID_BYTES] + own_id[SHARED_ID_BYTES:] if may_be_timer_id(event_id) else own_id
 
 
 def fingerprint_of(name: str, due_us: int, stored_id: bytes) -> bytes:

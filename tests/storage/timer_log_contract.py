@@ -253,6 +253,18 @@ class TimerLogContract:
         writer.scavenge()
         assert b"of " not in b"".join(records_in(writer.entries()))
 
+    def test_a_truncation_removes_the_copy_of_a_fired_event_within_the_window(self, storage):
+        writer, stream = TimerWriter(storage), STREAMS[0]
+        writer.write(writer.setting(stream, "fires", 0))
+        writer.write(writer.setting(stream, "stays", 999, events=1))
+        writer.fire()
+        for before, has_copy in ((2, True), (3, False)):
+            command = deletions.truncation(stream, before)
+            assert writer.write(deletion_request(command, writer.random.randbytes(16), PARTITIONS))
+            writer.scavenge(0)
+            assert b"".join(records_in(writer.entries())).count(b'"fires"') == 2 * has_copy
+        assert listed(storage, TimersAsOf(writer.last)) == writer.pending
+
     def test_a_backup_that_copies_scavenged_entries_learns_that_a_deletion_cancelled(self, storage):
         """An incremental backup holds the earlier entries as they were."""
         writer, backup = TimerWriter(storage), MemoryStorage(partition_count=PARTITIONS)
