@@ -135,6 +135,13 @@ MUTANTS = {
         "append('log-1', 1); set_timer('log-1', 0.5); export(); cancel_timer('log-1'); migrate()",
         "the timer of log-1 is pending",
     ),
+    "import-forgets-cancellations": Mutant(
+        "storage.model.timer_causes.with_imported",
+        lambda rows, reaches: rows,
+        "set_timer('log-1', 0.5); schedule('log-1', 'cancel', 1, False); set_timer('log-1', 0.5);"
+        " migrate(); schedule('order-1', 'set', 5, False)",
+        "the timer of log-1 is lost",
+    ),
     "quota-ignores-timers": Mutant(
         "node.requests.write.tag_quota._timer_bytes",
         lambda new, request, log: (),

@@ -34,7 +34,7 @@ from allsource.client import (
     TimerFired,
 )
 from allsource.storage.model.times import as_datetime, rfc3339
-from tests.lifecycle import batches, oracle, outbox, quotas, timers
+from tests.lifecycle import batches, oracle, outbox, quotas, scheduler, timers
 from tests.lifecycle.applications import FILTERS, GROUPS, SUBSCRIBERS, TYPES, WIDER, Group, Subscriber
 from tests.lifecycle.cluster import FOUNDERS, PARTITIONS, TENANT, TIMEOUT_S, Cluster, files_in
 from tests.lifecycle.conditions import SEATS
@@ -263,6 +263,34 @@ async def cancel_timer(world: World, stream: str) -> None:
         if model.timers.pop(stream, None):
             model.ended[stream] = Ended(False, world.step)
         note_stored(world, stream, events, result)
+
+
+@step(
+    5,
+    stream=timers.TIMED_STREAMS,
+    changes=("set", "cancel", "set cancel", "cancel set", "cancel set cancel"),
+    batch=(1, 2, 5),
+    fails=SELDOM,
+)
+async def schedule(world: World, stream: str, changes: str, batch: int, fails: bool) -> None:
+    """Let a batch handler make these changes of a timer, after it has got all earlier commands again."""
+    model = world.model
+    only_if(model.streams.get(stream, Stream()).state != "closed" and not model.may_be_postdated)
+    only_if(model.suspended or not model.policy_of(scheduler.STREAM))
+    is_cancelled = stream in model.ended and not model.ended[stream].has_fired
+    only_if(changes.startswith("set") or stream in model.timers or is_cancelled)
+    for change in changes.split():
+        command, timer = new_event(world, TYPES[0], world.random.randbytes(16)), None
+        result = await world.client.append(scheduler.STREAM, command)
+        note_stored(world, scheduler.STREAM, [command], result)
+        if change == "set":
+            timer = Pending(world.now_us() + HOUR_S * 500_000, world.random.randbytes(DATA_BYTES), ())
+            model.timers[stream] = timer
+            model.ended.pop(stream, None)
+        elif model.timers.pop(stream, None):
+            model.ended[stream] = Ended(False, world.step)
+        model.commands[next(reversed(model.events))] = stream, timer
+    await scheduler.handle_all_commands(world, batch, fails=fails)
 
 
 @step(3, cancels=YES_NO)
@@ -884,6 +912,7 @@ async def migrate(world: World, keep_times: bool = False) -> None:
     await export(world)
     file, old = world.cluster.export, deepcopy(world.model)
     model = Model(len(world.clusters), old.events, old.streams, timers=old.timers, ended=old.ended)
+    model.commands = old.commands
     running = await change_cluster(world, model, world.new_cluster())
     await world.run("import", file, *["--keep-times"] * keep_times)
     if '{"timer":' in earlier:

@@ -20,7 +20,8 @@ EVERY_STEP = parse("""
     set_policy('order-', 'age', False); erase('log-1', 0); truncate('log-2', 1); delete('order-2', False);
     erase_by_label(0, False); retry_append(0, False); backup(False); import_again(False);
     pass_time(); pass_time();
-    cancel_timer('order-1'); set_timer('log-1', 1.5); set_timer('order-1', 0.5);
+    cancel_timer('order-1'); schedule('log-1', 'set cancel', 2, True); set_timer('log-1', 1.5);
+    set_timer('order-1', 0.5);
     replay('ledger', True); subscribe('orders'); backup(False); prune(1); remove_policy(0);
     import_undelete(); import_csv(); rebuild_table('ledger'); relay_outbox(True);
     break_clock(0, -86400); kill_node(1); append_batch(); subscribe('ordered');
@@ -30,7 +31,7 @@ EVERY_STEP = parse("""
     relay_outbox(False); stop_member('search', True); subscribe('ordered');
     resume_policies(); delete_group('search'); move_partitions(1); migrate(); subscribe('orders');
     react(); subscribe('ordered'); migrate(True); subscribe('ordered'); subscribe('ordered');
-    cancel_timer('log-1'); pass_time();
+    schedule('order-2', 'set cancel', 5, False); cancel_timer('log-1'); pass_time();
     take_seat('order-b-{hall}', 'delete'); apply_to_new_machines()
 """)
 
@@ -44,6 +45,7 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
     assert left_out == ({"checkpoint"} if backend == "postgres" else set())
     assert outcome.seen["restore that resumes"]
     assert outcome.seen["write rejected by the quota"]
+    assert outcome.seen["change of a timer redelivered"]
     assert outcome.seen["timer fired"] == 3
 
 

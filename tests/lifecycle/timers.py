@@ -70,15 +70,16 @@ def note_removed(world: World, stream: str) -> None:
 
 def may_be_doubtful(model: Model, later: Model) -> bool:
     """Whether a timer of the time of `model` has changed by the `later` time."""
-    return any(
-        (model.timers.get(stream), model.ended.get(stream))
-        != (later.timers.get(stream), later.ended.get(stream))
-        for stream in {*model.timers, *model.ended}
-    )
+    return any(_differs(stream, model, later) for stream in {*model.timers, *model.ended})
+
+
+def _differs(stream: str, model: Model, later: Model) -> bool:
+    return len({(each.timers.get(stream), each.ended.get(stream)) for each in (model, later)}) > 1
 
 
 def note_scavenged_history(model: Model, later: Model) -> None:
     """A restore has warned that its time lacks the timers which were superseded by the `later` time."""
+    model.commands = {key: one for key, one in model.commands.items() if not _differs(one[0], model, later)}
     for stream, timer in model.timers.items():
         if timer != later.timers.get(stream):
             model.timers[stream] = timer._replace(may_be_lost=True)
