@@ -169,8 +169,6 @@ class _Changes:
         log, every = self.log, self._asked()
 
         def examine(stream: str) -> ExpectationFailed | None:
-            if every[stream].is_idle(stream, log):
-                return None
             timers, place = newest(log, stream)
             error = every[stream].overlap(timers, is_repeated=is_repeated)
             return None if error is None else ExpectationFailed(error, place.index)
@@ -193,7 +191,8 @@ class _Changes:
 
         def examine(stream: str) -> tuple[bool, str]:
             asked = every[stream]
-            if not (asked.new or asked.cause) or asked.is_idle(stream, log):
+            # Even without a timer, a stored cancellation shows how far a failed batch has got.
+            if not (asked.new or asked.cause) or (not is_stored and asked.is_idle(stream, log)):
                 return False, ""
             record = newest(log, stream)[0]
             share = -1 if is_stored else _DIGESTS_MAX * len(asked.new) // max(1, len(request.timers))

@@ -11,6 +11,9 @@ A batch can fail at any event, so its cause may cover changes that it has not ma
 singly, and each *claims* one of the batch's cancellations. The last claim shows how far the batch got, and
 the row then covers no later event. A parked event repeats a cancellation only if one is left to claim.
 
+A stream forgets its oldest timers and appends. From then on, it also skips a *superseded* change:
+the consumer has changed the name for a later event.
+
 A consumer is a group in one partition, or an ordered group with batches. A group that changes between
 these, or whose events are imported into another cluster, is a new consumer. The `Reach` of its other rows
 then shows which cancellations it has made. `timer_stamps` compares the causes of one consumer.
@@ -138,10 +141,16 @@ class Row(NamedTuple):
     """How many cancellations without events the batch of `cancelled` has made that no event has claimed."""
     claimed: Stamp = NEVER
     """Covers the cancellations before that batch, and the claims so far."""
+    first_timer: bytes = b""
+    """The digest of the first timer that the batch of `changed` has set."""
+    is_repeating: bool = False
+    """Whether the handler has asked for that timer again after the stream forgot it."""
 
     def cancellation(self, cause: Stamp, current: Current, *, has_events: bool) -> Action:
         """The action for a cancellation that may be a repetition. `has_events` says that its append has new
         events, besides those that an earlier delivery has stored."""
+        if not (current.exists or has_events):
+            return Action.SKIP if self._has_passed(cause) else Action.MAKE
         if not current.exists or self.ends_own(cause, current):
             return Action.MAKE
         if has_events:
@@ -154,6 +163,20 @@ class Row(NamedTuple):
         if not cause.follows(self.cancelled):
             return Action.SKIP if cause.is_covered_by(self.cancelled) else Action.DIVIDE
         return Action.SKIP if current.has_fired and self.is_before(cause, current) else Action.MAKE
+
+    def setting(self, cause: Stamp, current: Current, *, may_be_forgotten: bool) -> Action:
+        """The action for a timer that the stream does not remember, in an append without events."""
+        is_other_call = cause.call != self.changed.call
+        if may_be_forgotten and is_other_call and self.supersedes(cause):
+            return Action.SKIP
+        is_left_out = self.yields(cause, current) or (self.is_repeating and self._has_passed(cause))
+        if cause.is_batch and is_other_call and (is_left_out or may_be_forgotten):
+            return Action.DIVIDE if cause.overlaps(self.frontier) else Action.MAKE
+        return Action.SKIP if is_left_out else Action.MAKE
+
+    def supersedes(self, cause: Stamp) -> bool:
+        """Whether the last change is this one or a later one. A replay is meant to follow later events."""
+        return not cause.is_parked and cause.precedes(self.changed)
 
     def may_claim(self, cause: Stamp) -> bool:
         """Whether one of the unclaimed cancellations may belong to an event of this other call."""
@@ -212,9 +235,13 @@ class Row(NamedTuple):
 
     def yields(self, cause: Stamp, current: Current) -> bool:
         """Whether a change is left out, because another writer has set the name since its events."""
-        is_next = cause.call == self.changed.call and cause.follows(self.changed)
-        is_others = current.exists and current.digest != self.timer
-        return is_others and cause.is_in_order and not is_next and cause.is_within(self.frontier)
+        return current.exists and current.digest != self.timer and self._has_passed(cause)
+
+    def _has_passed(self, cause: Stamp) -> bool:
+        """Whether the consumer had got these events at a change, whose call this one does not continue."""
+        last = self.changed if cause.call == self.changed.call else self.frontier
+        is_next = cause.call == last.call and cause.follows(last)
+        return cause.is_in_order and not is_next and cause.is_within(self.frontier)
 
     def outdates(self, cause: Stamp, current: Current) -> bool:
         """Whether the repetition of another timer ends the current one, which it has replaced in effect."""
@@ -239,7 +266,9 @@ class Row(NamedTuple):
                 return self
             changed, frontier = cause.replacing(self.changed), cause.including(self.frontier)
             return self._replace(changed=changed, timer=current.digest, frontier=frontier)
-        if cause.call == self.changed.call or cause.follows(self.changed) or self._was_overtaken(cause):
+        if cause.call == self.changed.call:  # the call has fewer steps if it has lost an event
+            return self._replace(changed=self.changed._replace(step=min(cause.step, self.changed.step)))
+        if cause.follows(self.changed) or self._was_overtaken(cause):
             return self
         row = self._ending_at(cause)
         # If the timer was set after the cancellation, an ordered group may now get that after it.
@@ -268,6 +297,9 @@ class Row(NamedTuple):
         if cause.call != self.changed.call:
             is_interim = cause.is_in_order and cause.is_within(self.frontier)
             row = row._replace(frontier=cause.including(self.frontier), is_interim=is_interim)
+            row = row._replace(first_timer=b"", is_repeating=False)
+        if cause.is_batch and digest != NO_TIMER and not row.first_timer:
+            row = row._replace(first_timer=digest)
         is_undone = digest != NO_TIMER and cause.is_in_order and not cause.follows(self.cancelled)
         row = row._replace(is_undone=is_undone)
         if digest == NO_TIMER and not cause.is_covered_by(self.cancelled):

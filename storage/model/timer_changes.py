@@ -59,8 +59,9 @@ class Asked:
                 timers = timer_imports.with_imported(timers, self.imported)
         if self.repeated:
             made |= timer_records.was_set(timers, self.repeated.values(), is_repetition=self.has_events)
-        if self.cause is not None and (timers.imported or timers.salvaged) and not self.has_events:
-            # The stream lacks the keys of the appends that preceded an import, or that were scavenged.
+        # The stream lacks the keys of the appends that preceded an import, or that were scavenged.
+        lacks_keys = timers.imported or timers.salvaged or timer_records.may_have_forgotten(timers)
+        if self.cause is not None and lacks_keys and not self.has_events:
             made |= timer_records.was_set(timers, self.new.values(), is_repetition=False)
         cancelled = [name for name in self.cancelled if name not in made]
         new = [timer for name, timer in self.new.items() if name not in made]
@@ -80,8 +81,8 @@ class Asked:
         for name, timer in self.new.items():
             if name in made:
                 plan.repeat(timer)
-            else:
-                plan.set(timer, cancels=name in cancelled)
+            elif not plan.set(timer, cancels=name in cancelled):
+                return _overlap(timers.stream, name)
         for name in cancelled:
             if name not in self.new and not plan.cancel(name, is_known=name in made):
                 return _overlap(timers.stream, name)

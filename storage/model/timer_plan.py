@@ -13,6 +13,7 @@ from allsource.storage.model.timer_records import (
     inherited_among,
     key_of,
     life_of,
+    may_have_forgotten,
 )
 from allsource.storage.model.timer_stamps import stamp_of
 from allsource.storage.model.timers import Cause, SetTimer
@@ -30,6 +31,7 @@ class Plan:
         self._consumer, self._cause = cause.consumer, stamp_of(cause)
         self._is_stored = cause.is_stored
         self._may_repeat = cause.is_partial or not has_events
+        self._may_be_forgotten = may_have_forgotten(timers) and not has_events
         self._pending, self._fired = {timer.name for timer in timers.pending}, set(timers.fired)
         self.cancelled: list[str] = []
         self.new: list[SetTimer] = []
@@ -40,15 +42,23 @@ class Plan:
         current = Current(identity_of(self._timers, key), name in self._pending, key in self._fired)
         return row_in(self._timers.causes, self._consumer, key), current
 
-    def set(self, timer: SetTimer, *, cancels: bool) -> None:
-        """Take a timer that the stream does not remember. With `cancels`, the append also cancels it."""
+    def set(self, timer: SetTimer, *, cancels: bool) -> bool:
+        """Take a timer that the stream does not remember. With `cancels`, the append also cancels it.
+        Returns False if the batch must be divided."""
         row, current = self._state(timer.name)
-        if not self._has_events and row.yields(self._cause, current):
-            return
+        digest = digest_of(life_of(timer))
+        if not self._has_events:
+            if digest == row.first_timer:
+                self.rows.append(row._replace(is_repeating=True))
+                return True
+            action = row.setting(self._cause, current, may_be_forgotten=self._may_be_forgotten)
+            if action is not Action.MAKE:
+                return action is Action.SKIP
         if cancels and not (self._may_repeat and row.is_before(self._cause, current)):
             self.cancelled.append(timer.name)
         self.new.append(timer)
-        self.rows.append(row.after_change(self._cause, current, digest_of(life_of(timer))))
+        self.rows.append(row.after_change(self._cause, current, digest))
+        return True
 
     def repeat(self, timer: SetTimer) -> bool:
         """Take a timer that was set before. Returns whether that changes anything."""
@@ -81,7 +91,8 @@ class Plan:
         if claims and self._cause.is_batch:
             return False
         action = Action.MAKE
-        if is_known and not self.follows_own_timer(name):
+        is_superseded = self._may_be_forgotten and row.supersedes(self._cause)
+        if is_superseded or (is_known and not self.follows_own_timer(name)):
             action = Action.SKIP
         elif self._may_repeat:
             action = row.cancellation(self._cause, current, has_events=self._has_events)

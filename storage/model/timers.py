@@ -101,7 +101,7 @@ class CancelTimer(NamedTuple):
 
 class Cause(NamedTuple):
     """The call of a handler that changes timers. `first` and `last` are the `point_of` its oldest and its
-    newest event, and `step` counts its appends. `consumer` is a `timer_causes.consumer_of`."""
+    newest event, and `step` orders its changes of one timer. `consumer` is a `timer_causes.consumer_of`."""
 
     consumer: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
     first: Point

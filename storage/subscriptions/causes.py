@@ -46,7 +46,7 @@ class HandlerCall:
         self._group, self._partition, self._events = group, partition, events
         self._is_in_order, self._is_parked = is_in_order and not is_parked, is_parked
         self._cause: Cause | None = None
-        self._steps = 0
+        self._steps: dict[tuple[str, str], int] = {}
         self.is_running = True
         self.must_divide = False
         """Whether an append was rejected because it needs these events to be handled singly."""
@@ -59,11 +59,14 @@ class HandlerCall:
         self.is_running = False  # a task of the handler may outlive the call
         _CALL.reset(self._token)
 
-    def next_cause(self) -> Cause:
-        """The cause of the handler's next append that changes timers."""
+    def next_cause(self, request: AppendRequest) -> Cause:
+        """The cause of the handler's next append that changes timers. Each timer has its own count of
+        steps, because another delivery may change different timers in another order."""
         self._cause = self._cause or self._first_cause()
-        self._steps += 1
-        return self._cause._replace(step=self._steps)
+        names = timer_names_in(request)
+        step = 1 + max([self._steps.get(name, 0) for name in names])
+        self._steps.update(dict.fromkeys(names, step))
+        return self._cause._replace(step=step)
 
     def _first_cause(self) -> Cause:
         events, partition = self._events, self._partition
@@ -81,6 +84,11 @@ class HandlerCall:
 
 
 _CALL: ContextVar[HandlerCall | None] = ContextVar("allsource.handler_call", default=None)
+
+
+def timer_names_in(request: AppendRequest) -> set[tuple[str, str]]:
+    """The streams and names of the timers that it sets or cancels."""
+    return {each[:2] for each in request.timers} | {each[:2] for each in request.cancelled_timers}
 
 
 def has_cause(request: AppendRequest) -> bool:
@@ -113,7 +121,7 @@ async def with_cause(
     them."""
     call = _CALL.get()
     assert call is not None
-    cause, count, was_stored = call.next_cause(), _event_count(request), False
+    cause, count, was_stored = call.next_cause(request), _event_count(request), False
 
     async def send_with_cause(some: AppendRequest) -> AppendResult:
         nonlocal was_stored

@@ -33,7 +33,13 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.expected import ANY, NEVER_MET
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.timed_append import TIMERS_UNCHANGED
-from allsource.storage.subscriptions.causes import Send, has_cause, is_in_handler, with_cause
+from allsource.storage.subscriptions.causes import (
+    Send,
+    has_cause,
+    is_in_handler,
+    timer_names_in,
+    with_cause,
+)
 
 IN_BATCH_HANDLER = ContextVar("allsource.in_batch_handler", default=False)
 
@@ -168,18 +174,18 @@ async def _append_missing(request: AppendRequest, send: Send, results: list[Appe
             if unchanged := _unchanged_in(conflict):
                 # Some ids are stored, so the next attempt writes nothing, and only tells which.
                 owed |= unchanged
-                request = _with_timers(request, whole, _timers_in(request) - owed)
+                request = _with_timers(request, whole, timer_names_in(request) - owed)
                 continue
             stored = _stored_in(conflict, request)
             if not stored:  # an id was used for another event
                 raise
         else:
-            if owed and (results[-1].duplicate or not owed <= _timers_in(request)):
+            if owed and (results[-1].duplicate or not owed <= timer_names_in(request)):
                 await send(_with_timers(AppendRequest(()), whole, owed))
             return
         results += stored.values()
         request = _without(request, stored)
-        request = _with_timers(request, whole, _timers_in(request) | owed)
+        request = _with_timers(request, whole, timer_names_in(request) | owed)
     # The events were stored with further ones, by a longer batch. Its changes of timers are the newer ones.
 
 
@@ -194,11 +200,6 @@ async def _send_again(request: AppendRequest, owed: set[tuple[str, str]], send: 
 def _unchanged_in(conflict: EventIdConflict) -> set[tuple[str, str]]:
     is_listed = conflict.details.get("reason") == TIMERS_UNCHANGED
     return {(stream, name) for stream, name in conflict.details["timers"]} if is_listed else set()
-
-
-def _timers_in(request: AppendRequest) -> set[tuple[str, str]]:
-    """The streams and names of the timers that it sets or cancels."""
-    return {each[:2] for each in request.timers} | {each[:2] for each in request.cancelled_timers}
 
 
 def _with_timers(

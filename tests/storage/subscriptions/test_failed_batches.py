@@ -10,7 +10,9 @@ This enumerates all short sequences of events. The type of an event says what it
 | `n` | none |
 """
 
+import asyncio
 from contextlib import suppress
+from contextvars import Context
 from datetime import timedelta
 from itertools import product
 
@@ -19,7 +21,9 @@ import pytest
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.timers import Timer
 from allsource.storage.repository import open_repository
-from tests.support.deliveries import Crash, Handler, cuts_of, describe, events_of
+from allsource.storage.subscriptions.causes import HandlerCall
+from allsource.storage.subscriptions.outputs import batch_handler
+from tests.support.deliveries import CLOSE, NOTE, OPEN, Crash, Handler, cuts_of, describe, events_of
 
 PARTITIONS = pytest.mark.parametrize("partition", [0, None], ids=["one partition", "ordered"])
 
@@ -133,3 +137,74 @@ async def test_an_event_claims_once_after_its_append_is_forgotten(store, partiti
     for number in range(256):
         await store.append(group.stream, [], cancel_timers=[f"other-{number}"])
     await group.gets(singly(events), is_parked=is_parked)
+
+
+async def test_a_retry_may_change_its_streams_in_another_order(store):
+    handlers, events = [Handler(store, "") for _ in range(2)], events_of(CLOSE + OPEN)
+    for order in (handlers, handlers[::-1]):
+        with batch_handler(), HandlerCall("g", 0, events):
+            for handler, event in product(order, events):
+                await handler.handle([event])
+        assert [await each.pending() for each in handlers] == [[2], [2]]
+
+
+async def test_a_retry_may_leave_out_erased_events(store):
+    handler, events = Handler(store, ""), events_of(CLOSE + OPEN + CLOSE + OPEN + CLOSE)
+    for handled in (events[:4], events[2:]):
+        with batch_handler(), HandlerCall("g", 0, events):
+            for event in handled:
+                await handler.handle([event])
+    assert await handler.pending() == []
+
+
+class Restarting(Handler):
+    """Cancels the timer in an append of its own before it sets it."""
+
+    async def handle(self, events):
+        if events[0].type == OPEN:
+            await super().handle([events[0]._replace(type=CLOSE)])
+        await super().handle(events)
+
+
+@pytest.mark.parametrize("fails_singly", [False, True])
+async def test_a_failure_between_two_changes_for_one_event_loses_neither(store, fails_singly):
+    for cut in cuts_of(events := events_of(NOTE + OPEN)):
+        handler = Restarting(store, "")
+        for batches in [[events], singly(events)][: 1 + fails_singly]:
+            handler.appends_left = 1
+            with pytest.raises(Crash):
+                await handler.deliver(batches)
+        await store.append(handler.stream, [], timers=[Timer("t", timedelta(1), NewEvent.json("D", 99))])
+        handler.appends_left = -1
+        await handler.deliver(cut)
+        assert await handler.pending() == [2], describe(cut)
+
+
+async def test_a_repeated_cancellation_that_finds_no_timer_does_not_renew_the_next(store):
+    handler, events = Handler(store, ""), events_of(CLOSE + CLOSE + OPEN)
+    await handler.deliver(singly(events))
+    await store.append(handler.stream, [], cancel_timers=["t"])
+    with batch_handler(), HandlerCall("g", 0, events):
+        await handler.handle(events[:1])
+        other = store.append(handler.stream, [], timers=[Timer("t", timedelta(1), NewEvent.json("D", 99))])
+        await asyncio.create_task(other, context=Context())
+        await handler.handle(events[1:2])
+    assert await handler.pending() == [99]
+
+
+@PARTITIONS
+async def test_a_longer_batch_that_finds_no_timer_does_not_cover_its_new_events(store, partition):
+    group, events = Group(store, partition), events_of("cc")
+    await group.gets([events[:1]])
+    await group.gets([events], fails_at=2)
+    await group.let_another_writer_set()
+    await group.gets(singly(events))
+
+
+@PARTITIONS
+async def test_a_stored_cancellation_that_finds_no_timer_shows_where_its_batch_failed(store, partition):
+    group, events = Group(store, partition), events_of("Cs")
+    await group.gets([events], fails_at=2)
+    await group.gets([events[:1]])
+    await group.let_another_writer_set()
+    await group.gets([events[1:]])
