@@ -51,6 +51,7 @@ Modules
     snapshots      the names of the streams that hold snapshots
     verification   checks a log against its indexes
     index_rows     the rows that the indexes should hold
+    lookups        counts the work of fetching large entries for small records
     recent         a bounded cache of recently used values
     packing        msgpack encoding
     structs        struct base classes for compiled modules

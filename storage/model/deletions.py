@@ -40,6 +40,7 @@ from allsource.storage.model.events import JSON
 from allsource.storage.model.expected import ANY, EXISTS, Expectation, parse_expected
 from allsource.storage.model.labels import Labels
 from allsource.storage.model.log import MarkAt, StreamHead
+from allsource.storage.model.lookups import STEP_WORK, Lookups
 from allsource.storage.model.partition import (
     DELETION_MARKS,
     DELETIONS,
@@ -64,6 +65,13 @@ SKIP_MAX = 10**18
 """The highest version to which a stream can skip. It leaves room below `entry.NUMBERS_END`."""
 _CACHED_STATES = 2048
 _CACHED_BLOCKS = 64
+_CACHED_RECORD_BYTES = 512 << 10
+_RECORD_OVERHEAD = 256
+"""The approximate memory of a cached record, besides its bytes."""
+_WORK_PER_RECORD_BYTE = 10
+_MARK_WORK = 2 << 10
+_RECORD_WORK = 8 << 10
+"""What it costs to look for a mark, and to find and decode a record, in the unit of `Lookups.work`."""
 
 _Version = Annotated[int, msgspec.Meta(ge=1, le=NUMBER_MAX)]
 Ranges = tuple[tuple[_Version, _Version], ...]
@@ -486,37 +494,104 @@ def state_at(
     if mark is None:
         return INTACT, 0
     (entry,) = store.entries_at(partition, [mark.index])
-    state = record_in(entry.content(mark.ordinal)[0][0])[1]
+    return _state_in(entry.content(mark.ordinal)[0][0], store, partition, stream, mark.index), mark.index
+
+
+def _state_in(
+    record: Chunk, store: DeletionLookup, partition: int, stream: str, index: int
+) -> DeletionState:
+    state = record_in(record)[1]
     if state.archived_before:
-        state = state.with_archive(bitmaps_of(stream, partial(store.mark, partition, index_max=mark.index)))
-    return state, mark.index
+        state = state.with_archive(bitmaps_of(stream, partial(store.mark, partition, index_max=index)))
+    return state
 
 
-def head_of(store: DeletionLookup, partition: int, stream: str) -> tuple[int, int]:
+class DeletionRecords:
+    """Looks up the states of many streams. One entry can hold the records of a thousand, so those of the
+    entries that were read last are kept. An instance is valid until the log is truncated."""
+
+    def __init__(self, store: DeletionLookup, partition: int) -> None:
+        self._store, self._partition = store, partition
+        self.lookups = Lookups(store, partition)
+        self._by_index: Recent[int, dict[str, Chunk]] = Recent(_CACHED_RECORD_BYTES, _memory_of)
+
+    def state_at(self, stream: str, bound: int = NUMBER_MAX) -> tuple[DeletionState, int]:
+        """Like the function `state_at`."""
+        store, partition = self._store, self._partition
+        if not store.has_deletions:
+            return INTACT, 0
+        name = mark_name(stream)
+        if (mark := store.mark(partition, name, index_max=bound)) is None:
+            return INTACT, 0
+        if (records := self._by_index[mark.index]) is None:
+            records = _records_in(self.lookups.entry(mark.index))
+            self._by_index.put(mark.index, records)
+        if (record := records.get(name)) is None:
+            raise Corrupt(
+                f"log record {partition}/{mark.index} lacks the deletion record of the mark {name}",
+                partition=partition,
+            )
+        self.lookups.charge(_RECORD_WORK + _WORK_PER_RECORD_BYTE * record.raw_size)
+        return _state_in(record, store, partition, stream, mark.index), mark.index
+
+    def clear(self) -> None:
+        """Forget all records."""
+        self._by_index.clear()
+
+
+def _records_in(entry: Entry) -> dict[str, Chunk]:
+    """The newest deletion record of each stream in an entry, by the stream's mark. Raises `Corrupt`."""
+    records: dict[str, Chunk] = {}
+    parts, first = entry.located_parts(), 0
+    for append in entry.appends:
+        for mark in append.marks:
+            if mark.name.startswith(DELETION_MARKS) and append.parts and append.parts[0].chunks:
+                records[mark.name] = entry.chunk(append.parts[0].chunks[0], parts[first].at)
+        first += len(append.parts)
+    return records
+
+
+def _memory_of(records: dict[str, Chunk]) -> int:
+    return sum([len(record.data) for record in records.values()]) + _RECORD_OVERHEAD * (len(records) + 1)
+
+
+def head_of(
+    store: DeletionLookup, partition: int, stream: str, records: DeletionRecords | None = None
+) -> tuple[int, int]:
     """`decision.DecisionLog.head` for everything in the store, committed or not. Raises `Corrupt`."""
     head = store.head(partition, stream)
     if head is None:
         return 0, 0
     if not store.has_deletions:
         return head.version, head.index
-    state, index = state_at(store, partition, stream)
+    state, index = state_at(store, partition, stream) if records is None else records.state_at(stream)
     return state.head_version(head.version), max(head.index, index)
 
 
 class DeletionView:
     """The cached states of a partition's streams as of the committed log index `bound`."""
 
-    def __init__(self, store: DeletionLookup, partition: int, bound: int) -> None:
+    def __init__(
+        self, store: DeletionLookup, partition: int, bound: int, records: DeletionRecords | None = None
+    ) -> None:
         self.bound = bound
-        self._store = store
-        self._partition = partition
+        self._records = records or DeletionRecords(store, partition)
+        self.lookups = self._records.lookups
+        self.work = 0
+        """The work of its `lookups` so far, and of those in the index of marks."""
         self._states: Recent[str, DeletionState] = Recent(_CACHED_STATES)
+
+    def end_of_step(self) -> int:
+        """The `work` after which a step that begins now must end."""
+        return self.work + STEP_WORK
 
     def state_of(self, stream: str) -> DeletionState:
         """The stream's state, which is `INTACT` itself if it has no record. Raises `Corrupt`."""
         state = self._states[stream]
         if state is None:
-            state, _ = state_at(self._store, self._partition, stream, self.bound)
+            before = self.lookups.work
+            state, _ = self._records.state_at(stream, self.bound)
+            self.work += _MARK_WORK + self.lookups.work - before
             self._states.put(stream, state)
         return state
 

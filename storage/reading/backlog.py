@@ -2,7 +2,7 @@
 
 Only the log knows which of the events after a position are deleted or filtered out, and a backlog can have
 billions. So a count has a budget. It is exact as far as that reaches, and estimates the rest from entries
-at evenly spaced positions.
+at evenly spaced positions. The deletion states have a budget too, beyond which a stream counts as intact.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from allsource.storage.model.deletions import DeletionView
 from allsource.storage.model.entry import Entry, LocatedPart
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.groups import is_bookkeeping
+from allsource.storage.model.lookups import STEP_WORK
 from allsource.storage.model.partition import DELETIONS, SYSTEM_PREFIX
 from allsource.storage.reading.filters import subject_of
 
@@ -43,6 +44,8 @@ class Backlog:
         self._log, self._partition, self._bound = log, partition, bound
         self._deletions, self._wanted = deletions, wanted
         self._work = 0
+        self._lookups_end = 0 if deletions is None else deletions.lookups.work + STEP_WORK
+        self._knows_deletions = True
 
     def count(self, position: int, last: int) -> BacklogCount:
         """Count the events from `position` to `last`, the newest. An estimate is never 0."""
@@ -58,7 +61,7 @@ class Backlog:
                     break
         rest = last + 1 - position
         if rest <= 0:
-            return BacklogCount(events, True, oldest_us)
+            return BacklogCount(events, self._knows_deletions or not events, oldest_us)
         if not events:
             oldest_us = log.entries_at(self._partition, [self._index_of(position)])[0].timestamp_us
         samples, share = min(SAMPLES_MAX, max(2, entries)), 0.0
@@ -77,6 +80,14 @@ class Backlog:
         self._work += entry.memory_bytes
         return sum(self._in_part(entry, located, position) for located in entry.located_parts())
 
+    def _first_version(self, stream: str) -> int:
+        if self._deletions is None:
+            return 1
+        if self._deletions.lookups.work > self._lookups_end:
+            self._knows_deletions = False
+            return 1
+        return self._deletions.state_of(stream).first_version
+
     def _in_part(self, entry: Entry, located: LocatedPart, position: int) -> int:
         part, wanted = located.part, self._wanted
         stream, skip = part.stream, max(0, position - located.first_position)
@@ -87,8 +98,7 @@ class Backlog:
             return int(wanted.notices and subject_of(entry, located, prefix) != "")
         if not stream.startswith(prefix):
             return 0
-        if self._deletions is not None:
-            skip = max(skip, self._deletions.state_of(stream).first_version - part.first_version)
+        skip = max(skip, self._first_version(stream) - part.first_version)
         types = {
             type_
             for type_ in part.types

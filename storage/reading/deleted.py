@@ -53,11 +53,13 @@ class DeletedScan:
         or at these numbers of a tag. Also returns the number at which to continue, or 0."""
         rows: list[tuple[str, DeletedPart]] = []
         streams: set[str] = set()
+        lookups_end = self._deletions.end_of_step()
         for found in self._of_tag(tag, first) if tag else self._of_partition(first):
             stream = found.part.stream
             if found.number > last:
                 return rows, 0
-            if len(rows) >= PARTS_MAX or len(streams) >= STREAMS_MAX:
+            has_looked_up_much = self._deletions.work + self._expired.work > lookups_end
+            if len(rows) >= PARTS_MAX or len(streams) >= STREAMS_MAX or has_looked_up_much:
                 return rows, found.number
             is_wanted = found.number >= first and stream[:1] != SYSTEM_PREFIX and stream.startswith(prefix)
             if is_wanted and self._deletions.state_of(stream) is not INTACT:

@@ -15,6 +15,7 @@ from allsource.storage.model.deletions import INTACT, DeletionView, DeletionView
 from allsource.storage.model.entry import GAP, Entry
 from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.finding import FindEvents, FoundPage
+from allsource.storage.model.lookups import STEP_WORK
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.pages import (
     CachedSlices,
@@ -250,16 +251,19 @@ class LogReader:
     def streams(
         self, partition: int, prefix: str, after: str, limit: int, bound: int
     ) -> tuple[list[StreamInfo], str, int]:
-        """Examine `limit` streams in the order of their names. Returns those that exist and are listed, the
-        `after` of the next page (empty at the end), and the index of the newest append to any of them."""
+        """Examine up to `limit` streams in the order of their names. Returns those that exist and are
+        listed, the `after` of the next page (empty at the end), and the index of the newest append to any
+        of them."""
         heads = self._log.streams(partition, prefix=prefix, after=after, limit=limit)
         infos = [info_of(self._log, partition, stream, head, bound) for stream, head in heads]
         existing = [info for info in infos if info is not None]
+        next_after = heads[-1][0] if len(heads) == limit else ""
         if (view := self.deletions.at(partition, bound)) is not None:
+            if (count := _look_up_states(view, existing)) < len(existing):
+                existing, next_after = existing[:count], existing[count - 1].stream
             existing = listed(existing, view.state_of, prefix)
         elif prefix[:1] != SYSTEM_PREFIX:
             existing = [info for info in existing if info.stream != POLICY_STREAM]
-        next_after = heads[-1][0] if len(heads) == limit else ""
         return existing, next_after, max([head.index for _, head in heads], default=0)
 
     # -- a partition
@@ -320,6 +324,16 @@ class LogReader:
         position = self._entries.at(partition, [bound])[0].next_position - 1
         self.last_positions[partition] = (bound, position)
         return position
+
+
+def _look_up_states(view: DeletionView, infos: list[StreamInfo]) -> int:
+    """Cache the states of as many of these streams as one step allows, and return their number."""
+    end = view.work + STEP_WORK // 2  # reading the heads has taken the other half
+    for count, info in enumerate(infos):
+        if view.work > end:
+            return count
+        view.state_of(info.stream)
+    return len(infos)
 
 
 def _collect(

@@ -6,8 +6,8 @@ that chunk is verified, and it is returned as stored. A `ChunkSlice` is the rang
 belongs to the page.
 
 Whatever the request, and whatever else the entries hold, a page is limited in the events and bytes that it
-returns and in the entries that it fetches. A page that reaches a limit ends early, and reports where the
-next page starts.
+returns and in the entries that it fetches, for its events or for the deletion states of their streams. A
+page that reaches a limit ends early, and reports where the next page starts.
 
 Deleted events are passed over and counted, whether the log still holds them or not. Chunks that still hold
 deleted or erased data are returned without it.
@@ -38,6 +38,8 @@ _FILTERED_SHARE = 4
 must be served in between."""
 _SLICE_WORK = 1 << 10
 """The work charged for examining one slice."""
+_DELETED_WORK = 2 << 10
+"""The work charged for passing over a deleted part, which counts towards no other limit."""
 _LABEL_BYTES = 64
 """What a label takes of a page's bytes, besides its characters. It bounds their number in a response."""
 _SLICES_AT_ONCE = 64
@@ -93,6 +95,7 @@ class PageBuilder:
         "_fetched",
         "_fetched_bytes",
         "_last_fetched",
+        "_lookups_end",
         "_partition",
         "_wanted",
         "_work_left",
@@ -123,6 +126,7 @@ class PageBuilder:
         """How many deleted events the page has passed over."""
         self.has_holes = has_holes
         self._deletions = deletions
+        self._lookups_end = 0 if deletions is None else deletions.end_of_step()
         self._entries = entries
         self._partition = partition
         self.events_left = min(limit, limits.read_events_max)
@@ -139,6 +143,11 @@ class PageBuilder:
         """Whether the page has reached one of its limits."""
         return self.events_left <= 0 or self.bytes_left <= 0 or self._work_left <= 0
 
+    @property
+    def has_looked_up_much(self) -> bool:
+        """Whether the page has used up its work on deletion states."""
+        return self._deletions is not None and self._deletions.work > self._lookups_end
+
     def covers(self, entry: Entry, located: LocatedPart) -> bool:
         """Like `Filter.wants`, with the notices that were asked for. A filler counts too, because it is
         unknown what it held."""
@@ -146,6 +155,10 @@ class PageBuilder:
         return self._wanted.wants(part) or (
             self.has_holes and (is_filler(part) or self._wanted.wants_notice(entry, located))
         )
+
+    def limit_as_filtered(self) -> None:
+        """Give the page the work limit of a filtered one, because the caller skips events itself."""
+        self._work_left = min(self._work_left, WORK_BYTES_MAX // _FILTERED_SHARE)
 
     def charge(self, entry: Entry) -> None:
         """Charge the page for an entry that the caller fetched."""
@@ -258,9 +271,13 @@ class PageBuilder:
         are deleted. Raises `Corrupt`."""
         part, position, at = located.part, located.first_position, located.at
         count = part.count
-        if self.has_holes and low < (dead := min(self._deleted_in(part), high + 1)):
-            self.deleted += dead - low
-            return dead - low + (self.add(entry, located, dead, high) if dead <= high else 0)
+        if self.has_holes:
+            if self._ends_for_lookups():
+                return 0
+            if low < (dead := min(self._deleted_in(part), high + 1)):
+                self.deleted += dead - low
+                self._work_left -= _DELETED_WORK if dead > high else 0
+                return dead - low + (self.add(entry, located, dead, high) if dead <= high else 0)
         if high - low + 1 == count <= self.events_left and len(part.chunks) == 1:  # the usual case
             return count if self._add(entry, part, position, part.chunks[0], at, 0, 0, count) else 0
         if self.events_left <= 0:  # the part may begin with deleted events, so `low` can be inside a chunk
@@ -284,9 +301,12 @@ class PageBuilder:
     def add_backward(self, entry: Entry, located: LocatedPart, high: int) -> int:
         """Like `add`, for a part's events from `high` down to 0, last chunk first."""
         part, position, at = located.part, located.first_position, located.at
+        if self.has_holes and self._ends_for_lookups():
+            return 0
         dead = self._deleted_in(part) if self.has_holes else 0
         if high < dead:
             self.deleted += high + 1
+            self._work_left -= _DELETED_WORK
             return high + 1
         low = max(dead, high - self.events_left + 1)
         chunks: list[tuple[ChunkHead, int, int]] = []
@@ -309,6 +329,15 @@ class PageBuilder:
             self.deleted += dead
             taken += dead
         return taken
+
+    def _ends_for_lookups(self) -> bool:
+        """End the page if it `has_looked_up_much`, unless it has not advanced yet. That can happen within
+        one entry, because the state of each part's stream can lie in another."""
+        deletions = self._deletions
+        if deletions is None or deletions.work <= self._lookups_end or not (self.slices or self.deleted):
+            return False
+        self.bytes_left = 0
+        return True
 
     def _deleted_in(self, part: Part) -> int:
         """How many of a part's first events are deleted."""

@@ -42,6 +42,7 @@ class LabelSearch:
         self._log = log
         self._entries = entries
         self._page = page
+        page.limit_as_filtered()
         self._query = with_type_sets(read.query or ())
         self._partition = partition
         self._tag = read.tag
@@ -75,7 +76,9 @@ class LabelSearch:
             if (last_of(row) < number) if forward else (row.first_number > number):
                 continue  # an earlier item of the query has found this part
             number = max(number, row.first_number) if forward else min(number, last_of(row))
-            is_exhausted = number != start and (self._lookups_left <= 0 or page.is_full)
+            is_exhausted = number != start and (
+                self._lookups_left <= 0 or page.is_full or page.has_looked_up_much
+            )
             if is_candidate or is_exhausted:
                 entry = self._entry_of(row)
                 time_us = entry.timestamp_us
