@@ -68,6 +68,11 @@ class LockFreeEventQueue(Generic[T]):
         self._permits.append(None)
         return item
 
+    def put_back(self, item: T) -> None:
+        """Undo the `try_pop` that returned this item. Nothing may have been pushed since."""
+        self._permits.pop()
+        self._items.appendleft(item)
+
     def peek(self) -> T | None:
         """Return the oldest item without removing it, or None. Another thread may pop it at any time."""
         try:

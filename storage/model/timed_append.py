@@ -37,7 +37,7 @@ from allsource.storage.model.timer_records import (
     key_of,
     newest,
 )
-from allsource.storage.model.timer_scan import Pausing, StepEnds, TimerScan
+from allsource.storage.model.timer_scan import Pausing, StepEnds, TimerScan, finished
 from allsource.storage.model.timer_stamps import stamp_of
 from allsource.storage.model.timers import (
     TIMER_BYTES_MAX,
@@ -74,12 +74,7 @@ def with_timers(
     which delays count. It must not be before any timestamp of the log. `bytes_max` is `append_bytes_max`:
     the histories of timers may take what the request leaves of it. With a `scan`, the result is
     `Unfinished` while there are many records left to read."""
-    work = drafting(request, decision, log, now_us, bytes_max, scan)
-    try:
-        while True:
-            next(work)
-    except StopIteration as done:
-        return dated(done.value, now_us)
+    return dated(finished(drafting(request, decision, log, now_us, bytes_max, scan)), now_us)
 
 
 def drafting(

@@ -17,6 +17,16 @@ Pausing = Generator[None, None, _Found]
 """Work that yields after each stream. Unlike between two steps, the log must not change during a pause."""
 
 
+def finished(work: Pausing[_Found]) -> _Found:
+    """Do the work without a pause, and return its result."""
+    try:
+        while True:
+            next(work)
+    except StopIteration as done:
+        result: _Found = done.value
+        return result
+
+
 class StepEnds(Exception):
     """The decision must be repeated with the same `TimerScan`, after other work has had its turn."""
 

@@ -11,12 +11,16 @@ from collections.abc import Callable, Sequence
 
 from allsource.storage.interface import Storage
 from allsource.storage.model.answers import StreamInfo
-from allsource.storage.model.deletions import DeletionView
+from allsource.storage.model.deletions import DeletionRecords, DeletionView
 from allsource.storage.model.entry import Part, Place, is_filler
 from allsource.storage.model.log import StreamHead, StreamSlice, TagSlice
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import deletions_stream
+from allsource.storage.model.timer_scan import Pausing
 from allsource.storage.reading.runs import EventSequence, StreamSequence
+
+_SEARCH_WORK = 64 << 10
+"""What a binary search in an index counts as, in the unit of `Lookups.work`."""
 
 
 def info_of(log: Storage, partition: int, stream: str, head: StreamHead, bound: int) -> StreamInfo | None:
@@ -62,7 +66,9 @@ def is_until(piece: StreamSlice | TagSlice, time_us: int) -> bool:
     return isinstance(piece, StreamSlice) and piece.timestamp_us <= time_us
 
 
-def was_deleted_by(log: Storage, partition: int, place: Place, until_us: int) -> bool:
+def was_deleted_by(
+    log: Storage, partition: int, place: Place, until_us: int, records: DeletionRecords
+) -> Pausing[bool]:
     """Whether every event of the append at `place` was deleted at `until_us` or earlier. Raises
     `Corrupt`.
 
@@ -72,10 +78,15 @@ def was_deleted_by(log: Storage, partition: int, place: Place, until_us: int) ->
     """
     if not log.has_deletions or partition >= log.partition_count:
         return False
+    records.lookups.charge(_SEARCH_WORK)
     if not (index := last_record_by(log, partition, until_us, place.index)):
         return False
-    parts = log.entries_at(partition, [place.index])[0].appends[place.ordinal].parts
-    return are_expired(parts, DeletionView(log, partition, index), until_us)
+    expired = DeletionView(log, partition, index, records)
+    for part in records.lookups.entry(place.index).appends[place.ordinal].parts:
+        yield
+        if not are_expired([part], expired, until_us):
+            return False
+    return True
 
 
 def last_record_by(log: Storage, partition: int, until_us: int, index_min: int = 0) -> int:

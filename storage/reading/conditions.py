@@ -17,6 +17,7 @@ from allsource.storage.model.deletions import DeletionState
 from allsource.storage.model.entry import Entry, Part
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import TagSlice
+from allsource.storage.model.lookups import Lookups
 from allsource.storage.model.matching import (
     ANY_LABEL,
     candidate_parts,
@@ -29,7 +30,7 @@ from allsource.storage.reading.runs import TagSequence, part_of
 WORK_MAX = 4096
 """The work of one step, in index rows. The constants below convert other work to that unit."""
 _LOOKUP_WORK = 8
-_ENTRY_BYTES_PER_ROW = 2048
+_ENTRY_BYTES_PER_ROW = 512
 _EVENTS_PER_ROW = 4
 _COMPARISONS_PER_ROW = 8
 
@@ -47,21 +48,24 @@ class ConditionSearch:
         self._deletion = deletion
         self._work = 0
 
-    def in_storage(self, store: Storage, partition: int) -> Matched | Unfinished | None:
-        """Search what is written, within `WORK_MAX`. None if nothing matches. Raises `Corrupt`."""
+    def in_storage(self, store: Storage, partition: int, lookups: Lookups) -> Matched | Unfinished | None:
+        """Search what is written, within `WORK_MAX`. None if nothing matches. `lookups` must also count
+        the work of `deletion`. Raises `Corrupt`."""
+        before = lookups.work
         sequence = TagSequence(store, partition, self._tag)
         entry: Entry | None = None
         examined: TagSlice | None = None
         rows = partial(self._rows, store, partition)
         for row, is_candidate in candidate_parts(self._query, rows, self._after + 1):
-            if self._work >= WORK_MAX and row.first_number > self._after + 1:
+            work = self._work + (lookups.work - before) // _ENTRY_BYTES_PER_ROW
+            if work >= WORK_MAX and row.first_number > self._after + 1:
                 return Unfinished(row.first_number - 1)
             if not is_candidate or row == examined:
                 continue
             examined = row
             if entry is None or entry.index != row.index:
-                (entry,) = store.entries_at(partition, [row.index])
-                self._work += _LOOKUP_WORK + entry.memory_bytes // _ENTRY_BYTES_PER_ROW
+                entry = lookups.entry(row.index)
+                self._work += _LOOKUP_WORK
             located = part_of(sequence, entry, row)
             if number := self.in_part(located.part, partial(entry.chunks, located)):
                 return Matched(number, row.index)

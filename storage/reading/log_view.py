@@ -14,7 +14,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import PLAIN, Chunk
 from allsource.storage.model.conditions import Matched, Unfinished
-from allsource.storage.model.deletions import DeletionState, bitmaps_of, head_of, record_in, state_at
+from allsource.storage.model.deletions import DeletionRecords, DeletionState, bitmaps_of, head_of, record_in
 from allsource.storage.model.entry import Entry, NewAppend, Part, Place
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.labels import Match
@@ -23,6 +23,7 @@ from allsource.storage.model.partition import DELETION_MARKS, tag_of
 from allsource.storage.model.recent import Recent
 from allsource.storage.model.timer_history import NOWHERE
 from allsource.storage.model.timer_records import StreamTimers, may_hold, stream_mark, timers_in
+from allsource.storage.model.timer_scan import Pausing, finished
 from allsource.storage.reading.committed import was_deleted_by
 from allsource.storage.reading.conditions import ConditionSearch
 from allsource.storage.reading.timers import DecodedRecords, record_at
@@ -51,10 +52,12 @@ class LogView:
         "_labels",
         "_lineage",
         "_marks",
+        "_records",
         "_tagged",
         "_tags",
         "_timers",
         "_window_start_us",
+        "lookups",
         "partition",
         "timer_bytes",
     )
@@ -84,7 +87,11 @@ class LogView:
         """The states that storage does not have yet."""
         self._timers: dict[str, tuple[bytes, Place]] = {}
         """The timer records that storage does not have yet, by their marks."""
-        self._decoded = DecodedRecords(indexes, partition)
+        self._records = DeletionRecords(indexes, partition)
+        self.lookups = self._records.lookups
+        """Fetches every entry that the view reads. While it has a limit, a lookup can raise
+        `LimitReached`."""
+        self._decoded = DecodedRecords(indexes, partition, self.lookups)
         self.timer_bytes = 0
         """See `timer_records.TimerLog.timer_bytes`."""
         self._is_ahead = False
@@ -94,7 +101,7 @@ class LogView:
         """See `decision.DecisionLog.head`."""
         head = self._heads[stream]
         if head is None:
-            head = head_of(self._indexes, self.partition, stream)
+            head = head_of(self._indexes, self.partition, stream, self._records)
             if not self._is_ahead:  # `written` is not called if every append is rejected
                 self._heads.age()
             self._heads[stream] = head
@@ -103,7 +110,7 @@ class LogView:
     def deletion(self, stream: str) -> DeletionState:
         """The effect of the stream's deletions so far."""
         state = self._deletions.get(stream)
-        return state_at(self._indexes, self.partition, stream)[0] if state is None else state
+        return self._records.state_at(stream)[0] if state is None else state
 
     def timers(self, stream: str) -> tuple[StreamTimers, Place]:
         """See `timer_records.TimerLog.timers`."""
@@ -154,7 +161,7 @@ class LogView:
         if query and not possible:  # the common case
             return None
         search = ConditionSearch(tag, possible, after, self.deletion)
-        if (stored := search.in_storage(self._indexes, self.partition)) is not None:
+        if (stored := search.in_storage(self._indexes, self.partition, self.lookups)) is not None:
             return stored
         return self._first_unwritten(search, tag)
 
@@ -188,7 +195,16 @@ class LogView:
 
     def has_expired(self, place: Place) -> bool:
         """See `decision.DecisionLog.has_expired`."""
-        return was_deleted_by(self._indexes, self.partition, place, self._window_start_us())
+        return self.has_deletions and finished(self.expiry(place))
+
+    def expiry(self, place: Place) -> Pausing[bool]:
+        """`has_expired`, with a pause for each stream of that append."""
+        return was_deleted_by(self._indexes, self.partition, place, self._window_start_us(), self._records)
+
+    @property
+    def has_deletions(self) -> bool:
+        """Whether `head`, `deletion` and `has_expired` may have to fetch entries."""
+        return self._indexes.has_deletions
 
     def decided(self, new: NewAppend, place: Place) -> None:
         """Record an append that will be at `place`. Storage receives it with the next write."""
@@ -252,6 +268,7 @@ class LogView:
         self._deletions.clear()
         self._timers.clear()
         self._decoded.clear()
+        self._records.clear()
         self._ids.clear()
         self._is_ahead = False
 

@@ -14,6 +14,8 @@ from allsource.storage.interface import INDEX_MAX, Storage
 from allsource.storage.model.entry import Entry, Place
 from allsource.storage.model.errors import Corrupt, Overloaded
 from allsource.storage.model.log import MarkAt
+from allsource.storage.model.lookups import Lookups
+from allsource.storage.model.recent import Recent
 from allsource.storage.model.scavenge import progress_of
 from allsource.storage.model.timed_append import DueStream
 from allsource.storage.model.timer_records import (
@@ -39,6 +41,8 @@ _PAGE_BYTES = 256 << 10
 _DECODED_BYTES = 2 << 20
 _FIRING_BYTES = 1 << 10
 """Firing a timer counts as this many bytes of a page."""
+_RECORD_OVERHEAD = 512
+"""What a record costs besides its bytes, in memory and to decode its marks."""
 _UNDECODED_RATIO = 8
 """Reading an entry costs about this many times less than decoding as many bytes of its timer records."""
 
@@ -47,10 +51,12 @@ class DecodedRecords:
     """The timer records of the entries that were read last. One entry can hold those of a thousand streams,
     and must not be decoded for each. An instance is valid until the log is truncated."""
 
-    def __init__(self, log: Storage, partition: int) -> None:
-        self._log, self._partition = log, partition
+    def __init__(self, log: Storage, partition: int, lookups: Lookups | None = None) -> None:
+        self._lookups, self._partition = lookups or Lookups(log, partition), partition
         self._records: dict[tuple[int, int, str], tuple[bytes, int]] = {}
         """By log index, ordinal and mark."""
+        self._used: Recent[tuple[int, int, str], tuple[bytes, int]] = Recent(_DECODED_BYTES, _memory_of)
+        """Those that were asked for outlast their neighbours, because a decision reads each repeatedly."""
         self._bytes = 0
         self.begin_page()
 
@@ -66,6 +72,8 @@ class DecodedRecords:
     def at(self, mark: MarkAt, name: str) -> tuple[bytes, int]:
         """The record to which the mark with this name points, and its timestamp. Raises `Corrupt`."""
         key = mark.index, mark.ordinal, name
+        if (found := self._used[key]) is not None:
+            return found
         if key not in self._records:
             self._read(mark.index)
         if (found := self._records.get(key)) is None:
@@ -73,24 +81,32 @@ class DecodedRecords:
                 f"log record {self._partition}/{mark.index} lacks the timer record of the mark {name}",
                 partition=self._partition,
             )
+        self._used.put(key, found)
         return found
 
     def _read(self, index: int) -> None:
         if self._bytes > _DECODED_BYTES:
-            self.clear()
-        (entry,) = self._log.entries_at(self._partition, [index])
+            self._records.clear()
+            self._bytes = 0
+        entry = self._lookups.entry(index)
         before = self._bytes
         for ordinal, append in enumerate(entry.appends):
             for name, content in append.timers:
                 self._records[index, ordinal, name] = content, entry.timestamp_us
                 self._bytes += len(name) + len(content)
+                self._cost += _RECORD_OVERHEAD
         self._entries_read += 1
         self._cost += self._bytes - before + len(entry.record) // _UNDECODED_RATIO
 
     def clear(self) -> None:
         """Forget all records."""
         self._records.clear()
+        self._used.clear()
         self._bytes = 0
+
+
+def _memory_of(found: tuple[bytes, int]) -> int:
+    return len(found[0]) + _RECORD_OVERHEAD
 
 
 def timers_at(

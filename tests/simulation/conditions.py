@@ -91,13 +91,13 @@ def _forget_all_but_labels(self: LogView) -> None:
     self._labels = labels
 
 
-def _end_is_conflict(self: conditions.ConditionSearch, store: Any, partition: int) -> Any:
-    found = _in_storage(self, store, partition)
+def _end_is_conflict(self: conditions.ConditionSearch, store: Any, partition: int, lookups: Any) -> Any:
+    found = _in_storage(self, store, partition, lookups)
     return conditions.Matched(found.checked_to, 0) if isinstance(found, conditions.Unfinished) else found
 
 
-def _end_is_success(self: conditions.ConditionSearch, store: Any, partition: int) -> Any:
-    found = _in_storage(self, store, partition)
+def _end_is_success(self: conditions.ConditionSearch, store: Any, partition: int, lookups: Any) -> Any:
+    found = _in_storage(self, store, partition, lookups)
     return None if isinstance(found, conditions.Unfinished) else found
 
 

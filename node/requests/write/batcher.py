@@ -49,6 +49,7 @@ from allsource.storage.model.errors import (
     QueueFull,
     Unavailable,
 )
+from allsource.storage.model.lookups import STEP_WORK, LimitReached
 from allsource.storage.model.partition import DELETIONS, DOT_SEGMENTS, dot_segment_refused
 from allsource.storage.model.timed_append import Decision, with_timers
 from allsource.storage.model.timer_scan import TimerScan
@@ -139,7 +140,9 @@ class Batcher:
         self._checking: tuple[RequestContext, Generator[None, None, list[CheckedEvents]]] | None = None
         """The queued append that is being validated in steps."""
         self._preparation: Preparation | None = None
-        """The decision on the first append of the queue, if that is large and changes timers."""
+        """The decision on the `_costly` append."""
+        self._costly: RequestContext | None = None
+        """The first append of the queue, if it is known to need a `Preparation`."""
         self._until_huge = 0
         """After this many more appends are drained, the queue has none of `HUGE_BYTES`."""
         self._on_held: Callable[[int], None] | None = None
@@ -173,15 +176,13 @@ class Batcher:
         Storage must already hold everything that earlier calls proposed.
         """
         if self._touched:
-            for view in self._touched.values():
-                view.written()
-            self._touched.clear()
+            self._note_written()
         if self._queue.is_empty or self._on_held is not None:
             return False
         slots = self._free_slots()
         shared = self._scheduler.has_many_users()
         budget_us, large_bytes = (SHARED_RUN_US, CHECKED_APART_BYTES) if shared else (RUN_US, HUGE_BYTES)
-        may_be_large = shared or self._until_huge > 0
+        may_be_large = shared or self._until_huge > 0 or self._costly is not None
         if may_be_large and slots > 0 and (large := self._large_next(large_bytes)) is not None:
             if large.checked is None:
                 self._check_some(large, budget_us)
@@ -196,17 +197,23 @@ class Batcher:
         self._now = self._now_us()
         end = self._now + budget_us
         drained, pending_before = 0, self._responder.pending_count
+        costly: RequestContext | None = None
         while (context := self._queue.try_pop()) is not None:
+            try:
+                if context.reply is not None:
+                    self._decide(context)
+            except LimitReached:
+                self._queue.put_back(context)
+                costly = context
+                break
             drained += 1
-            if context.reply is not None:
-                self._decide(context)
             self._now = self._now_us()
             slots = self._free_slots()
             if self._now >= end or slots <= 0:
                 break
             if may_be_large and self._large_next(large_bytes) is not None:
                 break
-        self._preparation = None
+        self._preparation, self._costly = None, costly
         self._until_huge = max(0, self._until_huge - drained)
         for backlog in self._open:
             self._propose_open(backlog, self._timestamp_us)
@@ -215,11 +222,18 @@ class Batcher:
         self._rate.served(drained - proposed, self._responder.unanswered(), self._now)
         return slots > 0 and len(self._queue) > 0
 
+    def _note_written(self) -> None:
+        for view in self._touched.values():
+            view.written()
+        self._touched.clear()
+
     def _large_next(self, large_bytes: int) -> RequestContext | None:
-        """The next append in the queue, if it is large, for a partition led here, and not yet validated
-        and prepared."""
+        """The next append in the queue, if it is large or costly, for a partition led here, and not yet
+        validated and prepared."""
         context = self._queue.peek()
-        if context is None or context.reply is None or _size_of(context) < large_bytes:
+        if context is None or context.reply is None:
+            return None
+        if context is not self._costly and _size_of(context) < large_bytes:
             return None
         if not self._replica.is_leader(context.partition):
             return None
@@ -227,7 +241,7 @@ class Batcher:
             return context
         request = context.request
         assert isinstance(request, AppendRequest)
-        if not (request.timers or request.cancelled_timers):
+        if not (request.timers or request.cancelled_timers or context is self._costly):
             return None
         preparation = self._preparation_of(context)
         return context if preparation is None or not preparation.is_done else None
@@ -247,6 +261,7 @@ class Batcher:
             self._timestamp_us = self._wall_us()
             now_us, room = self._start_of_delays(backlog, request), self._limits.append_bytes_max
             preparation = self._preparation = Preparation(context, self._replica, backlog, now_us, room)
+            self._costly = context
         end = self._now_us() + RUN_US
         while preparation.advance() and self._now_us() < end:
             pass
@@ -294,7 +309,8 @@ class Batcher:
         return backlog
 
     def _decide(self, context: RequestContext) -> None:  # noqa: C901
-        """Decide an append, and act on the decision."""
+        """Decide an append, and act on the decision. Raises `LimitReached`, without any effect, if its
+        lookups are too much work for one step."""
         partition = context.partition
         replica = self._replica
         if not replica.is_leader(partition):
@@ -316,9 +332,11 @@ class Batcher:
             self._refuse_unchecked(context, error)
             return
         scan: TimerScan | None = None
+        lookups, is_costly = backlog.view.lookups, context is self._costly
+        lookups.limit = 0 if is_costly else lookups.work + STEP_WORK
         try:
-            if may_change_timers(request):
-                decision, scan = self._decide_with_timers(backlog, context, checked)
+            if is_costly or may_change_timers(request):
+                decision, scan = self._decide_with_scan(backlog, context, checked)
             else:
                 decision = decide(request, checked, backlog.view, True, context.checked_to)
             if (
@@ -338,6 +356,8 @@ class Batcher:
         except Unavailable as outage:  # a lookup did not reach the database server
             self._responder.refuse(context, outage)
             return
+        finally:
+            lookups.limit = 0
         if type(decision) is NewAppend:
             for part in decision.append.parts:
                 if part.first_version == 1 and part.stream in DOT_SEGMENTS and not self._allows_reserved:
@@ -371,7 +391,7 @@ class Batcher:
             else:
                 self._retry(context)
 
-    def _decide_with_timers(
+    def _decide_with_scan(
         self, backlog: PendingAppends, context: RequestContext, checked: list[CheckedEvents]
     ) -> tuple[Decision, TimerScan]:
         """The decision, and the scan with which to continue if it is `Unfinished`."""
@@ -381,9 +401,12 @@ class Batcher:
         preparation = self._preparation_of(context)
         if preparation is not None:
             return preparation.decision(now_us), preparation.scan
-        scan, context.timer_scan = context.timer_scan or TimerScan(), None
-        decision = decide(request, checked, backlog.view, True, context.checked_to)
-        return with_timers(request, decision, backlog.view, now_us, room, scan), scan
+        scan = context.timer_scan or TimerScan()
+        decision: Decision = decide(request, checked, backlog.view, True, context.checked_to)
+        if may_change_timers(request):
+            decision = with_timers(request, decision, backlog.view, now_us, room, scan)
+        context.timer_scan = None  # not earlier: after `LimitReached`, the preparation continues the scan
+        return decision, scan
 
     # -- holding appends for a consistent cut (`node.cut`)
 

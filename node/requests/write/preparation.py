@@ -1,4 +1,7 @@
-"""Decides an append that changes many timers over several loop iterations, while it is first in the queue.
+"""Decides a costly append over several loop iterations, while it is first in the queue.
+
+An append is costly if it changes many timers, or if its lookups have fetched too many entries for one step
+(`storage.model.lookups`).
 
 The batcher decides no other append meanwhile. So appends keep their order, only one draft is in memory, and
 only consensus can change the partition's log. If it does, the batcher discards the work. Nothing has an
@@ -7,13 +10,21 @@ effect until the batcher takes the append from the queue, and dates its timers.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Any
+
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.requests.context import ReplicaState, RequestContext
 from allsource.node.requests.write.pending import PendingAppends
+from allsource.storage.model.append import may_change_timers
+from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.decision import decide
+from allsource.storage.model.deletions import DeletionState
+from allsource.storage.model.entry import Place
 from allsource.storage.model.errors import Corrupt, Unavailable
 from allsource.storage.model.timed_append import Decision, Draft, dated, drafting
 from allsource.storage.model.timer_scan import Pausing, TimerScan
+from allsource.storage.reading.log_view import LogView
 
 
 class Preparation:
@@ -72,12 +83,54 @@ class Preparation:
         return dated(self._outcome, now_us)
 
 
+class _Prefetched:
+    """A view that has made the costly lookups of one append in advance, because `decide` cannot pause."""
+
+    def __init__(self, view: LogView) -> None:
+        self._view = view
+        self._expired: dict[Place, bool] = {}
+        self._heads: dict[str, tuple[int, int]] = {}
+        self._deleted: dict[str, DeletionState] = {}
+
+    def fetch(self, request: AppendRequest, checked: Sequence[CheckedEvents]) -> Pausing[None]:
+        view = self._view
+        for _, first_id, _ in checked:
+            place = view.place_of_append(first_id)
+            if place is not None and place not in self._expired:
+                self._expired[place] = yield from view.expiry(place)
+            yield
+        if not all(self._expired.values()):  # it is a retry, so its streams do not matter
+            return
+        for stream in [each.stream for each in request.checks] + [each.stream for each in request.parts]:
+            version, _ = self._heads[stream] = view.head(stream)
+            if version < 0:
+                self._deleted[stream] = view.deletion(stream)
+            yield
+
+    def has_expired(self, place: Place) -> bool:
+        return self._expired[place] if place in self._expired else self._view.has_expired(place)
+
+    def head(self, stream: str) -> tuple[int, int]:
+        return self._heads.get(stream) or self._view.head(stream)
+
+    def deletion(self, stream: str) -> DeletionState:
+        return self._deleted.get(stream) or self._view.deletion(stream)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._view, name)
+
+
 def _drafting(
     context: RequestContext, backlog: PendingAppends, now_us: int, bytes_max: int, scan: TimerScan
 ) -> Pausing[Decision | Draft]:
     request = context.request
     assert isinstance(request, AppendRequest)
     assert context.checked is not None
-    decision = decide(request, context.checked, backlog.view, True, context.checked_to)
+    log = _Prefetched(backlog.view)
+    if backlog.view.has_deletions:
+        yield from log.fetch(request, context.checked)
+    decision = decide(request, context.checked, log, True, context.checked_to)
+    if not may_change_timers(request):
+        return decision
     yield
     return (yield from drafting(request, decision, backlog.view, now_us, bytes_max, scan))
