@@ -41,6 +41,7 @@ Request = tuple[str, Callable[[], Awaitable[object]]]
 
 _LABELS, _ITEMS, _TYPES, _BATCH = 32, 64, 256, 1000
 _FULL_STREAMS = 64
+_WIDE_ENTRIES = 30
 
 
 def events(count: int, size: int = 8) -> list[NewEvent]:
@@ -202,6 +203,41 @@ def crowded_requests(client: Client) -> Iterator[Request]:
     yield "timers: cancel an absent name in those", partial(client.append_many, absent)
 
 
+def scattered_requests(client: Client, http: Http) -> Iterator[Request]:
+    """Small requests whose lookups each fetch another large entry."""
+    timers = [Timer("t", timedelta(hours=1), events(1)[0])]
+
+    async def fill() -> None:
+        for entry in range(_WIDE_ENTRIES):
+            parts = [StreamAppend(f"{{w}}-{entry}-{n}", [], timers=timers) for n in range(400)]
+            await client.append_many(parts)
+            await client.append_many([StreamAppend(stream, events(1)) for stream in streams("x")])
+            await client.append("{y}", events(1, 500_000), labels=["document"])
+
+    yield "append: wide and large entries", fill
+    yield "read a stream with an event in each", partial(client.read_stream, "{x}-0")
+    yield "HTTP list the earliest timers", http.call("GET", "/v1/timers?limit=1000")
+    parts = [StreamAppend(f"{{w}}-{entry}-0", [], cancel_timers=["t"]) for entry in range(_WIDE_ENTRIES)]
+    yield "timers: cancel one of each wide entry", partial(client.append_many, parts)
+    query = [Match(["document"], ["Absent"])]
+    yield "read a tag: a query over large events", partial(client.read_tag, "y", query=query)
+    yield (
+        "append: a condition over those",
+        partial(client.append, "{y}", events(1), fail_if=Condition(query)),
+    )
+
+
+def deleted_stream_requests(client: Client) -> Iterator[Request]:
+    """Requests that look up the deletion state of each stream. A deletion empties the read cache."""
+    every = streams("x")
+    yield "truncate most streams at once", lambda: asyncio.gather(*[client.truncate(s, 2) for s in every])
+    yield "list the truncated streams", partial(client.list_streams, prefix="{x}", limit=None)
+    yield "delete most streams at once", lambda: asyncio.gather(*map(client.delete, every))
+    yield "read the tag of the deleted streams", partial(client.read_tag, "x")
+    parts = [StreamAppend(stream, events(1)) for stream in every]
+    yield "append: reopen the deleted streams", partial(client.append_many, parts)
+
+
 def firing_requests(client: Client) -> Iterator[Request]:
     async def fire(parts: list[StreamAppend], tag: str) -> None:
         await client.append_many(parts)
@@ -359,6 +395,8 @@ def requests(client: Client, http: Http, limits: Limits) -> Iterator[Request]:
     yield from batch_requests(http, limits)
     yield from crowded_requests(client)
     yield from full_stream_requests(client, http)
+    yield from scattered_requests(client, http)
+    yield from deleted_stream_requests(client)
 
 
 def longest_wait_ms(node: NodeSettings, pid: int, is_done: threading.Event) -> float:

@@ -1,0 +1,207 @@
+"""A step fetches a bounded amount of entries, wherever the records of a request's streams lie."""
+
+from __future__ import annotations
+
+from uuid import uuid4
+
+import pytest
+
+from allsource.cluster.protocol.requests import (
+    AppendRequest,
+    ListStreams,
+    ReadDeleted,
+    ReadLag,
+    ReadPartition,
+    ReadStream,
+    ReadTag,
+)
+from allsource.node.requests.read.pages import Pages
+from allsource.storage.model.answers import StreamAppend
+from allsource.storage.model.append import deletion_request
+from allsource.storage.model.deletions import Deletion, deletion, erasure, truncation
+from allsource.storage.model.errors import StreamDeleted
+from allsource.storage.model.events import NewEvent
+from allsource.storage.model.labels import Condition, Match
+from allsource.storage.model.queries import append_request
+from allsource.storage.reading.timers import timers_at
+from tests.node.requests.write_path import P, WritePath
+from tests.storage.timer_contract import event, timer
+
+STREAMS = [f"{{a}}-{number:02}" for number in range(60)]
+STEP_MAX = 5 << 20
+"""The entry memory that a step may fetch. The large entries of `STREAMS` have three times as much."""
+
+
+def request(streams=STREAMS, events=1, **options) -> AppendRequest:
+    parts = [StreamAppend(stream, [event() for _ in range(events)], **options) for stream in streams]
+    return append_request("appends", parts, compress=False)
+
+
+def large(stream: str = "large") -> AppendRequest:
+    parts = [StreamAppend(stream, [NewEvent("Large", bytes(250_000), encoding=1)])]
+    return append_request("appends", parts, compress=False)
+
+
+def removal(command: Deletion) -> AppendRequest:
+    return deletion_request(command, uuid4().bytes, 1)
+
+
+class Node(WritePath):
+    """A node whose clock advances only while it fetches entries."""
+
+    def __init__(self, **options) -> None:
+        super().__init__(**options)
+        self.pages = Pages(self.storage, self.entries, self.limits)
+        self.fetched: list[int] = []
+        entries_at = self.storage.entries_at
+
+        def counting(partition, indexes):
+            entries = entries_at(partition, indexes)
+            self.fetched += [entry.memory_bytes for entry in entries]
+            self.now += sum(entry.memory_bytes for entry in entries) // 300
+            return entries
+
+        self.storage.entries_at = counting
+        self.step_max = STEP_MAX
+
+    def turn(self) -> bool:
+        self.fetched.clear()
+        has_more = super().turn()
+        assert sum(self.fetched) <= self.step_max
+        return has_more
+
+    def store(self, *requests: AppendRequest, user: str = "") -> list:
+        answers = [self.ask(each, 1 << 40, user)[1] for each in requests]
+        while not all(answers):
+            self.settle()
+        return [each[0] for each in answers]
+
+    def scatter(self, requests) -> None:
+        """Store each request in a large entry of its own, and empty the writer's caches."""
+        for each in requests:
+            self.store(each, large())
+        self.depose()
+        self.lead_again()
+
+    def read(self, read):
+        self.fetched.clear()
+        page = self.pages.answer(read, P, self.core.commit)
+        assert sum(self.fetched) <= self.step_max
+        return page
+
+
+def with_scattered(command, first: AppendRequest | None = None) -> Node:
+    node = Node()
+    node.store(first or request(events=2))
+    node.scatter(removal(command(stream)) for stream in STREAMS)
+    return node
+
+
+def truncated(stream: str) -> Deletion:
+    return truncation(stream, 2)
+
+
+@pytest.mark.parametrize("user", ["", "with a quota"])
+def test_few_cancellations_of_scattered_timers(user):
+    node = Node(tag_bytes=1 << 30)
+    node.scatter(request([stream], timers=[timer("t")]) for stream in STREAMS)
+    node.store(request(cancel_timers=["t"]), user=user)
+    assert not any(timers_at(node.storage, P, stream)[0].pending for stream in STREAMS)
+
+
+@pytest.mark.parametrize("command", [truncated, deletion])
+def test_an_append_to_streams_with_scattered_deletions_keeps_its_place(command):
+    node = with_scattered(command)
+    results = node.store(request(STREAMS[-1:]), request(), request(STREAMS[-1:]))
+    assert [result.streams[-1].first_version for result in results] == [3, 4, 5]
+
+
+def test_checks_of_streams_with_scattered_deletions():
+    node = with_scattered(lambda stream: deletion(stream, forever=stream == STREAMS[-1]))
+    parts = [StreamAppend("{a}", [event()]), *[StreamAppend(stream, [], 0) for stream in STREAMS]]
+    assert isinstance(node.store(append_request("appends", parts, compress=False))[0], StreamDeleted)
+
+
+@pytest.mark.parametrize("survives", [False, True])
+def test_a_retry_of_an_append_with_scattered_deletions(survives):
+    first = request([*STREAMS, *["{a}-kept"] * survives])
+    node = with_scattered(deletion, first)
+    node.batcher._deduplication_window_us = 1
+    node.wall_us += 1000
+    assert node.store(first)[0].duplicate == survives
+
+
+def test_a_condition_and_a_query_over_scattered_erasures():
+    node = with_scattered(erasure, request(labels=["l"]))
+    query = (Match(["l"]),)
+    assert node.store(request(["{a}"])._replace(condition=Condition(query)))[0].streams
+    number = 1
+    while number:
+        page = node.read(ReadTag("a", number, query=query))
+        assert not page.slices
+        number = page.next_from
+
+
+def test_searches_and_reads_over_large_events():
+    node, query = Node(), (Match(types=["Absent"]),)
+    node.store(*[large("{a}") for _ in STREAMS])
+    assert node.store(request(["{a}"])._replace(condition=Condition(query)))[0].streams
+    assert node.read(ReadTag("a", query=query)).next_from
+
+
+@pytest.mark.parametrize("forward", [True, False])
+@pytest.mark.parametrize(("command", "left"), [(truncated, STREAMS), (deletion, [])])
+@pytest.mark.parametrize("of_tag", [True, False])
+def test_pages_over_scattered_deletions_miss_nothing(forward, command, left, of_tag):
+    node, last = with_scattered(command), 2 * len(STREAMS)
+    number, streams, deleted = 1 if forward else last, [], 0
+    while 1 <= number <= last:
+        read = ReadTag("a", number) if of_tag else ReadPartition(P, number)
+        page = node.read(read._replace(forward=forward))
+        streams += [piece.stream for piece in page.slices if piece.stream in STREAMS]
+        number, deleted = page.next_from, deleted + page.deleted
+    assert (streams, deleted) == (left if forward else left[::-1], last - len(left))
+
+
+def test_a_listing_over_scattered_deletions_misses_nothing():
+    node = with_scattered(truncated)
+    pages = [node.read(ListStreams(P, "{a}", limit=100))]
+    while pages[-1].next_after:
+        pages.append(node.read(ListStreams(P, "{a}", pages[-1].next_after, 100)))
+    listed = [(info.stream, info.first_version) for page in pages for info in page.infos()]
+    assert listed == [(stream, 2) for stream in STREAMS]
+
+
+def test_the_deleted_parts_of_scattered_deletions():
+    node, number, streams = with_scattered(deletion), 1, []
+    while number:
+        page = node.read(ReadDeleted(P, number, 2 * len(STREAMS)))
+        number, streams = page.next_from, streams + [stream for stream, _ in page.parts]
+    assert streams == STREAMS
+
+
+def test_a_lag_over_scattered_deletions_is_an_estimate():
+    node = with_scattered(deletion)
+    node.step_max = 2 * STEP_MAX  # it also fetches samples
+    assert not node.read(ReadLag(P, 0, prefix="{a}")).is_exact
+
+
+def test_an_entry_with_many_deletions_is_fetched_once():
+    node = Node()
+    node.store(request(events=2))
+    node.store(*[removal(truncation(stream, before)) for before in (1, 2) for stream in STREAMS])
+    infos = node.read(ListStreams(P, "{a}", limit=100)).infos()
+    assert ([info.first_version for info in infos], len(node.fetched)) == ([2] * len(STREAMS), 1)
+
+
+def test_the_writer_forgets_the_deletions_of_a_lost_entry():
+    node = Node()
+    node.store(request())
+    for asked in (removal(deletion(STREAMS[0])), request(STREAMS[:1])):
+        node.ask(asked)
+        node.turn()
+    node.depose()
+    node.truncate(2)
+    node.lead_again()
+    node.store(removal(deletion(STREAMS[0], forever=True)))
+    assert isinstance(node.store(request(STREAMS[:1]))[0], StreamDeleted)
