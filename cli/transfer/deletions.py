@@ -219,6 +219,8 @@ class Removing:
         self._whole = whole
         self._renumbers = renumbers
         self._undelete = undelete
+        self.spared: set[str] = set()
+        """The streams that the input deletes as a whole, and `undelete` keeps."""
         self._left_out: dict[str, str] = {}
         """By stream, why the cluster does not know the ids of its deleted events."""
         self._may_remain: set[str] = set()
@@ -241,6 +243,8 @@ class Removing:
         """Returns whether the cluster changed. `is_repeated`: an earlier import has applied it. Raises
         `StreamMismatch` or the cluster's error, with the line."""
         has_changed = False
+        if removal.state.deleted_at and self._spares(removal.state):
+            self.spared.add(removal.stream)
         while (head := await self._destination.head(removal.stream)) is not None:
             try:
                 lacking = removal.parts

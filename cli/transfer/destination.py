@@ -24,6 +24,7 @@ from allsource.client import (
     NewEvent,
     NotFound,
     OutcomeUnknown,
+    PendingTimer,
     StreamDeleted,
     Unavailable,
     WrongExpectedVersion,
@@ -33,7 +34,7 @@ from allsource.storage.model.append import AppendRequest, deletion_request
 from allsource.storage.model.append_fields import UNDATED_US
 from allsource.storage.model.deleted_parts import Remembered
 from allsource.storage.model.deletions import Deletion
-from allsource.storage.model.errors import Rejected
+from allsource.storage.model.errors import Rejected, UpgradeRequired
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.partition import partition_of
@@ -118,6 +119,12 @@ class Destination:
             for event in page:
                 if event.version <= last:
                     yield event
+
+    async def timers(self, stream: str) -> dict[str, PendingTimer]:
+        """A stream's pending timers by name, if the user may read them."""
+        with suppress(AccessDenied, UpgradeRequired):
+            return {timer.name: timer for timer in await self.retrying(self.client.timers, stream)}
+        return {}
 
     async def part_from(self, item: Stored) -> StoredPart | None:
         """Ask by an append that cannot succeed whether this event began an append, even a deleted one."""

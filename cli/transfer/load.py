@@ -85,6 +85,11 @@ _PAUSE_S = 1.0
 """If a pipe is silent for this long after a finished export, the export is stored. More runs may follow."""
 _READ_AGAIN = (b'{"deletion":', b'{"deleted_events":', b'{"timer":', b'{"ended_timers":')
 _MANY_TIMES = 20_000
+_EVENTS_ONLY = (
+    "--undelete brings back no timers. To set one again, run `allsource append STREAM --no-event --timer"
+    " JSON`, with the object under `timer` in its line of the input, but without `stream` and the event's"
+    " `id`. If it is overdue, first check that it has not fired"
+)
 _PIPE_UNCHECKED = (
     "the rest of this pipe is not checked for events that an earlier import has stored under other ids. If"
     " the input or the options have changed since one, stop this import, and import a file"
@@ -515,6 +520,14 @@ class Import:
             self._timers.append(timers)
             is_unordered = not (self._orders or self._keep_times)
             await timers.store(client, keep_times=self._keep_times, is_unordered=is_unordered)
+        if self._undelete and not self._skip_timers:
+            spared = {stream for storing in self._storings for stream in storing.removing.spared}
+            ended = await timers.left_ended(await _destination(client), spared)
+            for stream, names in sorted(ended.items()):
+                count_of = pluralize(len(names), "timer stays", "timers stay")
+                say(f"{stream}: {count_of} cancelled or fired: {', '.join(map(repr, sorted(names)))}")
+            if ended:
+                _warn(_EVENTS_ONLY)
 
     def _check_end(self, *, is_blank: bool) -> None:
         if is_blank:
@@ -615,7 +628,7 @@ class Import:
         if self._check is not None:
             storing.unindexed |= self._check.unindexed
         self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))
-        timers = InputTimers(header, partial=self._partial, undelete=self._undelete)
+        timers = InputTimers(header, partial=self._partial)
         has_all = header.selects if header is not None and not self._partial else lambda _: False
         part = _Part(header, storing, InputStreams(has_all, keeps_all=storing.renumbers), whole, timers)
         if header is not None and self._uses_marks and other_bytes(header) == record.text + b"\n":

@@ -34,8 +34,6 @@ from allsource.cli.output import note
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.cancellations import ExportedEvents, ImportedEvents
 from allsource.cli.transfer.completeness import LinesMissing
-from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
-from allsource.cli.transfer.deletions import copy_key
 from allsource.cli.transfer.destination import CALL_S, Destination, at_line
 from allsource.cli.transfer.lines import (
     Cancellation,
@@ -47,10 +45,12 @@ from allsource.cli.transfer.lines import (
     founding_digest,
 )
 from allsource.cli.transfer.old_copies import Original, cancel_copies, end_fired, possible_copies
-from allsource.client import AppendResult, Client, NewEvent, NotFound, PendingTimer, Timer
+from allsource.cli.transfer.records import read_records
+from allsource.client import AppendResult, Client, NotFound, PendingTimer, Timer
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import AppendRequest, ReadTimers, TimersPage
 from allsource.storage.concurrency.tasks import for_each
+from allsource.storage.model.deletions import INTACT
 from allsource.storage.model.errors import (
     AccessDenied,
     InvalidRequest,
@@ -61,7 +61,6 @@ from allsource.storage.model.errors import (
     UpgradeRequired,
 )
 from allsource.storage.model.labels import labels_of
-from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import check_name, check_stream_id, partition_of, tag_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Cursor, EventSource, Selection
@@ -306,15 +305,13 @@ def check_timer_line(record: Record) -> None:
 class InputTimers:
     """Collects the timer lines of one export, or of other input, and sets the timers at its end."""
 
-    def __init__(self, header: Header | None, *, partial: bool, undelete: bool = False) -> None:
+    def __init__(self, header: Header | None, *, partial: bool) -> None:
         self.set_count = self.known = self.skipped = 0
-        """How many timers were set, were set by an earlier import or have fired, and have a stream that
-        is deleted forever."""
+        """How many timers were set, were pending already, and have a stream that is deleted forever."""
         self.outdated = 0
         """How many timers have ended or moved since their export, as far as the cluster knows."""
         self.ended = 0
         """How many of the cluster's pending timers have ended during the import, without a new one."""
-        self._undelete = undelete
         self._in_export = header is not None
         self._source = key_of(header.cluster_id, founding_digest(header.export)) if header else b""
         self._partial = partial
@@ -408,17 +405,7 @@ class InputTimers:
                 ended = await end_fired(client, ended, unlisted.get(stream, ()))
                 ended = ended._replace(reaches=events.reaches(self._cancellations[stream]))
                 await self._store_ended(destination, ended, place, keep_times=keep_times)
-            every = await _not_fired(destination, stream, [timer for timer, _ in timers.values()])
-            self.known += len(timers) - len(every)
-            for some in [every] if len(every) > REQUESTS_MAX // 2 else [[timer] for timer in every]:
-                try:
-                    await self._set(client, stream, some)
-                except StreamDeleted:
-                    self.skipped += len(some)
-                except Unavailable:
-                    raise
-                except Rejected as error:
-                    raise at_line(timers[some[0].name][1], error) from None
+            await self._set_pending(destination, stream)
 
         await for_each(sorted({*self._newest, *self._gone, *self._ended}), store_stream)
         if self._is_too_old:
@@ -429,6 +416,27 @@ class InputTimers:
         )
         if not self._partial:
             await self._warn_of_copies(destination, remaining)
+
+    async def _set_pending(self, destination: Destination, stream: str) -> None:
+        """Set the timers that the input leaves pending in a stream, and count them."""
+        left = dict(self._newest.get(stream, {}))
+        every = await _not_fired(destination, stream, [timer for timer, _ in left.values()])
+        for some in [every] if len(every) > REQUESTS_MAX // 2 else [[timer] for timer in every]:
+            try:
+                for timer in await self._set(destination.client, stream, some):
+                    self.set_count += 1
+                    del left[timer.name]
+            except StreamDeleted:
+                self.skipped += len(left)
+                return
+            except Unavailable:
+                raise
+            except Rejected as error:
+                raise at_line(left[some[0].name][1], error) from None
+        here = await destination.timers(stream) if left else {}
+        known = sum(name in here and here[name].due_us == timer.due_us for name, (timer, _) in left.items())
+        self.known += known
+        self.outdated += len(left) - known
 
     async def _unlisted(self, client: Client) -> dict[str, list[PendingTimer]]:
         """By stream with ended timers, the cluster's pending timers whose names have no line."""
@@ -494,13 +502,11 @@ class InputTimers:
         except Rejected as error:
             raise at_line(place, error) from None
 
-    async def _set(
-        self, client: Client, stream: str, timers: list[PendingTimer], *, are_new: bool = False
-    ) -> None:
-        """Set copies of the timers. With `are_new`, they have no original."""
+    async def _set(self, client: Client, stream: str, timers: list[PendingTimer]) -> list[PendingTimer]:
+        """Set copies of the timers. Returns those that the cluster has taken as new ones."""
         names = [timer.name for timer in timers]
-        origin = FiredTimers(stream, (), (), 0, (), b"", source=b"" if are_new else self._source)
-        if stream in self._ended and not are_new:
+        origin = FiredTimers(stream, (), (), 0, (), b"", source=self._source)
+        if stream in self._ended:
             ended = self._ended[stream][0]
             origin = origin._replace(cleared=ended.cleared, edition=ended.edition)
         while timers:
@@ -512,30 +518,37 @@ class InputTimers:
                 fired, now_us = error.details["names"], time.time_ns() // 1000
                 timers = [each for each in timers if each.name not in fired or each.due_us > now_us]
                 names = [name for name in names if name not in fired]
-                self.known += len(new) - len(timers)
                 continue
             except InvalidRequest as error:
                 if error.details.get("reason") != OLDER_EXPORT:
                     raise
-                older, deleted = set(error.details["names"]), set(error.details["deleted"])
-                undeleted = [_undeleted(each) for each in timers if self._undelete and each.name in deleted]
-                await self._set(client, stream, undeleted, are_new=True)
+                older = set(error.details["names"])
                 timers = [each for each in timers if each.name not in older]
                 names = [name for name in names if name not in older]
-                self.outdated += len(older) - len(undeleted)
                 continue
-            if result.duplicate:
-                self.known += len(timers)
-            else:
-                self.set_count += len(timers)
-            return
+            return [] if result.duplicate else timers
+        return []
 
+    async def left_ended(self, destination: Destination, spared: set[str]) -> dict[str, set[str]]:
+        """For `--undelete`: by stream, the names of the input's timers that are not pending. It has the
+        streams that the cluster has deleted, and those whose deletion the import has `spared`."""
+        client, partitions, deleted = destination.client, destination.partitions, set(spared)
+        streams = {*self._newest, *self._gone}
+        for partition in {partition_of(stream, partitions) for stream in streams}:
+            with suppress(AccessDenied):
+                records, _ = await destination.retrying(read_records, client, partition, partitions)
+                deleted.update(
+                    each.stream for each in records if each.state.deleted_at or each.state == INTACT
+                )
+        found: dict[str, set[str]] = {}
 
-def _undeleted(timer: PendingTimer) -> PendingTimer:
-    """A deleted timer comes back as another one, because other clusters may know that it has ended. Its id
-    stays the same in a repeated import, but differs from that of an undeleted event."""
-    event_id = copy_key(timer.stream, timer.event.id + b"timer") + timer.event.id[COPY_KEY_BYTES:]
-    return timer._replace(event=new_tuple(NewEvent, (event_id, *timer.event[1:])))
+        async def examine(stream: str) -> None:
+            names = {*self._newest.get(stream, ()), *(each.name for each in self._gone.get(stream, ()))}
+            if ended := names - (await destination.timers(stream)).keys():
+                found[stream] = ended
+
+        await for_each(streams & deleted, examine)
+        return found
 
 
 async def _not_fired(

@@ -83,9 +83,6 @@ def rejection(
             f"timer {min(names)!r} of stream {stream!r} has ended or moved since its export; leave it out",
             stream=stream,
             names=sorted(names),
-            deleted=[
-                each.name for each in new if each.name in names and _fingerprint(each) in timers.deleted
-            ],
             reason=OLDER_EXPORT,
         )
     if new and not imported.edition and any(each.source == imported.source for each in timers.editions):

@@ -74,7 +74,7 @@ SHARED_ID_BYTES = 11
 _OWN_IDS_MAX = 4096
 """Bounds the work of `inherited_among`."""
 _SPARE_BYTES_MAX = 4 << 20
-_ABRIDGED_BYTES = 36
+_ABRIDGED_BYTES = 34
 """An upper bound for what the fields of an abridged record take besides its digests and editions."""
 _ABRIDGED_MAX = 16
 """How many timers of its history such a record keeps. It bounds the work for a thousand streams."""
@@ -142,8 +142,6 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     salvaged: Salvaged | None = None
     retired: bytes = b""
     """The `fingerprint_of` the last timers that have fired, or were cancelled or replaced, oldest first."""
-    deleted: bytes = b""
-    """Those of them that a deletion has removed, and that `import --undelete` may therefore set again."""
     editions: tuple[Imported, ...] = ()
 
 
@@ -488,13 +486,8 @@ def fired(timers: StreamTimers, event_ids: Collection[bytes]) -> StreamTimers | 
 
 def after_deletion(timers: StreamTimers, command: Deletion) -> StreamTimers:
     """The timers that remain after a deletion of their stream's events."""
-    if command.operation == "erase" and timers.deleted:
-        timers = replace(timers, deleted=b"")  # their events may have the data that is being erased
     if command.cancels_timers and (timers.pending or timers.fired or timers.history):
         causes = timer_causes.without_displaced(timers.causes)
-        if command.operation == "delete":
-            gone = [fingerprint_of(name, due, event[0]) for name, due, event, _ in timers.pending]
-            timers = replace(timers, deleted=_extended(timers.deleted, gone, len(gone)))
         return without_pending(replace(_retiring_history(timers), fired=(), causes=causes))
     if labels := set(command.timer_labels):
         return with_ended(timers, {each.name for each in timers.pending if labels.issubset(each.labels)})
@@ -633,7 +626,7 @@ def _abridged(timers: StreamTimers, room: int) -> bytes:
     former = (timers.former + newest)[-KEY_BYTES * min(count, TIMERS_MAX) :]
     imported = timers.imported[max(0, len(timers.imported) + len(former) - KEY_BYTES * count) :]
     timers = replace(without_history(timers), causes={}, inherited=b"", originals=b"", copies=b"")
-    timers = replace(timers, salvaged=None, retired=b"", deleted=b"", editions=editions)
+    timers = replace(timers, salvaged=None, retired=b"", editions=editions)
     return pack(replace(timers, former=former, imported=imported))
 
 

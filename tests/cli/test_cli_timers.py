@@ -93,7 +93,7 @@ def test_an_import_sets_the_timers_of_the_last_export_once(start, options):
         target.load(*options, *again)
         assert pending(target) == pending(source)
     target.db.append("a", [], cancel_timers=["stays"])
-    assert "3 timers set earlier" in target.load(*options)
+    assert "2 timers set earlier, 1 timer skipped" in target.load(*options)
     assert [each.name for each in target.db.timers("a")] == ["moves"]
     assert target.verify() == []
     source.db.append("a", [], cancel_timers=["stays"])
@@ -121,7 +121,7 @@ def test_a_timer_that_fires_during_an_export_fires_once_after_the_import(start, 
     target.load()
     wait(lambda: [each[:2] for each in pending(target)] == [("a{t}", "other")])
     source.write([line for line in source.lines() if line.get("timer", {}).get("name") == "payment"])
-    assert "1 timer set earlier" in target.load()
+    assert "1 timer skipped" in target.load()
     assert [each.type for each in target.db.stream("a{t}")] == ["Placed", "Due"]
 
 
@@ -137,7 +137,7 @@ def test_a_continued_import_does_not_bring_back_timers_that_the_cluster_has_remo
     for stream in "abc":
         source.db.append(stream, [], timers=[timer("new")])
     source.export()
-    assert "3 timers set, 3 timers set earlier" in target.load()
+    assert "3 timers set, 3 timers skipped" in target.load()
     assert [each[1] for each in pending(target)] == ["new"] * 3
 
 
@@ -153,7 +153,7 @@ def test_a_repeated_import_changes_nothing_after_many_changes_of_timers(start, o
     for number in range(REQUESTS_MAX + 2):
         target.db.append("a", [], timers=[timer("beat", data=number)])
     before = pending(target)
-    assert f"{others + 2} timers set earlier" in target.load()
+    assert "2 timers skipped" in target.load()
     assert pending(target) == before
     assert not has_fired(target, "a", "fired")
 
@@ -534,22 +534,27 @@ async def test_a_restored_cluster_takes_only_the_later_changes_of_timers_from_an
         assert await names(client, "a") == ["stays", "new", "moves"]
 
 
-@pytest.mark.parametrize("is_erased", [False, True], ids=["deleted", "also erased"])
-def test_undelete_brings_back_only_the_timers_that_a_deletion_has_cancelled(start, is_erased):
-    source, spare, follower = start(), start(), start()
-    source.db.append("a", event(), timers=[timer("deleted"), timer("cancelled")])
-    copy(source, spare)
-    source.db.append("a", [], cancel_timers=["cancelled"])
-    source.db.delete("a")
-    if is_erased:
-        source.db.erase("a")
-    copy(source, follower)
-    export_anew(spare)
+@pytest.mark.parametrize("case", ["own export", "continued", "spared", "copy", "export of a copy"])
+def test_undelete_names_the_timers_that_stay_cancelled_and_they_can_be_set_again(start, case):
+    source, target = start(), start()
+    source.db.append("a", event(), timers=[timer("t", labels=["ada"])])
+    copy(source, target)
+    before, cluster = pending(source), target if case in ("copy", "spared") else source
+    (target if case == "copy" else source).db.delete("a")
+    if case in ("continued", "spared"):
+        source.export()
+    elif case == "export of a copy":
+        export_anew(target)
     for _ in range(2):
-        source.load("--undelete")
-        assert [each[1] for each in pending(source)] == ([] if is_erased else ["deleted"])
-    copy(source, follower)
-    assert pending(follower) == pending(source)
+        said = cluster.load("--undelete")
+        assert "a: 1 timer stays cancelled" in said
+        assert "set earlier" not in said
+        assert (len(cluster.data("a")), pending(cluster)) == (1, [])
+    (line,) = [line["timer"] for line in source.lines() if "timer" in line]
+    del line["stream"], line["event"]["id"]
+    assert cluster.run("append", "a", "--no-event", "--timer", json.dumps(line))[0] == 0
+    assert "stays cancelled" not in cluster.load("--undelete")
+    assert pending(cluster) == before
 
 
 def test_an_export_that_is_cut_before_its_timers_cancels_none(start):
@@ -579,7 +584,7 @@ def test_a_timer_does_not_fire_again_if_the_event_of_its_copy_is_stored(start):
     export_anew(middle)
     target.load("--skip-timers")
     export_anew(source)
-    assert "1 timer set earlier" in target.load()
+    assert "1 timer skipped" in target.load()
     assert (pending(target), len(target.data("a"))) == ([], 1)
 
 
@@ -619,7 +624,7 @@ def test_an_older_export_sets_no_timer_whose_event_a_later_one_has_brought(start
     source.write(as_of_release_0_4(newer) if is_old else newer)
     target.load(*([] if is_old else ["--skip-timers"]))
     source.write(as_of_release_0_4(older) if is_old else older)
-    assert "timers set earlier" in target.load()
+    assert "2 timers skipped because the cluster has a later state" in target.load()
     assert (pending(target), target.state("a")) == (pending(source), source.state("a"))
 
 
