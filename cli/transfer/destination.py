@@ -29,6 +29,8 @@ from allsource.client import (
     Unavailable,
     WrongExpectedVersion,
 )
+from allsource.client.client import timer_pages
+from allsource.cluster.protocol.requests import ReadTimers
 from allsource.storage.model.answers import removals_of
 from allsource.storage.model.append import AppendRequest, deletion_request
 from allsource.storage.model.append_fields import UNDATED_US
@@ -38,6 +40,7 @@ from allsource.storage.model.errors import Rejected, UpgradeRequired
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.timer_records import may_be_timer_id
 
 CALL_S = 30.0
 """The client's timeout. A slow disk needs several seconds for 32 concurrent large appends."""
@@ -125,6 +128,15 @@ class Destination:
         with suppress(AccessDenied, UpgradeRequired):
             return {timer.name: timer for timer in await self.retrying(self.client.timers, stream)}
         return {}
+
+    async def may_have_fired(self, stream: str, event_id: bytes) -> bool:
+        """Whether a timer can have stored the stream's event with this id."""
+        if not may_be_timer_id(event_id):
+            return False
+        request = ReadTimers(partition_of(stream, self.partitions), stream, fired_after=0)
+        with suppress(AccessDenied, UpgradeRequired):
+            return bool((await self.retrying(lambda: anext(timer_pages(self.client, request)))).fired)
+        return False
 
     async def part_from(self, item: Stored) -> StoredPart | None:
         """Ask by an append that cannot succeed whether this event began an append, even a deleted one."""

@@ -365,6 +365,8 @@ class Storing:
             if there[incoming.stream]:
                 there[incoming.stream] -= 1
                 self._known += 1
+            elif await self._has_fired(incoming):
+                self._known += 1
             elif self._was_passed(incoming):
                 mismatch = StreamMismatch(
                     f"stream {incoming.stream!r} has this event before one that precedes it in the file;"
@@ -374,6 +376,12 @@ class Storing:
             else:
                 left.append(incoming)
         return left
+
+    async def _has_fired(self, incoming: Stored) -> bool:
+        """Whether the stream has this event earlier than the input, and a timer can have stored it. A timer
+        that fires in both clusters need not follow the same events in each."""
+        stream, event_id = incoming.stream, incoming.event.id
+        return self._was_passed(incoming) and await self._destination.may_have_fired(stream, event_id)
 
     async def _stored_in_order(self, events: Sequence[Stored]) -> int:
         """How many of the first events the partition has in this order, as an earlier run leaves them.
@@ -459,8 +467,12 @@ class Storing:
         """Search for the events at any version after the last one seen. If all are found, later events of
         the same file may follow them. If one is missing, none follow, and it belongs at the stream's
         end."""
-        stream, there = events[0].stream, 0
+        stream = events[0].stream
         seen, limit = self._places.get(stream, 0), len(events)
+        fired = {number for number, incoming in enumerate(events) if await self._has_fired(incoming)}
+        wanted = (number for number in range(len(events)) if number not in fired)
+        if (there := next(wanted, len(events))) == len(events):
+            return _Existing(there, seen)
         numbers = {incoming.event.id: number for number, incoming in enumerate(events)}
         while True:
             page, head = await self._destination.read(stream, seen + 1, limit)
@@ -469,17 +481,19 @@ class Storing:
                 seen = event.version
                 if event.id == events[there].event.id or is_copy(event, events[there]):
                     self._compare(events[there], event)
-                    there += 1
-                    if there == len(events):
+                    if (there := next(wanted, len(events))) == len(events):
                         return _Existing(there, seen)
-                elif numbers.get(event.id, 0) > there:
+                elif numbers.get(event.id, 0) <= there:
+                    self._pass(event)
+                elif await self._destination.may_have_fired(stream, event.id):
+                    self._pass(event)
+                    fired.add(numbers[event.id])
+                else:
                     mismatch = StreamMismatch(
                         f"stream {stream!r} has the event of {events[numbers[event.id]].place}, but not"
                         f" this earlier one; {_ONLY_MISSING}"
                     )
                     raise at_line(events[there].place, mismatch)
-                else:
-                    self._pass(event)
             if not page:
                 return _Existing(there, head)
 

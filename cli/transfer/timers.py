@@ -65,7 +65,7 @@ from allsource.storage.model.partition import check_name, check_stream_id, parti
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Cursor, EventSource, Selection
 from allsource.storage.model.timer_imports import OLDER_EXPORT
-from allsource.storage.model.timer_records import REQUESTS_MAX, SHARED_ID_BYTES, key_of
+from allsource.storage.model.timer_records import REQUESTS_MAX, key_of
 from allsource.storage.model.timers import (
     FIRED_MAX,
     KEY_BYTES,
@@ -557,17 +557,14 @@ async def _not_fired(
     """The timers, except those whose events a later export has brought. That export may be of release 0.4,
     or may have been imported without its timers."""
     now_us = time.time_ns() // 1000
-    due = [timer for timer in timers if timer.due_us <= now_us]
-    ids, fired = list({timer.event.id for timer in due}), set()
+    due = {timer.event.id for timer in timers if timer.due_us <= now_us}
+    ids, fired = list(due), set()
     while (at := await destination.first_known(stream, ids)) is not None:
         fired.add(ids[at])
         del ids[: at + 1]
-    if copies := {
-        each.event.id[:SHARED_ID_BYTES]: each.event.id for each in due if each.event.id[6] >> 4 == 8
-    }:
+    if due - fired:  # an import need not have indexed the id
         with suppress(NotFound, StreamDeleted, AccessDenied):
-            async for event in destination.client.stream(stream):  # a copy's id differs in its last bytes
-                fired.add(copies.get(event.id[:SHARED_ID_BYTES], b""))
+            fired |= {event.id async for event in destination.client.stream(stream) if event.id in due}
     return [timer for timer in timers if timer.event.id not in fired]
 
 

@@ -92,7 +92,16 @@ def rejection(
             " --skip-timers, or import a new export that release 0.5 or later has made",
             stream=stream,
         )
+    ids = {timer.name: timer.event[0] for timer in timers.pending}
+    ids |= {timer.name: _copy_id(timers, timer) for timer in new}
+    if imported.source and len(set(ids.values())) < len(ids):
+        message = f"two timers of stream {stream!r} have events with one id; give one of them a new id"
+        return InvalidRequest(message, stream=stream)
     return None
+
+
+def _copy_id(timers: StreamTimers, timer: SetTimer) -> bytes:
+    return copy_id_of(unpack_chunks(timer.chunks)[0][0], timer, timers.revision)
 
 
 def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
@@ -181,9 +190,7 @@ def with_copies(timers: StreamTimers, new: Iterable[SetTimer], imported: FiredTi
         return timers
     pending = {timer.event[0] for timer in timers.pending}
     rows = [row for row in _COPY.iter_unpack(timers.copies) if row[0] in pending]
-    for timer in new:
-        own_id = copy_id_of(unpack_chunks(timer.chunks)[0][0], timer, timers.revision)
-        rows.append((own_id, imported.source, imported.cleared))
+    rows += [(_copy_id(timers, timer), imported.source, imported.cleared) for timer in new]
     return replace(timers, copies=b"".join([_COPY.pack(*row) for row in rows]))
 
 

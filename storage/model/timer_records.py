@@ -69,8 +69,6 @@ _MARKS_BYTES = 200
 """An upper bound for what the marks of one record add to an entry."""
 INHERITED = struct.Struct(f">{KEY_BYTES}s16sQ")
 """The key of a timer's name, the id of its stored event, and its due time."""
-SHARED_ID_BYTES = 11
-"""How much of its event's id a timer shares with its copies in other clusters."""
 _OWN_IDS_MAX = 4096
 """Bounds the work of `inherited_among`."""
 _SPARE_BYTES_MAX = 4 << 20
@@ -435,14 +433,13 @@ def may_be_timer_id(event_id: bytes) -> bool:
 
 
 def copy_id_of(event_id: bytes, timer: SetTimer, revision: int) -> bytes:
-    """`_own_id` for a timer of an export, whose event already has such an id."""
-    own_id = _own_id(event_id, timer, revision)
-    return event_id[:SHARED_ID_BYTES] + own_id[SHARED_ID_BYTES:] if may_be_timer_id(event_id) else own_id
+    """A timer of an export keeps its `_own_id`, so that it fires as the same event in every cluster."""
+    return event_id if may_be_timer_id(event_id) else _own_id(event_id, timer, revision)
 
 
 def fingerprint_of(name: str, due_us: int, stored_id: bytes) -> bytes:
     """A digest that is the same for a timer and for all its copies, through any number of imports."""
-    return key_of(name, due_us, stored_id[:SHARED_ID_BYTES])
+    return key_of(name, due_us, stored_id)
 
 
 def with_retired(before: StreamTimers, after: StreamTimers) -> StreamTimers:

@@ -43,7 +43,7 @@ def wait(condition):
 
 
 def pending(cluster):
-    """Everything about the pending timers, except the ids that their events will get."""
+    """Everything about the pending timers, except the ids of their events."""
     return sorted((*each[:3], each.event[1:], each.labels) for each in cluster.db.scan_timers())
 
 
@@ -852,3 +852,36 @@ async def test_a_timer_fires_after_a_restore_has_worked_it_out(tmp_path, capsys)
     async with running(load_settings(site.new)) as nodes, nodes.client() as client:
         types = [each.type for each in await after_firing(client, "a")]
         assert types == ["Placed", "Due"] or not is_copied
+
+
+@pytest.mark.parametrize("between", [0, 2], ids=["same version", "other version"])
+@pytest.mark.parametrize("selection", [(), ("--from", "2020-01-01")], ids=str)
+def test_a_timer_that_fires_in_both_clusters_is_stored_once(start, selection, between):
+    source, target = start(), start()
+    timers = source.node._node.parts.participation.member.timers
+    clock, timers._earliest_us = timers._earliest_us, lambda: 0  # nothing fires without a clock
+    source.db.append("a", event(), timers=[timer("t", NOW)])
+    source.export(*selection)
+    target.load()
+    wait(lambda: not pending(target))
+    for number in range(between):  # these ids differ only in their last byte
+        source.db.append("a", NewEvent.json("Own", id=b"\x88" * 15 + bytes([number])))
+    timers._earliest_us = clock
+    wait(lambda: not pending(source))
+    for options in ((), (), ("--again",)):
+        source.add("a", 1)
+        source.export(*selection)
+        target.load(*options, *(["--behind"] if between and not selection else []))
+        ids = [sorted(each.id for each in cluster.db.stream("a")) for cluster in (source, target)]
+        assert ids[0] == ids[1]
+
+
+def test_two_exported_timers_cannot_have_one_event_id(start):
+    source, target = start(), start()
+    source.db.append("a", [], timers=[timer("one"), timer("two")])
+    lines = export_anew(source)
+    one, two = [line["timer"] for line in lines if "timer" in line]
+    two["event"] = one["event"]
+    source.write(lines)
+    target.load(status=1)
+    assert len(pending(target)) == 1
