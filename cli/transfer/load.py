@@ -55,6 +55,7 @@ from allsource.cli.transfer.deletions import DeletedLine, InputStreams, Removal
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.export_mark import ExportMark, Section
 from allsource.cli.transfer.input_mark import InputMark
+from allsource.cli.transfer.later_lines import LaterLines
 from allsource.cli.transfer.lines import (
     EVENT_LINES,
     Header,
@@ -282,6 +283,7 @@ class Import:
         """Moving a mark gives its partition the current time, and says that the deletions are applied.
         A sorted export has other sections than its file."""
         self._completeness = Completeness()
+        self._later = LaterLines()
         self._part: _Part | None = None
         self._storings: list[Storing] = []
         self._passed = 0
@@ -404,7 +406,7 @@ class Import:
         progress = ProgressLine("checked", "records")
         try:
             for batch in batches():
-                progress.passed(self._check.add(batch), None)
+                progress.passed(self._check.add(self._later.noting(batch)), None)
                 if self._check.is_done:
                     break
                 await asyncio.sleep(0)  # for signals and the client's connections
@@ -417,6 +419,14 @@ class Import:
             progress.end()
         self._check.check_version_field()
         await self._check.end(destination, batches)
+        if self._check.is_done and not self._orders:  # the export is stored while it is read
+            await self._look_ahead(batches())
+
+    async def _look_ahead(self, batches: Iterable[Iterable[Record]]) -> None:
+        with suppress(InvalidRequest):  # the import stops when it reaches that line
+            for batch in batches:
+                self._later.note_all(batch)
+                await asyncio.sleep(0)  # for signals and the client's connections
 
     def _batches(self, file: BufferedReader, start: int, bytes_max: int) -> Iterator[Iterable[Record]]:
         file.seek(start)
@@ -497,6 +507,7 @@ class Import:
         )
         await held.fill()
         await held.check(check, destination)
+        await self._look_ahead(held.batches())
         for text in held.texts:
             await self._receive(client, self._records(splitter, text))
             self.progress.passed(0, None)
@@ -570,7 +581,7 @@ class Import:
 
     async def _take(self, client: Client, records: Iterable[Record]) -> None:
         try:
-            for record in records:
+            for record in self._later.noting(records):
                 self._last_line = record.place.line
                 if self._part is not None and self._part.imported is not None:
                     self._pass_over(record, self._part, self._part.imported)
@@ -753,7 +764,7 @@ class Import:
     async def _store_step(self, storing: Storing, items: list[Stored | Removal]) -> None:
         before = _handled(storing)
         try:
-            await storing.store(items)
+            await storing.store(self._later.applied(items))
         finally:
             self.progress.events += _handled(storing) - before
 

@@ -58,18 +58,19 @@ class HeldPipe:
     async def check(self, check: InputCheck, destination: Destination) -> None:
         """Raise `InvalidRequest` if the cluster has a held event under another id."""
         with suppress(InvalidRequest):
-            for batch in self._batches():
+            for batch in self.batches():
                 check.add(batch)
                 if check.is_done:
                     break
                 await asyncio.sleep(0)  # for signals and the client's connections
         await check.end(
             destination,
-            lambda: [islice(chain.from_iterable(self._batches()), check.records)],
+            lambda: [islice(chain.from_iterable(self.batches()), check.records)],
             is_whole=self.has_ended,
         )
 
-    def _batches(self) -> Iterator[Iterator[Record]]:
+    def batches(self) -> Iterator[Iterator[Record]]:
+        """The held records."""
         splitter = Splitter(self._bytes_max)
         yield from map(splitter.feed, self.texts)
         yield splitter.feed(b"", last=self.has_ended)

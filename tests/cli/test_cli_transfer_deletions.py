@@ -11,6 +11,7 @@ import pytest
 from allsource import AccessDenied, BlockingClient, NewEvent, RetentionPolicy
 from allsource.cli import records
 from allsource.cli.transfer import load
+from allsource.cli.transfer.destination import Destination
 from allsource.storage.model.partition import deletions_stream
 from tests.node.users import grant, token_of
 from tests.support.transfers import starting
@@ -459,4 +460,26 @@ def test_a_deletion_line_can_be_larger_than_an_append(source, target, monkeypatc
         patch.setattr(records, "DELETION_BYTES_MAX", 2000)
         assert "a deletion can have at most 2,000 bytes" in target.load(*options, status=1)
     target.load(*options)
+    assert target.state("s") == source.state("s")
+
+
+@pytest.mark.parametrize("has_header", [True, False])
+@pytest.mark.parametrize("option", ["--again", "--undelete", "--unordered", "--keep-times", "--sort"])
+def test_data_that_a_later_line_erases_is_never_stored(source, target, monkeypatch, option, has_header):
+    source.db.append("s", [NewEvent.json("T", "secret"), NewEvent.json("T", 2)], labels=["ada"])
+    source.export()
+    for _ in range(12):  # the erasure is not read together with its event
+        source.add("other", "x" * 500_000)
+    source.db.erase("s", [1])
+    source.export()
+    source.write([line for line in source.lines() if has_header or line.keys() & {"stream", "deletion"}])
+    seen, remove = [], Destination.remove
+
+    async def read_first(*arguments):
+        seen.extend((event.data, event.labels) for event in target.db.stream("s"))
+        await remove(*arguments)
+
+    monkeypatch.setattr(Destination, "remove", read_first)
+    target.load(option)
+    assert seen == [(b"", ()), (b"2", ("ada",))]
     assert target.state("s") == source.state("s")

@@ -1,0 +1,73 @@
+"""Lets the later lines of an import's input affect the earlier ones. Pure.
+
+A continued export has an event's data before the line that erases it. If the import stored that data first,
+subscribers would get it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right, insort
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+
+from allsource.cli.records import Place, Record
+from allsource.cli.transfer.deletions import Removal
+from allsource.cli.transfer.lines import Stored, deletion_in_line, header_in
+from allsource.storage.model.deletions import INTACT, DeletionState
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import JSON, NewEvent
+from allsource.storage.model.packing import new_tuple
+
+_KEY_WITHIN = 128
+"""The key of a line that is no event is among its first bytes, also if `jq` has indented it."""
+
+
+class LaterLines:
+    """Sees the input in one or more passes. A line affects only its own export, because versions mean
+    nothing in another one."""
+
+    def __init__(self) -> None:
+        self._headers: list[Place] = []
+        self._erased: dict[tuple[int, str], tuple[Place, DeletionState]] = {}
+        """By export and stream: the last deletion line, and what all of them erase."""
+
+    def noting(self, records: Iterable[Record]) -> Iterator[Record]:
+        """Yield the records. Their reader reports the invalid ones."""
+        for record in records:
+            if not record.text.startswith(b'{"id":'):
+                with suppress(InvalidRequest):
+                    self._note(record)
+            yield record
+
+    def note_all(self, batch: Iterable[Record]) -> None:
+        """Take records that nothing else reads in this pass."""
+        for _ in self.noting(batch):
+            pass
+
+    def _note(self, record: Record) -> None:
+        text, place = record
+        start = text[:_KEY_WITHIN]
+        if b'"allsource_export"' in start and place not in self._headers and header_in(text):
+            insort(self._headers, place)
+        elif b'"deletion":' in start:
+            line = deletion_in_line(text)
+            key = self._key(line.stream, place)
+            last, state = self._erased.get(key, (place, INTACT))
+            self._erased[key] = max(last, place), state.with_erased(line.erased)
+
+    def _key(self, stream: str, place: Place) -> tuple[int, str]:
+        return bisect_right(self._headers, place), stream
+
+    def applied(self, items: list[Stored | Removal]) -> list[Stored | Removal]:
+        """The items as they are to be stored."""
+        return list(map(self._applied, items)) if self._erased else items
+
+    def _applied(self, item: Stored | Removal) -> Stored | Removal:
+        key = self._key(item.stream, item.place)
+        if isinstance(item, Removal):
+            return item
+        last, state = self._erased.get(key, (item.place, INTACT))
+        if item.version and item.place < last and state.blanks(item.version, item.version):
+            blank = new_tuple(NewEvent, (item.event.id, item.event.type, b"", b"", JSON))
+            return item._replace(event=blank, labels=())
+        return item
