@@ -122,10 +122,12 @@ class InputStreams:
     """Remembers the events of the input that a later deletion may concern. Pure.
 
     If events keep their versions, the last one identifies its stream. Otherwise (`keeps_all`) each takes 24
-    bytes. `has_all` says whether the input has every event of a type that is not deleted.
+    bytes. `has_all` says whether the input has every event of a type that is not deleted. With `undelete`,
+    deleted events stay in the cluster, where a later line may erase them.
     """
 
-    def __init__(self, has_all: Callable[[str], bool], *, keeps_all: bool) -> None:
+    def __init__(self, has_all: Callable[[str], bool], *, keeps_all: bool, undelete: bool) -> None:
+        self._undelete = undelete
         self._has_all = has_all
         self._last: dict[str, tuple[int, bytes]] = {}
         """The version at which each stream ends, and the id of that event unless it is deleted."""
@@ -202,7 +204,7 @@ class InputStreams:
             self._last[stream] = first - 1, b""
         if self._all is None:
             return removal._replace(earlier=_EVENT.pack(version, event_id) if event_id else b"")
-        if removal.is_inferred:  # the deletion lines that follow may erase these events
+        if removal.is_inferred or self._undelete:  # the deletion lines that follow may erase these events
             return removal._replace(earlier=bytes(self._all.get(stream, b"")))
         removal = removal._replace(earlier=bytes(self._all.pop(stream, b"")))
         if kept := [_EVENT.pack(*event) for event in removal.earlier_events() if event[0] >= first]:

@@ -48,6 +48,7 @@ from allsource.cli.transfer.selection import EndPositions, start_of, subscribed,
 from allsource.cli.transfer.timers import ExportedTimers, digest_of, pending_at, without_removed
 from allsource.client import Client, Event, StoredBatch, Subscription
 from allsource.node.admission.redaction import HIDDEN_STREAM
+from allsource.storage.model.deletions import DeletionState
 from allsource.storage.model.errors import AccessDenied, HistoryChanged, InvalidRequest
 from allsource.storage.model.groups import is_group_event
 from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted, tag_of
@@ -430,10 +431,7 @@ class Export:
             removed: set[str] = set()
             try:
                 async for partition, records in self._new_deletions(client, header.partitions):
-                    lines = [
-                        DeletionLine.of(record.stream, record.state, record.timestamp_us)
-                        for record in records
-                    ]
+                    lines = _deletion_lines(records)
                     self._deletions += len(lines)
                     self._deletion_cursor[partition] = records[-1].version, records[-1].timestamp_us
                     self.deleted_from.update(record.stream for record in records)
@@ -473,6 +471,16 @@ class Export:
             deletion_cursor=self._deletion_cursor,
         )
         return msgspec.structs.replace(end, ended_timers_cursor=self._ended_cursor)
+
+
+def _deletion_lines(records: list[DeletionRecord]) -> list[DeletionLine]:
+    """A line cannot erase versions that it deletes, so such erasures come first, in lines of their own."""
+    erasures = [
+        each._replace(state=DeletionState(erased=each.erased_deleted))
+        for each in records
+        if each.erased_deleted
+    ]
+    return [DeletionLine.of(each.stream, each.state, each.timestamp_us) for each in (*erasures, *records)]
 
 
 def _is_system_event(event: Event) -> bool:

@@ -342,6 +342,11 @@ class Import:
                 for original, version, count in runs:
                     what = _versions(original, count) if original else pluralize(count, "event")
                     say(f"{stream}: {what} undeleted as {_versions(version, count)}")
+        if labelled := sum(storing.undeleted_with_labels for storing in self._storings):
+            _warn(
+                f"{pluralize(labelled, 'undeleted event has', 'undeleted events have')} labels. An erasure"
+                " by label does not find deleted events, so repeat any that followed the deletion"
+            )
         if renumbered := sum(writer.renumbered for writer in self._storings):
             note(f"allsource: {pluralize(renumbered, 'event')} got another version than in the input")
         for storing in self._storings:
@@ -641,7 +646,8 @@ class Import:
         self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))
         timers = InputTimers(header, partial=self._partial)
         has_all = header.selects if header is not None and not self._partial else lambda _: False
-        part = _Part(header, storing, InputStreams(has_all, keeps_all=storing.renumbers), whole, timers)
+        streams = InputStreams(has_all, keeps_all=storing.renumbers, undelete=self._undelete)
+        part = _Part(header, storing, streams, whole, timers)
         if header is not None and self._uses_marks and other_bytes(header) == record.text + b"\n":
             part.size = len(record.text) + 1
             part.mark = ExportMark(client, header.export, partitions)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from allsource.client import Client, NotFound
-from allsource.storage.model.deletions import DeletionState, record_of
+from allsource.storage.model.deletions import DeletionState, Ranges, merged, record_of
 from allsource.storage.model.partition import deletions_stream
 
 _PAGE = 1000
@@ -21,6 +21,8 @@ class DeletionRecord(NamedTuple):
     position: int = 0
     may_cancel: bool = False
     """Whether it, or a record that it supersedes, may have cancelled timers."""
+    erased_deleted: Ranges = ()
+    """In a stream's newest record, the versions erased after their deletion. No state has them."""
 
 
 class DeletionRecords(NamedTuple):
@@ -43,6 +45,7 @@ async def read_records(client: Client, partition: int, partitions: int, first: i
         return DeletionRecords([], 0)
     records: list[DeletionRecord] = []
     streams: set[str] = set()
+    late: dict[str, list[tuple[int, int]]] = {}
     while start >= max(first, 1):
         limit = min(_PAGE, start + 1 - first)
         page = await client.read_stream(name, from_version=start, limit=limit, backward=True)
@@ -53,11 +56,18 @@ async def read_records(client: Client, partition: int, partitions: int, first: i
             may_cancel = bool(state.deleted_at) or command.operation != "truncate" or command.before == 1
             if event.version >= first and not (is_superseded or state.errors_only):
                 streams.add(command.stream)
+                if command.operation == "erase" and (last := state.first_version - 1):
+                    late.setdefault(command.stream, []).extend(
+                        (low, min(high, last))
+                        for low, high in command.versions or [(1, last)]
+                        if low <= last
+                    )
                 records.append(
                     DeletionRecord(
                         event.version, event.timestamp_us, command.stream, state, event.position, may_cancel
                     )
                 )
+    records = [each._replace(erased_deleted=merged(late.pop(each.stream, ()))) for each in records]
     return DeletionRecords(_with_archives(records[::-1]), newest)
 
 

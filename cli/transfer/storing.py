@@ -124,6 +124,7 @@ class Storing:
         self.other_schema: set[Place] = set()
         """Those that differ only in their schema version, and do not count as `edited`."""
         self.undeleted: dict[str, list[Undeleted]] = {}
+        self.undeleted_with_labels = 0
         self.removed_from: set[str] = set()
         """The streams that the input's deletions have changed."""
         self.unindexed: set[Place] = set()
@@ -293,6 +294,7 @@ class Storing:
                 self.new += 1
                 self.renumbered += incoming.version not in (0, version)
                 continue
+            self.undeleted_with_labels += bool(incoming.labels)
             runs = self.undeleted.setdefault(incoming.stream, [])
             original, first, count = runs[-1] if runs else (0, 0, 0)
             if (original and original + count, first + count) == (incoming.version, version):

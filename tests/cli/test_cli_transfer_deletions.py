@@ -483,3 +483,26 @@ def test_data_that_a_later_line_erases_is_never_stored(source, target, monkeypat
     target.load(option)
     assert seen == [(b"", ()), (b"2", ("ada",))]
     assert target.state("s") == source.state("s")
+
+
+@pytest.mark.parametrize("versions", [None, [1]], ids=["all", "one"])
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["truncated", "deleted"])
+def test_undelete_respects_an_erasure_of_deleted_events(start, source, target, is_deleted, versions):
+    follower = start()
+    source.add("s", 1, 2, 3)
+    source.export()
+    if is_deleted:
+        source.db.delete("s")
+    else:
+        source.db.truncate("s", 3)
+    source.export()
+    target.load("--undelete")
+    follower.load()
+    source.db.erase("s", versions)
+    source.export()
+    follower.load()
+    assert follower.state("s") == source.state("s")
+    for cluster in (source, target, follower):
+        cluster.load("--undelete")
+        data = sorted(event.data for event in cluster.db.stream("s"))
+        assert data == ([b"", b"2", b"3"] if versions else [b""] * 3)

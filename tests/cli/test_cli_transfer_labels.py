@@ -53,7 +53,8 @@ def test_undeleted_events_get_their_labels_back(cli):
     with cli.node.blocking_client() as client:
         client.delete("s")
     assert cli.load(text)[0] == 1
-    assert cli.load(text, "--undelete")[0] == 0
+    status, printed = cli.load(text, "--undelete")
+    assert (status, "erasure by label" in printed) == (0, True)
     assert labels_in(cli) == [["a"], [], ["b"]]
 
 
