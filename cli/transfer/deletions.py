@@ -10,6 +10,7 @@ recognizes a retry of them (`deleted_parts`).
 
 from __future__ import annotations
 
+import shlex
 import struct
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -26,7 +27,7 @@ from allsource.cli.transfer.lines import Stored
 from allsource.client import AccessDenied, Event, InvalidRequest, Mark, NewEvent, WrongExpectedVersion
 from allsource.storage.model.deleted_parts import PARTS_MAX, DeletedPart, Remembered
 from allsource.storage.model.deletions import Deletion, DeletionState, Ranges, erasures, merged
-from allsource.storage.model.errors import UpgradeRequired
+from allsource.storage.model.errors import TimerFired, UpgradeRequired
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
 
@@ -52,7 +53,7 @@ _MAY_REMAIN = (
 )
 _OTHER_EVENTS = (
     "the input deletes events of stream {!r}, which has other events in the cluster; nothing was removed"
-    " from it. Delete those events yourself, or pass --behind to keep them"
+    " from it. Pass --behind to keep them"
 )
 _NOT_RECORDED = (
     "cannot record in a mark that streams such as {!r} keep their own events. Pass --behind to every later"
@@ -99,6 +100,8 @@ class Removal(NamedTuple):
     """The types of the `parts` of which the input has every event that is not deleted."""
     since: int = 1
     """The `first_version` of the stream's previous removal."""
+    later_timers: frozenset[bytes] = frozenset()
+    """The event ids of the stream's timers that the input lists after it (`later_lines`)."""
 
     def earlier_events(self) -> Iterator[tuple[int, bytes]]:
         """The version and id of each of `earlier`."""
@@ -266,6 +269,8 @@ class Removing:
 
     async def _run(self, command: Deletion, head: Head, removal: Removal) -> None:
         """Run a command. If it skips too many parts for one request, truncations skip the first ones."""
+        if command.operation == "delete" and removal.later_timers and not command.forever:
+            command = await self._sparing_timers(command, head, removal.later_timers)
         skipped = [part for part in removal.parts if head.version < part.first_version <= command.skip_to]
         *first, last = _portions(skipped)
         for parts in first:
@@ -274,6 +279,20 @@ class Removing:
             await self._send(step, head, removal, parts)
             head = Head(end, end + 1)
         await self._send(command, head, removal, last)
+
+    async def _sparing_timers(self, command: Deletion, head: Head, ids: frozenset[bytes]) -> Deletion:
+        """If an earlier import has set timers that follow this deletion in the source, cancel the others,
+        and return the truncation that leaves the stream deleted."""
+        stream, destination = command.stream, self._destination
+        pending = await destination.timers(stream)
+        others = [name for name, timer in pending.items() if timer.event.id not in ids]
+        if len(others) == len(pending):
+            return command
+        for name in others:
+            with suppress(TimerFired):
+                await destination.retrying(destination.client.append, stream, [], cancel_timers=[name])
+        last = max(head.version, command.skip_to)
+        return Deletion("truncate", stream, before=last + 1, skip_to=command.skip_to, deleted_at=last)
 
     async def _send(
         self, command: Deletion, head: Head, removal: Removal, parts: Sequence[DeletedPart]
@@ -318,7 +337,7 @@ class Removing:
         if head.first_version <= last_deleted and (removal.is_inferred or not removal.earlier):
             was_kept |= head.first_version <= (await self._kept(removal.stream)).position
         if was_kept or not await self._has_in_place(removal, head, uncut, last_deleted):
-            raise StreamMismatch(_OTHER_EVENTS.format(removal.stream))
+            raise _other_events(removal.stream, head, last_deleted)
         if spans_gap:
             return []  # a deletion line follows
         version, event_id = next(removal.earlier_events(), (0, b""))
@@ -328,7 +347,7 @@ class Removing:
         if is_listed and (parts == uncut or await self._has_in_place(removal, head, parts, last_deleted)):
             known = last_deleted
         if max(last_deleted, version) >= max(known + 1, head.first_version):
-            raise StreamMismatch(_OTHER_EVENTS.format(removal.stream))
+            raise _other_events(removal.stream, head, last_deleted)
         return await self._at_versions(removal, head, known)
 
     async def _has(self, stream: str, version: int, event_id: bytes) -> bool:
@@ -474,6 +493,15 @@ class Removing:
                 if not event.erased:
                     return commands
         return []
+
+
+def _other_events(stream: str, head: Head, last_deleted: int) -> StreamMismatch:
+    """The advice is a truncation, because deleting the stream would cancel its timers."""
+    message = _OTHER_EVENTS.format(stream)
+    if head.first_version <= last_deleted:
+        command = f"allsource truncate {shlex.quote(stream)} --before {last_deleted + 1}"
+        message += f". To delete them, run `{command}`, and repeat the import"
+    return StreamMismatch(message)
 
 
 def _portions(parts: Sequence[DeletedPart]) -> list[list[DeletedPart]]:

@@ -1,7 +1,8 @@
-"""Lets the later lines of an import's input affect the earlier ones. Pure.
+"""Lets the later lines of an import's input affect the earlier ones.
 
 A continued export has an event's data before the line that erases it. If the import stored that data first,
-subscribers would get it.
+subscribers would get it. And a timer that is listed after a deletion must survive that deletion, which an
+earlier import may have left out.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from contextlib import suppress
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.deletions import Removal
 from allsource.cli.transfer.lines import Stored, deletion_in_line, header_in
+from allsource.cli.transfer.timers import timer_in
 from allsource.storage.model.deletions import INTACT, DeletionState
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import JSON, NewEvent
@@ -30,6 +32,8 @@ class LaterLines:
         self._headers: list[Place] = []
         self._erased: dict[tuple[int, str], tuple[Place, DeletionState]] = {}
         """By export and stream: the last deletion line, and what all of them erase."""
+        self._timers: dict[tuple[int, str], dict[bytes, Place]] = {}
+        """For the same streams, the last line of each timer, by the id of its event."""
 
     def noting(self, records: Iterable[Record]) -> Iterator[Record]:
         """Yield the records. Their reader reports the invalid ones."""
@@ -54,6 +58,11 @@ class LaterLines:
             key = self._key(line.stream, place)
             last, state = self._erased.get(key, (place, INTACT))
             self._erased[key] = max(last, place), state.with_erased(line.erased)
+        elif b'"timer":' in start and self._erased:
+            timer = timer_in(record)
+            if (key := self._key(timer.stream, place)) in self._erased:
+                places = self._timers.setdefault(key, {})
+                places[timer.event.id] = max(place, places.get(timer.event.id, place))
 
     def _key(self, stream: str, place: Place) -> tuple[int, str]:
         return bisect_right(self._headers, place), stream
@@ -65,7 +74,8 @@ class LaterLines:
     def _applied(self, item: Stored | Removal) -> Stored | Removal:
         key = self._key(item.stream, item.place)
         if isinstance(item, Removal):
-            return item
+            timers = self._timers.get(key, {})
+            return item._replace(later_timers=frozenset(id_ for id_ in timers if timers[id_] > item.place))
         last, state = self._erased.get(key, (item.place, INTACT))
         if item.version and item.place < last and state.blanks(item.version, item.version):
             blank = new_tuple(NewEvent, (item.event.id, item.event.type, b"", b"", JSON))

@@ -582,7 +582,7 @@ class Import:
         if self._sorted is None:
             await self._take(client, records)
         else:
-            self._sorted.add(records)
+            self._sorted.add(self._later.noting(records))
 
     async def _take(self, client: Client, records: Iterable[Record]) -> None:
         try:

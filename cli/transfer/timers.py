@@ -278,7 +278,7 @@ def _replacing(earlier: FiredTimers | None, ended: EndedTimers) -> FiredTimers:
     return new._replace(former_keys=former[-FIRED_MAX:], number=earlier.number + 1)
 
 
-def _timer_in(record: Record) -> PendingTimer:
+def timer_in(record: Record) -> PendingTimer:
     """Parse and validate a timer line. Raises `InvalidRequest`."""
     try:
         line = _decode(record.text).timer
@@ -299,7 +299,7 @@ def _timer_in(record: Record) -> PendingTimer:
 
 def check_timer_line(record: Record) -> None:
     """Raise `InvalidRequest` if `InputTimers.add` cannot read the line."""
-    (_ended_in if "ended_timers" in fields_of(record) else _timer_in)(record)
+    (_ended_in if "ended_timers" in fields_of(record) else timer_in)(record)
 
 
 class InputTimers:
@@ -343,7 +343,7 @@ class InputTimers:
             self._cancellations[ended.stream] = ended.cancellations
             self._ended_lines += 1
             return
-        timer = _timer_in(record)
+        timer = timer_in(record)
         if not self._lines or events != self._events:
             self._supersede()
         self._events, self._lines = events, self._lines + 1

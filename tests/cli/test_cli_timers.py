@@ -885,3 +885,32 @@ def test_two_exported_timers_cannot_have_one_event_id(start):
     source.write(lines)
     target.load(status=1)
     assert len(pending(target)) == 1
+
+
+def test_the_advice_for_unidentified_events_keeps_the_timers(start):
+    source, target = start(), start()
+    target.add("a", 0)
+    target.db.append("a", [], timers=[timer("own")])
+    source.add("a", 1, 2)
+    source.db.truncate("a", 3)
+    source.export()
+    _, *command = target.load(status=1).split("`")[1].split()
+    assert target.run(*command, "--yes")[0] == 0
+    target.load()
+    assert (target.state("a"), len(pending(target))) == (source.state("a"), 1)
+
+
+@pytest.mark.parametrize(
+    "options", [(), ("--unordered",), ("--behind",), ("--sort", "--new-times")], ids=str
+)
+def test_a_deletion_that_is_applied_late_spares_the_timers_that_follow_it(start, options):
+    source, target = start(), start()
+    source.db.append("a", event(), timers=[timer("before")])
+    copy(source, target)
+    source.db.delete("a")
+    source.db.append("a", [], timers=[timer("after")])
+    source.export()
+    target.load("--undelete")
+    target.db.append("a", [], timers=[timer("own")])
+    target.load(*options)
+    assert (target.state("a"), pending(target)) == (source.state("a"), pending(source))

@@ -352,7 +352,7 @@ def test_own_events_in_the_place_of_deleted_ones_survive_an_import_without_behin
     if not has_ids:
         lines = [line for line in source.lines() if "deleted_events" not in line]
         source.write([line | {"deletions": 1} if line.get("deletions") else line for line in lines])
-    assert "pass --behind to keep them" in target.load(status=1)
+    assert "--behind to keep them" in target.load(status=1)
     target.load("--behind")
     assert left(target) == ["a-own", "a2"]
     target.db.truncate("s", 2)
