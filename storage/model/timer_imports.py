@@ -168,7 +168,9 @@ def _merged(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
     # A name without a row in the import changes only if nothing has happened to it here.
     listed = {keys[:KEY_BYTES] for keys in imported.ended}
     kept = {*names, *(key for key, life in here.items() if life.set_at != NOWHERE or not life.id_key)}
-    forgotten = {*imported.former_keys, *(_no_longer_fired(timers, imported) & here.keys())} - listed - kept
+    cleared = _no_longer_fired(timers, imported) & here.keys()
+    own = kept - {key for key in cleared if is_copy(timers, here[key])}
+    forgotten = {*imported.former_keys, *cleared} - listed - own
     fired = dict.fromkeys(key for key in timers.fired if key not in forgotten)
     for life in lives:
         fired.pop(life.name_key, None)

@@ -914,3 +914,20 @@ def test_a_deletion_that_is_applied_late_spares_the_timers_that_follow_it(start,
     target.db.append("a", [], timers=[timer("own")])
     target.load(*options)
     assert (target.state("a"), pending(target)) == (source.state("a"), pending(source))
+
+
+@pytest.mark.parametrize(
+    "exporting", [export_anew, lambda source: source.export()], ids=["new", "continued"]
+)
+def test_an_erasure_forgets_a_fired_timer_that_was_imported_while_pending(start, exporting):
+    source, target = start(), start()
+    source.db.append("a", event(), timers=[timer("t")])
+    copy(source, target)
+    fire(source, "a", "t")
+    exporting(source)
+    target.load()
+    assert has_fired(target, "a", "t")
+    source.db.erase("a")
+    exporting(source)
+    target.load()
+    assert not has_fired(target, "a", "t")
