@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import Decimal, InvalidOperation
+from functools import lru_cache
 
 from allsource.cli.event_fields import EVENT_KEYS, Fields, id_in, shown_json, string_in
 from allsource.cli.records import Record
@@ -34,6 +35,19 @@ _DIGIT_FORMATS = {
 _SECOND_TIME = re.compile(r":\d\d[\d.Z]*(\s+\d\d?|\s*[-+](1[5-9]|2\d)):\d\d")
 """A time that follows another one would be read as its offset."""
 _ZONE_NAME = re.compile(r"\b(?:[A-Z]{2,4}T|MSK|MES?Z)\b")
+_HALF_OF_DAY = re.compile(r"(?<![a-z])([ap])\.?m(?![a-z])", re.IGNORECASE)
+_MISREADING_FORMATS = (
+    (r"^(?!.*%[mbBjcx]).*%d", "it has a day but no month: %m is the month, and %M the minute"),
+    (r"^(?!.*%[HI]).*%M", "it has a minute but no hour: %m is the month, and %M the minute"),
+    (r"%[HI]:%m", "%m is the month, and %M the minute"),
+    (r"^(?!.*%[aAwudj]).*%[UW]", "a week is ignored without a weekday: add one, and read it with %u"),
+    (r"^(?!.*%z).*%[MSfpZ] ?(UTC|GMT)?[-+][0:]*[1-9]", "it ignores the offset: read that with %z"),
+)
+"""Patterns of formats with which `strptime` returns another time than the text has, and why."""
+_TICKS = (("a Windows FILETIME", 11_644_473_600), (".NET ticks", 62_135_596_800))
+"""Clocks that count 100 nanoseconds, and their seconds before 1970."""
+_ROUNDED = re.compile(r"\d\.\d{1,5}E\+\d\d")
+"""How a spreadsheet abbreviates a long number."""
 _ONLY_NEW_ROWS = "If release 0.4 has imported this file, first remove the rows that it has stored"
 """That release took such times, and an edited row gets another id."""
 _USE_OFFSET = (
@@ -147,7 +161,37 @@ def _in_iso_format(raw: bytes, time_format: str) -> bytes:
         raise InvalidRequest(f"--time-format cannot read {shown_json(raw)}: {error}{hint}") from None
     if moment.tzinfo is None and (zone := _zone_name(text, time_format)) not in ("", "UTC", "GMT"):
         raise InvalidRequest(f"the zone {zone} in {shown_json(raw)} has no defined offset: {_USE_OFFSET}")
+    if fault := _format_fault(time_format) or _hour_fault(text, time_format, moment.hour):
+        raise InvalidRequest(f"--time-format misreads {shown_json(raw)}: {fault}. {_ONLY_NEW_ROWS}")
     return json.dumps(moment.replace(tzinfo=moment.tzinfo or UTC).isoformat()).encode()
+
+
+@lru_cache(maxsize=8)
+def _format_fault(time_format: str) -> str:
+    return next((why for pattern, why in _MISREADING_FORMATS if re.search(pattern, time_format)), "")
+
+
+def _hour_fault(text: str, time_format: str, hour: int) -> str:
+    """`strptime` ignores PM without both `%I` and `%p`, and `%I` alone reads noon as midnight."""
+    half = _HALF_OF_DAY.search(text)
+    if half and ("%p" in time_format or half[0] != "am"):  # that is also a German word
+        is_wrong = (half[1] in "pP") != (hour >= 12)
+    else:
+        is_wrong = not half and "%I" in time_format and hour == 0
+    return "use %I with %p for a 12-hour clock, and %H for a 24-hour clock" if is_wrong else ""
+
+
+def _check_unix_time(text: str) -> None:
+    """Reject a number that would be read as a Unix time, but is probably none."""
+    if _ROUNDED.fullmatch(text):
+        raise InvalidRequest(f"the time {text} is rounded: write it with all its digits. {_ONLY_NEW_ROWS}")
+    for clock, before_s in _TICKS if len(text) == 18 and text.isdecimal() else ():
+        if 0 <= int(text) // 10**7 - before_s < 1 << 32:
+            raise InvalidRequest(
+                f"the time {text} can be {clock} or a Unix time. To convert the former, divide it by"
+                f" 10000000 and subtract {before_s}. For a Unix time, add .0 to the number."
+                f" {_ONLY_NEW_ROWS}"
+            )
 
 
 def _zone_name(text: str, time_format: str) -> str:
@@ -205,6 +249,7 @@ def time_in(fields: Fields, key: str) -> int:
             f" --time-format such as '{time_format}'. For a Unix time, add .0 to the number."
             f" {_ONLY_NEW_ROWS}"
         )
+    _check_unix_time(text.strip())
     try:
         number = Decimal(text)
         time_us = next((int(number * unit) for low, unit in _UNITS if low <= number < 1000 * low), 0)

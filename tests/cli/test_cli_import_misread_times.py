@@ -1,0 +1,52 @@
+"""`import` rejects a time instead of storing another one than was meant."""
+
+import json
+
+import pytest
+
+from allsource import InvalidRequest
+from allsource.cli.transfer.foreign import time_at, time_in
+from allsource.storage.model.times import rfc3339
+
+
+def read(text, time_format):
+    return rfc3339(time_in({"at": time_at({"timestamp": json.dumps(text).encode()}, time_format)}, "at"))
+
+
+@pytest.mark.parametrize(
+    ("text", "time_format"),
+    [
+        ("2023-05-06 07:08 PM", "%Y-%m-%d %H:%M %p"),
+        ("2023-05-06 12:08am", "%Y-%m-%d %H:%M%p"),
+        ("2023-05-06 07:08 p.m.", "%Y-%m-%d %I:%M p.m."),
+        ("2023-05-06 12:08", "%Y-%m-%d %I:%M"),
+        ("2023-05-06", "%Y-%M-%d"),
+        ("2023-05", "%Y-%M"),
+        ("6 May 2023 07:08", "%d %b %Y %H:%m"),
+        ("2023 18", "%Y %W"),
+        ("2023-05-06 07:08+02:00", "%Y-%m-%d %H:%M+02:00"),
+        ("638189536800000000", None),
+        ("133278304800000000", None),
+        ("2.02305E+11", None),
+    ],
+)
+def test_a_time_that_would_be_misread_is_rejected(text, time_format):
+    with pytest.raises(InvalidRequest):
+        read(text, time_format)
+
+
+@pytest.mark.parametrize(
+    ("text", "time_format", "expected"),
+    [
+        ("2023-05-06 07:08 PM", "%Y-%m-%d %I:%M %p", "2023-05-06T19:08"),
+        ("2023-05-06 12:08 am", "%Y-%m-%d %I:%M %p", "2023-05-06T00:08"),
+        ("2023-05-06 19:08 PM", "%Y-%m-%d %H:%M %p", "2023-05-06T19:08"),
+        ("19:08 am 6.5.2023", "%H:%M am %d.%m.%Y", "2023-05-06T19:08"),
+        ("2023-05-06 07:08+00:00", "%Y-%m-%d %H:%M+00:00", "2023-05-06T07:08"),
+        ("1683356880000000000", None, "2023-05-06T07:08"),
+        ("1.68335688E9", None, "2023-05-06T07:08"),
+        ("638189536800000000.0", None, "1990-03-23"),
+    ],
+)
+def test_similar_times_are_read(text, time_format, expected):
+    assert read(text, time_format).startswith(expected)
