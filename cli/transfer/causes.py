@@ -18,6 +18,7 @@ from allsource.cli.transfer.deletions import Removal
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.reused_ids import ReusedIds
 from allsource.cli.transfer.sorting import explaining_disk_errors
+from allsource.cli.transfer.storing import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, weight_of
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import is_reserved, partition_of
@@ -62,13 +63,14 @@ class CausalOrder:
     def batches(self) -> Iterator[list[Step]]:
         """Remove all items, and yield them as consecutive steps."""
         with explaining_disk_errors():
-            runs, size = [], 0
+            runs: list[tuple[int, Step]] = []
+            size = 0
             for time_us, packed in self._database.execute("SELECT * FROM runs ORDER BY time, rowid"):
-                runs.append((time_us, _unpacked(packed)))
-                size += len(packed)
-                if size >= BATCH_BYTES:
+                if size >= BATCH_BYTES and (time_us != runs[-1][0] or size >= 2 * BATCH_BYTES):
                     yield steps_of(runs, self._sources, self._partitions)
                     runs, size = [], 0
+                runs.append((time_us, _unpacked(packed)))
+                size += len(packed)
             if runs:
                 yield steps_of(runs, self._sources, self._partitions)
             self._database.execute("DELETE FROM runs")
@@ -103,8 +105,10 @@ def _unpacked(packed: bytes) -> Step:
 
 
 def steps_of(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) -> list[Step]:
-    """Join runs of items, which are sorted by their time, into steps."""
+    """Join runs of items, which are sorted by their time, into steps. A joined step fits one append, so
+    that the events of an original append get one time: `deleted_copies` relies on that."""
     steps: list[Step] = []
+    room = 0
     previous: set[int | str] = set()
     for items in _simultaneous(runs, sources, partitions):
         # A reserved name may change, and so its partition.
@@ -112,17 +116,21 @@ def steps_of(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) ->
             stream if is_reserved(stream) else partition_of(stream, partitions)
             for stream in {item.stream for item in items}
         }
-        if len(targets) == 1 and targets == previous:
+        size = sum(weight_of(item) for item in items if isinstance(item, Stored))
+        is_same = len(targets) == 1 and targets == previous
+        if is_same and size <= room and len(steps[-1]) + len(items) <= APPEND_EVENTS_MAX:
             steps[-1] += items
+            room -= size
         else:
             steps.append(items)
+            room = APPEND_BYTES_MAX - size
         previous = targets
     return steps
 
 
 def _simultaneous(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) -> Iterator[Step]:
-    """The items of each time. If those of one source go to several partitions, its last event follows on
-    its own: `cancellations` relies on that event being stored after the others."""
+    """The items of each time. If those of one source go to several partitions, the partition of its last
+    event follows on its own: `cancellations` relies on that event being stored after the others."""
     for _, same_time in groupby(runs, lambda run: run[0]):
         items = [item for _, run in same_time for item in run]
         if sources == partitions or len(items) == 1:
@@ -134,9 +142,8 @@ def _simultaneous(runs: Iterable[tuple[int, Step]], sources: int, partitions: in
         first: Step = []
         last: Step = []
         for own in by_source.values():
-            end = len(own)
-            if len({partition_of(item.stream, partitions) for item in own}) > 1:
-                end = max((at for at, item in enumerate(own) if isinstance(item, Stored)), default=end)
-            first += own[:end]
-            last += own[end:]
+            targets = [partition_of(item.stream, partitions) for item in own if isinstance(item, Stored)]
+            late = targets[-1] if len(set(targets)) > 1 else None
+            for item in own:
+                (last if partition_of(item.stream, partitions) == late else first).append(item)
         yield from filter(None, (first, last))

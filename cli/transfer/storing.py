@@ -529,9 +529,7 @@ def appends_of(
     size = 0
     cuts = _cuts(events, unindexed) if unindexed else set()
     for at, incoming in enumerate(events):
-        weight = len(incoming.event.data) + len(incoming.event.metadata)
-        if incoming.labels:
-            weight += label_bytes([incoming.labels])
+        weight = weight_of(incoming)
         before = versions.get(incoming.stream)
         is_full = len(some) >= APPEND_EVENTS_MAX or size + weight > APPEND_BYTES_MAX
         if some and (
@@ -547,6 +545,12 @@ def appends_of(
         size += weight
     if some:
         yield some
+
+
+def weight_of(incoming: Stored) -> int:
+    """What an event counts towards `APPEND_BYTES_MAX`."""
+    size = len(incoming.event.data) + len(incoming.event.metadata)
+    return size + label_bytes([incoming.labels]) if incoming.labels else size
 
 
 def _cuts(events: Sequence[Stored], unindexed: Container[Place]) -> set[int]:

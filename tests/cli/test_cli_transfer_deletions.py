@@ -506,3 +506,16 @@ def test_undelete_respects_an_erasure_of_deleted_events(start, source, target, i
         cluster.load("--undelete")
         data = sorted(event.data for event in cluster.db.stream("s"))
         assert data == ([b"", b"2", b"3"] if versions else [b""] * 3)
+
+
+@pytest.mark.parametrize(("partitions", "before"), [(5, 1), (1, 999)])
+def test_a_small_append_is_imported_with_one_timestamp(start, partitions, before):
+    source, target = start(1), start(partitions)
+    for stream in "abcd":
+        source.add(stream, 0)
+        source.db.delete(stream)
+    source.add("first", *range(before))
+    source.add("s", 1, 2, 3)
+    source.export()
+    target.load()
+    assert len({event.timestamp_us for event in target.db.stream("s")}) == 1
