@@ -65,7 +65,7 @@ from allsource.storage.model.partition import check_name, check_stream_id, parti
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Cursor, EventSource, Selection
 from allsource.storage.model.timer_imports import OLDER_EXPORT
-from allsource.storage.model.timer_records import REQUESTS_MAX, key_of
+from allsource.storage.model.timer_records import REQUESTS_MAX, key_of, may_be_timer_id
 from allsource.storage.model.timers import (
     FIRED_MAX,
     KEY_BYTES,
@@ -317,6 +317,8 @@ class InputTimers:
         self._partial = partial
         self._newest: dict[str, dict[str, tuple[PendingTimer, Place]]] = {}
         """By stream and name."""
+        self._streams: dict[bytes, str] = {}
+        """By the id of a timer's event. A second timer with that id would count as fired with the first."""
         self._listed: dict[str, set[Original]] = {}
         """By stream, the timers in the lines of earlier runs, until a later run shows their state."""
         self._gone: dict[str, set[Original]] = {}
@@ -344,6 +346,11 @@ class InputTimers:
             self._ended_lines += 1
             return
         timer = timer_in(record)
+        keeps_id = self._in_export and may_be_timer_id(timer.event.id)
+        if keeps_id and (other := self._streams.setdefault(timer.event.id, timer.stream)) != timer.stream:
+            raise InvalidRequest(
+                f"a timer of stream {other!r} has the same event id; give this one a new id"
+            )
         if not self._lines or events != self._events:
             self._supersede()
         self._events, self._lines = events, self._lines + 1

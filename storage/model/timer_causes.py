@@ -79,7 +79,8 @@ class Current(NamedTuple):
 
 class Reach(NamedTuple):
     """A group has cancelled a name for the event at this point, and has got the earlier events of the
-    partition. `key` is a digest of the group and the name."""
+    partition. `key` is a digest of the group and the name. With a `_superseded_key`, the group has instead
+    changed the name for a later event."""
 
     key: bytes
     partition: int
@@ -375,7 +376,32 @@ def cancellation_by_others(rows: Rows, own: Row, cause: Stamp) -> Action:
     """The action for a cancellation, by what the group has done as other consumers than that of `own`."""
     prefix, partition = own.key[:GROUP_KEY_BYTES], _partition_in(own.key)
     others = [_unpacked(rows[key]) for key in rows if key.startswith(prefix) and key != own.key]
-    actions = {reach.cancellation(cause, partition) for reach in _reaches_of(others, partition)}
+    return _action_by(_reaches_of(others, partition), cause, partition)
+
+
+def setting_by_others(rows: Rows, own: Row, cause: Stamp) -> Action:
+    """The same for a timer that the stream may have forgotten."""
+    prefixes = own.key[:GROUP_KEY_BYTES], _superseded_key(own)
+    others = [_unpacked(rows[key]) for key in rows if key.startswith(prefixes) and key != own.key]
+    imported = _reaches_of(row for row in others if row.key.startswith(prefixes[1]))
+    return _action_by([*imported, *_superseded_in(others)], cause, _partition_in(own.key))
+
+
+def _superseded_key(row: Row) -> bytes:
+    return blake2b(row.key[:GROUP_KEY_BYTES], digest_size=GROUP_KEY_BYTES).digest()
+
+
+def _superseded_in(rows: Iterable[Row]) -> Iterator[Reach]:
+    """The reaches that end before the timestamp of each row's last change."""
+    for row in rows:
+        timestamp_us, partition, position = _event_at(row.changed.first)
+        if timestamp_us and position:
+            point = point_of(timestamp_us - 1, partition, position - 1)
+            yield Reach(_superseded_key(row), _partition_in(row.key), point)
+
+
+def _action_by(reaches: Iterable[Reach], cause: Stamp, partition: int) -> Action:
+    actions = {reach.cancellation(cause, partition) for reach in reaches}
     return next((each for each in (Action.SKIP, Action.DIVIDE) if each in actions), Action.MAKE)
 
 
@@ -389,9 +415,11 @@ def reaches_in(packed: bytes) -> list[Reach]:
     return [Reach(*each) for each in _REACH.iter_unpack(packed[: len(packed) - len(packed) % _REACH.size])]
 
 
-def exported(rows: Rows) -> bytes:
-    """The packed reaches of all rows."""
-    return packed_reaches(_reaches_of(map(_unpacked, rows.values())))
+def exported(rows: Rows, *, may_have_forgotten: bool) -> bytes:
+    """The packed reaches of all rows. Those of cancellations take precedence."""
+    every = list(map(_unpacked, rows.values()))
+    superseded = _superseded_in(every) if may_have_forgotten else ()
+    return packed_reaches([*superseded, *_reaches_of(every)][-HISTORY_MAX:])
 
 
 def salvaged(rows: Rows, is_settled: Callable[[bytes], bool]) -> bytes:

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from allsource.storage.model.timer_causes import Action, Current, Row, cancellation_by_others, row_in
+from allsource.storage.model.timer_causes import (
+    Action,
+    Current,
+    Row,
+    cancellation_by_others,
+    row_in,
+    setting_by_others,
+)
 from allsource.storage.model.timer_history import Life
 from allsource.storage.model.timer_records import (
     StreamTimers,
@@ -52,6 +59,8 @@ class Plan:
                 self.rows.append(row._replace(is_repeating=True))
                 return True
             action = row.setting(self._cause, current, may_be_forgotten=self._may_be_forgotten)
+            if action is Action.MAKE and self._may_be_forgotten and not self._cause.is_parked:
+                action = setting_by_others(self._timers.causes, row, self._cause)
             if action is not Action.MAKE:
                 return action is Action.SKIP
         if cancels and not (self._may_repeat and row.is_before(self._cause, current)):

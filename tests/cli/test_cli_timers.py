@@ -22,6 +22,7 @@ from allsource.storage.model.times import rfc3339
 from allsource.storage.subscriptions.outputs import batch_handler
 from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names, timer
 from tests.support.backups import Site
+from tests.support.deliveries import OPEN, Handler
 from tests.support.trading import running
 from tests.support.transfers import starting
 from tests.waiting import DEADLINE_S
@@ -931,3 +932,38 @@ def test_an_erasure_forgets_a_fired_timer_that_was_imported_while_pending(start,
     exporting(source)
     target.load()
     assert not has_fired(target, "a", "t")
+
+
+def test_timers_of_two_streams_cannot_have_one_event_id(start):
+    source, target = start(), start()
+    for stream in ("{a}1", "{a}2"):
+        source.db.append(stream, [], timers=[timer("t")])
+    lines = export_anew(source)
+    one, two = [line["timer"] for line in lines if "timer" in line]
+    two["event"] = one["event"]
+    source.write(lines)
+    assert "new id" in target.load(status=1)
+    assert pending(target) == []
+
+
+@pytest.mark.parametrize("partitions", [1, 4])
+def test_a_group_sets_no_forgotten_timer_again_after_an_import(start, partitions):
+    source, target, count = start(1), start(partitions), HISTORY_MAX + 20
+
+    async def timers_seen_in(cluster):
+        async with cluster.node.client() as client:
+            handler, seen = Handler(client, "", is_batch=False), set()
+            handler.stream = "watchdog"
+            async for beat in client.stream("beats"):
+                handler.partition = beat.partition
+                await handler.deliver([[beat]])
+                seen.update(await handler.pending())
+            return seen
+
+    for size in (count - 10, 10):
+        source.db.append("beats", [NewEvent.json(OPEN) for _ in range(size)])
+    asyncio.run(timers_seen_in(source))
+    source.db.append("beats", NewEvent.json(OPEN))
+    source.export()
+    target.load()
+    assert asyncio.run(timers_seen_in(target)) == {count, count + 1}

@@ -35,7 +35,7 @@ from allsource.config.schema import Limits
 from allsource.storage.interface import Storage
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.timer_causes import exported
-from allsource.storage.model.timer_records import ended_in, remembers_timers
+from allsource.storage.model.timer_records import ended_in, may_have_forgotten, remembers_timers
 from allsource.storage.model.timers import Edition
 from allsource.storage.reading.backlog import Backlog
 from allsource.storage.reading.deleted import DeletedScan
@@ -149,7 +149,7 @@ class Pages(LogReader):
                 ended_in(each),
                 each.former,
                 each.cleared,
-                exported(each.causes),
+                exported(each.causes, may_have_forgotten=may_have_forgotten(each)),
                 Edition(changed_us, each.revision),
                 each.retired,
             )

@@ -12,7 +12,6 @@ from allsource.cluster.protocol.requests import (
     ReadDeleted,
     ReadLag,
     ReadPartition,
-    ReadStream,
     ReadTag,
 )
 from allsource.node.requests.read.pages import Pages

@@ -71,3 +71,13 @@ async def test_a_long_batch_that_has_failed_is_completed(store, size, has_stable
     await handler.deliver(batches_of(events, size))
     assert handler.seen == set(range(COUNT if has_stable_ids else 1, COUNT + 3))
     assert await handler.pending() == [COUNT + 2]
+
+
+@pytest.mark.parametrize("partitions", [(0, None), (None, 0)], ids=["to ordered", "from ordered"])
+async def test_a_change_of_order_sets_no_replaced_timer_again(store, partitions):
+    handler = Watched(store)
+    events = [each._replace(timestamp_us=each.position) for each in events_of(OPEN * (COUNT + 1))]
+    for handler.partition, some in zip(partitions, (events[:-1], events), strict=True):
+        handler.seen.clear()
+        await handler.deliver(batches_of(some, 50))
+    assert handler.seen == {COUNT, COUNT + 1}
