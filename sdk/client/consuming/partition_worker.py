@@ -548,7 +548,8 @@ class PartitionWorker:
                     f"another member has claimed {self.source}", **refused.details
                 ) from refused
             if others and len(marks) > len(others):  # the group's mark is already there
-                await persist(lambda: self._store.move_marks(self.source.partition, others), given_up)
+                self._marked = max(self._marked, position)
+                await self._move_mark(*others, given_up=given_up)
         self._marked = max(self._marked, position)
 
     async def _before_mark(self, position: int) -> None:

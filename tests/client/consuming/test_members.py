@@ -64,6 +64,28 @@ async def test_only_one_of_two_concurrent_claims_succeeds(client: Client, is_new
     assert sorted(isinstance(one, MarkRefused) for one in found) == [False, True], found
 
 
+async def test_a_reset_between_two_moves_of_marks_only_takes_the_partition(client, monkeypatch) -> None:
+    """The last move is refused because the position is stored already, and is repeated without it."""
+    move_marks, refused = client.move_marks, []
+
+    @client.consumer("g")
+    async def member(event, context):
+        monkeypatch.setattr(client, "move_marks", reset_after_refusal)
+        member.stop()
+
+    async def reset_after_refusal(partition, marks):
+        if partition != BAD or refused or len(marks) < 2:
+            return await move_marks(partition, marks)
+        refused.append(marks[-1])
+        await client.group("g").reset()
+        raise MarkRefused(*marks[-1])
+
+    monkeypatch.setattr(holding_module, "MARK_EVERY_S", 600)
+    await client.append("bad", [NewEvent.json("E") for _ in range(2)])
+    await member.run()
+    assert [mark.name for mark in refused] == [mark_of_group("g")]
+
+
 async def test_members_that_seed_the_random_module_alike_do_not_share_a_claim(client: Client) -> None:
     await claim(client, "g", 3, None, beginning)
     tokens, state = set(), random.getstate()
