@@ -176,8 +176,11 @@ class Row(NamedTuple):
         return Action.SKIP if is_left_out else Action.MAKE
 
     def supersedes(self, cause: Stamp) -> bool:
-        """Whether the last change is this one or a later one. A replay is meant to follow later events."""
-        return not cause.is_parked and cause.precedes(self.changed)
+        """Whether the last change is for a later event, or its call has made this cancellation. A replay is
+        meant to follow later events."""
+        if cause.is_parked or not cause.precedes(self.changed):
+            return False
+        return cause.call != self.changed.call or cause.precedes(self.cancelled)
 
     def may_claim(self, cause: Stamp) -> bool:
         """Whether one of the unclaimed cancellations may belong to an event of this other call."""

@@ -81,3 +81,9 @@ async def test_a_change_of_order_sets_no_replaced_timer_again(store, partitions)
         handler.seen.clear()
         await handler.deliver(batches_of(some, 50))
     assert handler.seen == {COUNT, COUNT + 1}
+
+
+async def test_a_retry_may_cancel_the_timer_that_its_failed_attempt_has_set(store):
+    handler, events = Watched(store, is_batch=False), events_of(OPEN * COUNT)
+    await handler.deliver([*batches_of(events, 1), [events[-1]._replace(type=CLOSE)]])
+    assert await handler.pending() == []
