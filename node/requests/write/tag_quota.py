@@ -19,6 +19,8 @@ from allsource.storage.model.partition import STREAM_ID_BYTES_MAX, SYSTEM_PREFIX
 from allsource.storage.model.timer_records import StreamTimers, stream_mark_of, timers_in
 
 LIMIT = "tag_bytes"
+_HANDLER_FACTOR = 2
+"""How many times its quota a tag can hold with the records that protect a handler's redeliveries."""
 
 
 def mark_of(user: str, tag: str) -> str:
@@ -35,16 +37,25 @@ def charge_quota(
     """The append, with marks added that update the user's totals. Raises `AccessDenied` if a total would
     exceed `bytes_max`. The timers that its `request` changes count now, and not when they fire.
 
-    Cancellations alone are never denied. If they find no pending timer, their record only recognizes a
-    retry. It is left out if it does not fit, so that it cannot be stored without limit."""
-    if request is None or request.parts or request.timers or request.fired_timers or not new.append.timers:
+    An append that adds no event and no timer is never denied. If it removes no timer either, its record
+    only recognizes a repetition. It is left out if it does not fit, so that it cannot be stored without
+    limit."""
+    if request is None or request.parts or request.fired_timers or not new.append.timers:
         return _charged(new, user, bytes_max, marks, request)
-    if any(_removes_timers(timers_in(record.content), marks) for record in new.append.timers):
+    records = [record.content for record in new.append.timers]
+    if request.timers and any(_adds_timers(after, marks) for after in map(timers_in, records)):
+        return _charged(new, user, bytes_max, marks, request)
+    if any(_removes_timers(after, marks) for after in map(timers_in, records)):
         return new
     try:
-        return _charged(new, user, bytes_max, marks, request)
+        return _charged(new, user, bytes_max * (_HANDLER_FACTOR if request.cause else 1), marks, request)
     except AccessDenied:
         return NewAppend(Append((), tuple(m for m in new.append.marks if not stream_mark_of(m.name))), ())
+
+
+def _adds_timers(after: StreamTimers, log: DecisionLog) -> bool:
+    before = {timer.event[0] for timer in log.timers(after.stream)[0].pending}
+    return any(timer.event[0] not in before for timer in after.pending)
 
 
 def _removes_timers(after: StreamTimers, log: DecisionLog) -> bool:

@@ -20,9 +20,11 @@ from allsource.storage.model.timer_records import FROM_MARK
 from allsource.storage.model.timers import Firing
 from allsource.storage.model.times import as_datetime
 from allsource.storage.reading import timers as reading
+from allsource.storage.subscriptions.causes import HandlerCall
 from tests.node.members import Cluster, streams_in, until, wall_us
 from tests.node.requests.write_path import WritePath
 from tests.storage.timer_contract import NEVER, NOW, event, timer
+from tests.support.deliveries import events_of
 
 pytestmark = pytest.mark.long
 
@@ -186,6 +188,33 @@ def test_the_quota_counts_what_timers_store_and_lets_them_be_cancelled():
     ]
     path.settle()
     assert [type(answer) for [answer] in asked] == [AccessDenied, *[AppendResult] * 3]
+
+
+def test_the_records_of_a_handler_may_exceed_the_quota_within_a_bound():
+    path, events = WritePath(tag_bytes=2000), events_of("N" * 20)
+
+    def ask(handled=(), user="ada", **changes):
+        asked = request("a{x}", **changes)
+        cause = HandlerCall("g", 0, handled).next_cause(asked) if handled else None
+        answers = path.ask(asked._replace(cause=cause), user=user)[1]
+        path.settle()
+        return answers[0]
+
+    def stored():
+        return reading.timers_at(path.storage, partition, "a{x}")[0]
+
+    own = timer("own")
+    partition = ask(events[:2], timers=[own]).partition
+    while isinstance(ask(events=event()), AppendResult):
+        pass
+    assert isinstance(ask(events[:1], timers=[own]), AppendResult), "a repetition is not denied"
+    assert isinstance(ask(events[1:2], timers=[timer("new")]), AccessDenied)
+    ask(events[2:3], cancel_timers=["t"])
+    ask(user="bob", timers=[timer("t")])
+    ask(events[2:3], cancel_timers=["t"])
+    assert {each.name for each in stored().pending} == {"own", "t"}
+    assert all(isinstance(ask([each], cancel_timers=["none"]), AppendResult) for each in events[3:])
+    assert stored().revision < 10
 
 
 def test_a_cancellation_without_effect_succeeds_at_the_quota_and_stores_no_record():
