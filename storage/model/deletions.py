@@ -7,7 +7,7 @@ subscriber can receive it as a notice.
 * The event's data is the `Deletion` command, as the caller sent it.
 * The event's metadata is the stream's resulting `DeletionState`, which the leader adds. The state is
   cumulative, so the newest record of a stream supersedes all earlier ones, except for what those have
-  archived (`erasure_archive`).
+  archived (`erasure_archive`). Exports and restores need some earlier ones too (`replaces`).
 * The same append moves the mark `mark_name(stream)`. The index of marks then finds a stream's newest record
   as of any log index (`state_at`).
 
@@ -103,6 +103,11 @@ class Deletion(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
         return self.operation == "delete" or (self.operation == "erase" and not self.versions)
 
     @property
+    def only_truncates(self) -> bool:
+        """Whether retention can have sent it. A truncation before version 1 concerns timers."""
+        return self.operation == "truncate" and self.before > 1
+
+    @property
     def is_timer_barrier(self) -> bool:
         """Whether it is a `timer_barrier`."""
         return self.stream.startswith(DELETIONS) and self == Deletion("truncate", self.stream)
@@ -134,7 +139,7 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
     """How many versions earlier records have archived. It counts a version again if it is erased again."""
     errors_only: bool = False
     """Whether an erased event loses only its error (`stored_errors`), as in the streams of a group.
-    Notices, exports and restores skip a record with this flag, so a timer barrier has it too."""
+    Notices and exports skip a record with this flag, so a timer barrier has it too."""
     remembered_from_us: int = 0
     """The deduplication window begins no earlier than this. An import with the original times dates a
     record by the events around it (`deleted_parts.Remembered`)."""
@@ -467,6 +472,18 @@ def record_in(chunk: Chunk) -> tuple[Deletion, DeletionState]:
     """Like `record_of`, for the chunk that holds the event."""
     _, _, data, metadata, _ = unpack_chunk(chunk)[0]
     return record_of(data, metadata)
+
+
+def replaces(later: tuple[Deletion, DeletionState], earlier: tuple[Deletion, DeletionState]) -> bool:
+    """Whether a stream's later record shows what a state cannot: that a user has removed data, which a
+    restore must know, and which deleted versions are also erased, which `import --undelete` must know."""
+    (command, state), (old_command, old_state) = later, earlier
+    if old_command.operation != "erase":
+        return not command.only_truncates
+    if command.operation != "erase":
+        return False
+    lowest = min((low for low, _ in old_command.versions), default=1)
+    return not command.versions or state.first_version == old_state.first_version <= lowest
 
 
 class DeletionLookup(Protocol):

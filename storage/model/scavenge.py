@@ -9,10 +9,10 @@ are four passes, each with its own cursor (`ScavengeProgress`):
    A part loses its labels once all its events are deleted or erased.
 2. **Forget.** When the record is older than the deduplication window, hollow parts become *fillers*, which
    only occupy positions and have no index rows. The record that it superseded goes too, unless that
-   archives erased versions (`erasure_archive`). Two hollow parts of
-   a stream stay: the first carries its creation time, and the last deleted one may carry its newest version
-   and its tag's newest number. So does its last one before each fork (`history`), which tells what the
-   stream and its tag had reached there.
+   archives erased versions (`erasure_archive`), or exports and restores need it (`deletions.replaces`). Two
+   hollow parts of a stream stay: the first carries its creation time, and the last deleted one may carry
+   its newest version and its tag's newest number. So does its last one before each fork (`history`), which
+   tells what the stream and its tag had reached there.
 3. **Prune.** A move of a mark is removed once a later move is committed. A consumer group's claims and
    resets stay (`groups.sets_position`).
 4. **Prune timers.** A timer record and its marks are removed once a later record of the stream is older
@@ -35,10 +35,12 @@ import msgspec
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletions import (
     INTACT,
+    Deletion,
     DeletionState,
     DeletionView,
     mark_name,
     record_in,
+    replaces,
     state_at,
 )
 from allsource.storage.model.entry import (
@@ -186,6 +188,8 @@ class Scavenge:
         """The moves up to these indexes displace earlier ones."""
         self._timers_cleared: dict[str, int] = {}
         """By a stream's timer mark, the index of a deletion that displaces its earlier timer records."""
+        self._replaced: set[tuple[int, int]] = set()
+        """The index and ordinal of each deletion record that a collected one `replaces`."""
         self._current = DeletionView(store, partition, bound)
         self._expired = DeletionView(store, partition, 0)
         """The states as of the newest record that is outside the deduplication window."""
@@ -223,6 +227,7 @@ class Scavenge:
                 self._save(self.progress._replace(**{"forgotten" if forgets else "cleared": done}))
                 indexes.clear()
                 self._timers_cleared.clear()
+                self._replaced.clear()
             if not due:
                 return
 
@@ -241,6 +246,7 @@ class Scavenge:
         previous, previous_index = state_at(self._store, self._partition, command.stream, piece.index - 1)
         if forgets:
             indexes.update({previous_index, piece.index} - {0})  # its own entry may hold an earlier record
+            self._note_replaced(command, state, previous_index)
             ranges = [(max(1, previous.first_version - 1), state.first_version - 1)]
         else:
             erased = set(state.erased).difference(previous.erased)
@@ -255,10 +261,20 @@ class Scavenge:
                 yield
         indexes.update(removed)
         if self._store.has_format_4:
-            clears_all = command.operation != "truncate" or command.before == 1
+            clears_all = not command.only_truncates
             until = piece.index if clears_all else (yield from self._last_firing(command.stream, removed))
             yield from self._collect_timers(stream_mark(command.stream), until, indexes)
         return True
+
+    def _note_replaced(self, command: Deletion, state: DeletionState, index: int) -> None:
+        """Note which of the stream's records in the entry at `index` a later record replaces."""
+        if not index or command.only_truncates:
+            return
+        entry, name = self._entry(index), mark_name(command.stream)
+        for ordinal, append in enumerate(entry.appends):
+            is_own = append.marks and append.marks[0].name == name
+            if is_own and replaces((command, state), record_in(entry.content(ordinal)[0][0])):
+                self._replaced.add((index, ordinal))
 
     def _last_firing(self, stream: str, indexes: set[int]) -> Generator[None, None, int]:
         """The last of these entries in which a timer of the stream has fired, or 0. The timer records
@@ -395,6 +411,7 @@ class Scavenge:
             for mark in append.marks
             if (stays and not mark.name.startswith(TIMER_MARKS))
             or not self._is_superseded(mark.name, entry.index, ordinal)
+            or (mark.name.startswith(DELETION_MARKS) and self._is_needed(entry, ordinal, located[0]))
         )
         if append.timers and marks and marks[0].name.startswith(DELETION_MARKS):
             marks = tuple(mark for mark in append.marks if mark in marks or _leaves_no_timers(mark))
@@ -418,6 +435,12 @@ class Scavenge:
             bound = self._expired.bound if name.startswith(DELETION_MARKS) else self._pruned["pruned"]
         newest = self._store.mark(self._partition, name, index_max=bound) if index <= bound else None
         return newest is not None and (newest.index, newest.ordinal) > (index, ordinal)
+
+    def _is_needed(self, entry: Entry, ordinal: int, record: LocatedPart) -> bool:
+        """Whether exports and restores need a deletion record that is superseded."""
+        if (entry.index, ordinal) in self._replaced:
+            return False
+        return not record_in(entry.chunks(record)[0])[0].only_truncates
 
     def _is_forgotten(self, part: Part) -> bool:
         if is_filler(part):

@@ -235,6 +235,30 @@ class ScavengeContract(TimerLogContract):
         writer.scavenge(ALWAYS)
         assert writer.entries() == entries
 
+    @pytest.mark.parametrize("at_once", [False, True])
+    @pytest.mark.parametrize(
+        ("commands", "kept"),
+        [
+            ([[1], [3], [5], 6, 7], [3, 5]),
+            ([[1], "delete", "delete"], [1, 3]),
+            (["delete", 9], [1, 2]),
+            ([4, [1], [5]], [2, 3]),
+            ([4, [1], None], [3]),
+        ],
+    )
+    def test_the_records_that_exports_and_restores_need_stay(self, storage, commands, kept, at_once):
+        """A number truncates, and a list or None erases."""
+        writer = Writer(storage)
+        writer.write(writer.request(A, 8))
+        for each in commands:
+            make = deletions.truncation if isinstance(each, int) else deletions.erasure
+            writer.remove(deletions.deletion(A) if each == "delete" else make(A, each))
+            writer.scavenge(NEVER if at_once else ALWAYS)
+        writer.scavenge(ALWAYS)
+        events = [event for entry in writer.entries() for event in entry.events()]
+        assert [event.version for event in events if event.stream != A] == kept
+        assert not list(storage.verify(P))
+
     def test_a_log_with_steady_truncation_stops_growing(self, storage):
         writer, sizes = Writer(storage), []
         for turnover in range(1, 6):
