@@ -16,7 +16,7 @@ from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.restore_deletions import LaterDeletions
 from allsource.storage.model.restore_point import MARGIN_US, RestorePoint
-from allsource.storage.model.restore_timers import ScavengedTimers
+from allsource.storage.model.restore_timers import ErasedTimers, ScavengedTimers
 from allsource.storage.model.retention import Policies, StoredPolicies, policy_for
 from allsource.storage.model.times import as_microseconds, read_time, rfc3339
 from allsource.storage.rocksdb.restoring import Restore
@@ -65,18 +65,16 @@ class BackupRestore(Restore):
         if until_us is not None and until_us > as_microseconds(read_time(manifest.taken)):
             self.warnings.append(f"the backup was taken at {manifest.taken}, and holds nothing later")
         archive.check_present([segment for p in partitions for segment in self._segments(p)], _ADVICE)
-        self._later = self._later_deletions(
-            [backup_id for backup_id in ids if backup_id > manifest.id], undelete=undelete
-        )
+        known = self._manifests([backup_id for backup_id in ids if backup_id > manifest.id])
+        self._later = self._later_deletions(known, undelete=undelete)
         self._timers: dict[int, list[NewAppend]] = {}
         if until_us is not None:
             self._find_timers(until_us, revive_timers=revive_timers)
+        if not undelete:
+            self._check_erased_timers(known)
         for partition, later in self._later.items():
-            for segment in self._segments(partition):
-                for entry in takewhile(
-                    lambda entry: entry.index <= ends[entry.partition], self._entries(segment)
-                ):
-                    later.read_restored(entry)
+            for entry in self._restored(partition):
+                later.read_restored(entry)
         self.missing = sorted(gap for later in self._later.values() for gap in later.missing())
 
     def _choose(self, ids: list[str], until_us: int | None) -> Manifest:
@@ -143,13 +141,10 @@ class BackupRestore(Restore):
                 self._timers.setdefault(partition, []).append(append)
                 if is_doubtful and not revive_timers:
                     streams.append(stream)
-        streams.sort()
         if streams:
-            named = ", ".join(map(repr, streams[:_STREAMS_NAMED]))
-            more = f" and {len(streams) - _STREAMS_NAMED:,} more" if streams[_STREAMS_NAMED:] else ""
             raise InvalidRequest(
-                f"timers of {named}{more} may have been cancelled by that time, and would fire after the"
-                " restore: their changes were scavenged before the backup copied them. Restore a whole"
+                f"timers of {_named(streams)} may have been cancelled by that time, and would fire after"
+                " the restore: their changes were scavenged before the backup copied them. Restore a whole"
                 " backup (--backup without --until), or pass --revive-timers to accept that"
             )
 
@@ -167,20 +162,47 @@ class BackupRestore(Restore):
                 if segment.first <= end.index or (timers.lacks_records and not revive_timers):
                     raise
                 break  # the restore does not need this file
-        for segment in self._segments(partition) if timers.gaps else ():
-            for entry in takewhile(lambda entry: entry.index <= end.index, self._entries(segment)):
-                timers.read(entry)
+        for entry in self._restored(partition) if timers.gaps else ():
+            timers.read(entry)
         return timers
 
-    def _later_deletions(self, later_ids: list[str], *, undelete: bool) -> dict[int, LaterDeletions]:
-        """By partition, the deletions after the restore point that affect the result. Without `undelete`,
-        raises `InvalidRequest` unless retention can have made them all."""
+    def _check_erased_timers(self, known: list[Manifest]) -> None:
+        """Raise `InvalidRequest` if a later timer barrier covers a timer that would be pending again."""
+        streams: list[str] = []
+        for partition, later in self._later.items():
+            if (barrier := later.barrier) is None:
+                continue
+            logs, end = (manifest.logs[partition] for manifest in known), self._ends[partition].index
+            log = next(log for log in logs if any(segment.deletion >= barrier for segment in log))
+            following = (
+                entry
+                for segment in log
+                if segment.end.index > end
+                for entry in self._entries(segment)
+                if entry.index > end
+            )
+            timers = ErasedTimers(self._restored(partition), self._timer_records(partition))
+            streams += timers.streams(following, barrier[1])
+        if streams:
+            raise InvalidRequest(
+                f"timers of {_named(streams)} ended after that point, and a later erasure or deletion may"
+                " have covered their data. They would fire after the restore. Pass --undelete to accept"
+                " that, and repeat the erasure or deletion in the new cluster"
+            )
+
+    def _manifests(self, later_ids: list[str]) -> list[Manifest]:
+        """The manifest of the restored backup, and the readable ones of these backups."""
         known = [self.manifest]
         for backup_id in later_ids:
             try:
                 known.append(self._archive.manifest(backup_id))
             except Corrupt as error:
                 self.warnings.append(f"{error.message}, so deletions in that backup may be undone")
+        return known
+
+    def _later_deletions(self, known: list[Manifest], *, undelete: bool) -> dict[int, LaterDeletions]:
+        """By partition, the deletions after the restore point that affect the result. Without `undelete`,
+        raises `InvalidRequest` unless retention can have made them all."""
         deleting = [
             partition
             for partition, end in enumerate(self._ends)
@@ -263,6 +285,11 @@ class BackupRestore(Restore):
             if segment.first <= self.point.ends[partition]
         ]
 
+    def _restored(self, partition: int) -> Iterator[Entry]:
+        end = self._ends[partition].index
+        for segment in self._segments(partition):
+            yield from takewhile(lambda entry: entry.index <= end, self._entries(segment))
+
     def _entries(self, segment: Segment) -> Iterator[Entry]:
         try:
             yield from self._archive.entries(segment)
@@ -304,6 +331,11 @@ class BackupRestore(Restore):
                 self._events_read += events
                 self._progress(events, self._events_read / total)
                 yield batch
+
+
+def _named(streams: list[str]) -> str:
+    more = f" and {len(streams) - _STREAMS_NAMED:,} more" if streams[_STREAMS_NAMED:] else ""
+    return ", ".join(map(repr, sorted(streams)[:_STREAMS_NAMED])) + more
 
 
 def _newest_us(manifest: Manifest) -> int:

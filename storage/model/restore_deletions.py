@@ -76,6 +76,8 @@ class LaterDeletions:
         self.states: dict[str, DeletionState] = {}
         """The newest state of each stream with such a deletion."""
         self.only_truncates = True
+        self.barrier: tuple[int, int] | None = None
+        """The timestamp and index of the last timer barrier."""
         self._undelete = undelete
         self._records = deletions_stream(partition, partitions)
         self._record_count = 0
@@ -98,13 +100,13 @@ class LaterDeletions:
             part = located.part
             if part.stream == self._records and part.chunks:
                 command, state = record_in(entry.chunks(located)[0])
+                if command.is_timer_barrier:
+                    self.barrier = max(self.barrier or (0, 0), (entry.timestamp_us, entry.index))
                 if state.errors_only:  # the restored cluster removes them again if their events are gone
                     continue
                 self.states[command.stream] = state
                 self._archived.setdefault(command.stream, []).extend(state.archived)
-                self.only_truncates &= (
-                    command.operation == "truncate" and command.before > 1
-                )  # not of timers
+                self.only_truncates &= command.only_truncates
             elif is_same_backup:
                 self._next_versions.setdefault(part.stream, part.first_version)
                 self._next_numbers.setdefault(tag_of(part.stream), part.first_tag_number)

@@ -4,11 +4,13 @@ The last record of a stream before the point may be missing from a backup, becau
 it. That leaves a gap in the stream's revisions. The history in the first record after the point then tells
 which timers had been set, had fired and were cancelled at the point, and the restore appends a record with
 that state. A history has only the newest timer of each name, so some timers remain *doubtful*.
+
+A restore must also not bring back a timer whose data was erased after the timer had ended (`ErasedTimers`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import filterfalse
 from operator import attrgetter
 
@@ -130,6 +132,47 @@ class ScavengedTimers:
             salvaged=Salvaged(later.former, b"".join([life.name_key for life in settled])),
         )
         return timer_records.with_retired(before, timers), is_doubtful
+
+
+class ErasedTimers:
+    """Finds the timers of one partition that are pending at the restore point, and had ended by a later
+    timer barrier. A barrier does not say what was erased, so it covers them all. Raises `Corrupt`."""
+
+    def __init__(self, restored: Iterable[Entry], appended: Iterable[NewAppend]) -> None:
+        """`appended` are the records of `ScavengedTimers`."""
+        self._pending: dict[str, set[bytes]] = {}
+        """By stream, the `_contents` at the restore point."""
+        self._revisions: dict[str, int] = {}
+        for entry in restored:
+            for _, timers, _ in _records_in(entry):
+                self._pending[timers.stream] = _contents(timers)
+                self._revisions[timers.stream] = timers.revision
+        for new in appended:
+            for _, content in new.append.timers:
+                timers = timers_in(content)
+                self._pending[timers.stream] = _contents(timers)
+
+    def streams(self, later: Iterable[Entry], barrier: int) -> set[str]:
+        """The streams of such timers, given the entries after the point and the index of the barrier. If
+        the last record before the barrier may be scavenged, the next one stands for it."""
+        undecided = {stream: contents for stream, contents in self._pending.items() if contents}
+        revisions, found = dict(self._revisions), set()
+        for entry in later if undecided else ():
+            for _, timers, _ in _records_in(entry):
+                if (stream := timers.stream) not in undecided:
+                    continue
+                counts = entry.index <= barrier or timers.revision != revisions.get(stream, 0) + 1
+                revisions[stream] = timers.revision
+                if counts and not undecided[stream] <= _contents(timers):
+                    found.add(stream)
+                if stream in found or entry.index > barrier:
+                    del undecided[stream]
+        return found
+
+
+def _contents(timers: StreamTimers) -> set[bytes]:
+    """A digest of each pending timer without its time and id, so that a timer keeps it when it moves."""
+    return {key_of(timer.name, timer.event[1:], timer.labels) for timer in timers.pending}
 
 
 def _records_in(entry: Entry) -> Iterator[tuple[str, StreamTimers, Place]]:
