@@ -30,6 +30,7 @@ from allsource.cli.options import (
 from allsource.cli.output import echo_json, note, say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.progress import ProgressLine
+from allsource.cli.transfer.records import read_records
 from allsource.client import Client
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import ReadTimers
@@ -234,6 +235,8 @@ def _preview(steps: Sequence[StreamChange], removal: RemovalCommand, streams_max
 
 def _versions(step: StreamChange) -> str:
     versions = step.versions
+    if not versions and step.erases_deleted:
+        return "only events that are already deleted"
     if len(versions) < 2:
         return f"version {versions[0]} of {step.version}" if versions else "no events"
     listed = f"{versions[0]}-{versions[-1]}" if isinstance(versions, range) else ranges(versions)
@@ -351,6 +354,8 @@ class StreamChange:
     """Whether `versions` may include deleted ones, because the user cannot read the stream."""
     timers: int = 0
     """The number of pending timers that the change cancels."""
+    erases_deleted: bool = False
+    """Whether it also erases deleted events, which `import --undelete` could otherwise bring back."""
 
 
 async def plan(client: Client, selection: StreamSelection, removal: RemovalCommand) -> list[StreamChange]:
@@ -363,6 +368,8 @@ async def plan(client: Client, selection: StreamSelection, removal: RemovalComma
         if not timers:
             raise
         first_versions = {}
+    if removal.operation == "erase" and selection.stream is None:
+        first_versions = await _with_deleted_events(client, selection) | first_versions
     first_versions = dict.fromkeys(timers, 1) | first_versions
     steps: list[StreamChange] = []
     progress = ProgressLine("checked", "streams")
@@ -371,9 +378,9 @@ async def plan(client: Client, selection: StreamSelection, removal: RemovalComma
         version = await _version_if_allowed(client, stream, removal)
         if selection.expected is not None and selection.expected != version:
             raise WrongExpectedVersion(stream, selection.expected, version)
-        if selection.stream is not None and not timers:
-            _check_exact(stream, version, removal)
         first = first_versions[stream]
+        if selection.stream is not None and not timers:
+            _check_exact(stream, max(version, first - 1), removal)
         step = _step(stream, first or 1, version, removal, selection)
         if step is None and stream in timers:
             step = StreamChange(stream, version, removal, (), version)
@@ -430,15 +437,18 @@ def _step(
     if removal.operation == "delete":
         is_needed = version > 0 or selection.stream is not None
         return StreamChange(stream, version, removal, versions, expected) if is_needed else None
+    erases_deleted = removal.operation == "erase" and min(removal.versions or [1]) < first
     if removal.operation == "truncate":
         removal = removal._replace(before=min(removal.before, version + 1))
         versions, expected = range(first, removal.before), "any"  # later events are not affected
     elif removal.versions is not None:
         versions = tuple(number for number in removal.versions if first <= number <= version)
-        removal, expected = removal._replace(versions=versions), "any"
+        deleted = tuple(number for number in removal.versions if number < first)
+        removal, expected = removal._replace(versions=deleted + versions), "any"
     if selection.expected is not None:
         expected = selection.expected
-    return StreamChange(stream, version, removal, versions, expected) if versions else None
+    step = StreamChange(stream, version, removal, versions, expected, erases_deleted=erases_deleted)
+    return step if versions or erases_deleted else None
 
 
 def _check_exact(stream: str, version: int, removal: RemovalCommand) -> None:
@@ -508,9 +518,33 @@ async def _first_versions(
         return {stream: 0}
     except (NotFound, StreamDeleted) as error:
         is_forever = isinstance(error, StreamDeleted)
+        if removal.operation == "erase" and (deleted_at := error.details.get("deleted_at")):
+            return {stream: deleted_at + 1}
         if removal.operation != "delete" or not (is_forever or error.details.get("deleted_at")):
             raise
         return {stream: 1} if removal.forever and not is_forever else {}
+
+
+async def _with_deleted_events(client: Client, selection: StreamSelection) -> dict[str, int]:
+    """Like `_first_versions`, for the streams of a tag or prefix whose deleted events an import can bring
+    back. No listing has deleted streams, so this reads the deletion records."""
+    count, tag = len((await client.cluster())["partitions"]), selection.tag
+    states: dict[str, deletions.DeletionState] = {}
+
+    async def read(partition: int) -> None:
+        for record in (await read_records(client, partition, count)).records:
+            if record.stream.startswith(selection.prefix or "") and tag in (None, tag_of(record.stream)):
+                states[record.stream] = record.state
+
+    try:
+        await for_each(range(count) if tag is None else [partition_of_tag(tag, count)], read)
+    except AccessDenied:
+        note("note: deleted streams are not selected, because this user cannot read the deletion records")
+    return {
+        stream: state.first_version
+        for stream, state in states.items()
+        if state.first_version > 1 and not state.forever
+    }
 
 
 async def _of_tag(client: Client, tag: str) -> dict[str, int]:
