@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import Decimal, InvalidOperation
 from functools import lru_cache
+from itertools import accumulate, pairwise, product
 
 from allsource.cli.event_fields import EVENT_KEYS, Fields, id_in, shown_json, string_in
 from allsource.cli.records import Record
@@ -34,7 +35,7 @@ _DIGIT_FORMATS = {
 """By their length, the dates without separators that resemble a Unix time."""
 _SECOND_TIME = re.compile(r":\d\d[\d.Z]*(\s+\d\d?|\s*[-+](1[5-9]|2\d)):\d\d")
 """A time that follows another one would be read as its offset."""
-_ZONE_NAME = re.compile(r"\b(?:[A-Z]{2,4}T|MSK|MES?Z)\b")
+_ZONE_NAME = re.compile(r"\b(?:[A-Z]{2,4}T|[ECMP]T|MSK|MES?Z)\b")
 _HALF_OF_DAY = re.compile(r"(?<![a-z])([ap])\.?m(?![a-z])", re.IGNORECASE)
 _MISREADING_FORMATS = (
     (r"^(?!.*%[mbBjcx]).*%d", "it has a day but no month: %m is the month, and %M the minute"),
@@ -46,8 +47,13 @@ _MISREADING_FORMATS = (
 """Patterns of formats with which `strptime` returns another time than the text has, and why."""
 _TICKS = (("a Windows FILETIME", 11_644_473_600), (".NET ticks", 62_135_596_800))
 """Clocks that count 100 nanoseconds, and their seconds before 1970."""
-_ROUNDED = re.compile(r"\d\.\d{1,5}E\+\d\d")
-"""How a spreadsheet abbreviates a long number."""
+_ROUNDED = re.compile(r"\d(\.\d{1,7})?[Ee]\+\d\d")
+"""How a spreadsheet abbreviates a long number. The last digit stands for more than a minute."""
+_ODD_CLOCK = re.compile(r"\d{4}-?\d\d-?\d\d\D\d\d(-\d+$|(:?\d\d)?[.,]\d*[1-9])")
+"""The minutes of `14-15` would be read as an offset, and those of `14.15Z` as a fraction of a second."""
+_ADJACENT = re.compile(r"(?:%[YymdjHIMS]){2,}")
+_WIDTHS = {"%Y": (4,), "%y": (2,), "%j": (1, 2, 3)}
+"""The numbers of digits that `strptime` accepts for a directive, unless they are one and two."""
 _ONLY_NEW_ROWS = "If release 0.4 has imported this file, first remove the rows that it has stored"
 """That release took such times, and an edited row gets another id."""
 _USE_OFFSET = (
@@ -161,7 +167,8 @@ def _in_iso_format(raw: bytes, time_format: str) -> bytes:
         raise InvalidRequest(f"--time-format cannot read {shown_json(raw)}: {error}{hint}") from None
     if moment.tzinfo is None and (zone := _zone_name(text, time_format)) not in ("", "UTC", "GMT"):
         raise InvalidRequest(f"the zone {zone} in {shown_json(raw)} has no defined offset: {_USE_OFFSET}")
-    if fault := _format_fault(time_format) or _hour_fault(text, time_format, moment.hour):
+    fault = _format_fault(time_format) or _hour_fault(text, time_format, moment.hour)
+    if fault := fault or _width_fault(text, time_format, moment):
         raise InvalidRequest(f"--time-format misreads {shown_json(raw)}: {fault}. {_ONLY_NEW_ROWS}")
     return json.dumps(moment.replace(tzinfo=moment.tzinfo or UTC).isoformat()).encode()
 
@@ -179,6 +186,31 @@ def _hour_fault(text: str, time_format: str, hour: int) -> str:
     else:
         is_wrong = not half and "%I" in time_format and hour == 0
     return "use %I with %p for a 12-hour clock, and %H for a 24-hour clock" if is_wrong else ""
+
+
+def _width_fault(text: str, time_format: str, moment: datetime) -> str:
+    """`strptime` gives the first of adjacent directives all the digits it can: `130` becomes 13:00."""
+    for run in _ADJACENT.findall(time_format):
+        if moment.strftime(run) in re.findall(r"\d+", text):  # the common case
+            continue
+        directives = re.findall("%.", run)
+        separated = time_format.replace(run, "|".join(directives))
+        for number in re.finditer(r"\d+", text):
+            for split in _splits(number[0], directives):
+                with suppress(ValueError):
+                    other = text[: number.start()] + split + text[number.end() :]
+                    if datetime.strptime(other, separated) != moment:
+                        return f"{run} can divide {number[0]} in several ways, so add the leading zeros"
+    return ""
+
+
+def _splits(digits: str, directives: list[str]) -> Iterator[str]:
+    """Each division of the digits among the directives, also with the zeros that a number has lost."""
+    choices = [_WIDTHS.get(directive, (1, 2)) for directive in directives]
+    padded = digits if directives[0] == "%Y" else digits.zfill(sum(each[-1] for each in choices))
+    for text, widths in product({digits, padded}, product(*choices)):
+        if sum(widths) == len(text):
+            yield "|".join(text[start:end] for start, end in pairwise(accumulate(widths, initial=0)))
 
 
 def _check_unix_time(text: str) -> None:
@@ -248,6 +280,11 @@ def time_in(fields: Fields, key: str) -> int:
             f"the time {shown_json(raw)} can be a date or a Unix time. For a date, pass --time with a"
             f" --time-format such as '{time_format}'. For a Unix time, add .0 to the number."
             f" {_ONLY_NEW_ROWS}"
+        )
+    if _ODD_CLOCK.match(text.strip()):
+        raise InvalidRequest(
+            f"the time of day in {shown_json(raw)} is ambiguous: write it with colons, or pass --time with"
+            f" a --time-format such as '%Y-%m-%d %H-%M'. {_ONLY_NEW_ROWS}"
         )
     _check_unix_time(text.strip())
     try:
