@@ -22,7 +22,8 @@
   `deleted_ids` reads the ids of deleted events for an export, and `deleted_copies` finds their copies for
   an import (pure).
 - `later_lines` blanks the events that a later line erases, and finds the timers that follow a deletion.
-- `timers` carries pending timers through an export and an import.
+- `timers` carries pending timers through an export and an import, and `erased_timers` marks the copies of
+  erased ones as deleted data.
 - `destination` retries the calls of an import, and `records` reads a cluster's deletion records.
 - `progress` reports progress on standard error.
 """

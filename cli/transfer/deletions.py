@@ -224,6 +224,8 @@ class Removing:
         self._whole = whole
         self._renumbers = renumbers
         self._undelete = undelete
+        self.streams: set[str] = set()
+        """The streams that have a deletion line."""
         self.spared: set[str] = set()
         """The streams that the input deletes as a whole, and `undelete` keeps."""
         self._left_out: dict[str, str] = {}
@@ -248,6 +250,8 @@ class Removing:
         """Returns whether the cluster changed. `is_repeated`: an earlier import has applied it. Raises
         `StreamMismatch` or the cluster's error, with the line."""
         has_changed = False
+        if not removal.is_inferred:
+            self.streams.add(removal.stream)
         if removal.state.deleted_at and self._spares(removal.state):
             self.spared.add(removal.stream)
         while (head := await self._destination.head(removal.stream)) is not None:

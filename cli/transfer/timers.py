@@ -35,6 +35,7 @@ from allsource.cli.records import Place, Record
 from allsource.cli.transfer.cancellations import ExportedEvents, ImportedEvents
 from allsource.cli.transfer.completeness import LinesMissing
 from allsource.cli.transfer.destination import CALL_S, Destination, at_line
+from allsource.cli.transfer.erased_timers import erasing_ended
 from allsource.cli.transfer.lines import (
     Cancellation,
     EndedTimers,
@@ -393,10 +394,13 @@ class InputTimers:
             self._supersede()
         return sum(map(len, self._newest.values()))
 
-    async def store(self, client: Client, *, keep_times: bool = False, is_unordered: bool = False) -> None:
+    async def store(
+        self, client: Client, removed: set[str], *, keep_times: bool = False, is_unordered: bool = False
+    ) -> None:
         """Cancel the timers that an import of an earlier run has set, store the ended ones, and set the
         pending ones. With `keep_times`, the ended ones do not advance the time of their partition.
-        `is_unordered` says that the events' times are not in their original order."""
+        `is_unordered` says that the events' times are not in their original order. `removed` are the
+        streams that have a deletion line."""
         partitions = len((await client.cluster())["partitions"]) if self._ended or self._gone else 0
         destination = Destination(client, partitions)
         events = await self._events_of_cancellations(destination, is_unordered=is_unordered)
@@ -414,7 +418,8 @@ class InputTimers:
                 await self._store_ended(destination, ended, place, keep_times=keep_times)
             await self._set_pending(destination, stream)
 
-        await for_each(sorted({*self._newest, *self._gone, *self._ended}), store_stream)
+        async with erasing_ended(destination, removed & {*self._gone, *self._ended}, keep_times=keep_times):
+            await for_each(sorted({*self._newest, *self._gone, *self._ended}), store_stream)
         if self._is_too_old:
             note(_ENDED_LEFT_OUT.format("import"))
         remaining = await self._unlisted(client) if unlisted else {}

@@ -62,3 +62,23 @@ def test_release_04_exports_a_cluster_with_a_barrier(start):
     build_of(FORMAT_4).allsource("export", str(source.file), *options)
     target.load()
     assert (records(target), len(target.db.timers("a"))) == (0, 1)
+
+
+@pytest.mark.parametrize("options", [(), ("--keep-times",)])
+@pytest.mark.parametrize("is_new_file", [False, True])
+@pytest.mark.parametrize("how", ["label", "stream", "cancel"])
+def test_an_import_stores_a_barrier_when_it_ends_an_erased_timer(start, how, is_new_file, options):
+    source, target, empty = start(), start(), start()
+    source.db.append("a", event() if how == "label" else [], timers=[timer("t", labels=["ada"])])
+    source.export()
+    target.load(*options)
+    if how == "cancel":
+        source.db.append("a", [], cancel_timers=["t"])
+    else:
+        assert source.run("erase", "--label=ada" if how == "label" else "a", "--yes")[0] == 0
+    if is_new_file:
+        source.file.unlink()
+    source.export()
+    for cluster, count in [(target, int(how != "cancel")), (empty, 0)] * 2:
+        cluster.load(*options)
+        assert (records(cluster), cluster.db.timers("a")) == (count, [])
