@@ -190,6 +190,8 @@ class Scavenge:
         """By a stream's timer mark, the index of a deletion that displaces its earlier timer records."""
         self._replaced: set[tuple[int, int]] = set()
         """The index and ordinal of each deletion record that a collected one `replaces`."""
+        self._replaced_after: dict[tuple[str, int], int] = {}
+        """By a collected record's mark and index, where its search ended. A later search skips to there."""
         self._current = DeletionView(store, partition, bound)
         self._expired = DeletionView(store, partition, 0)
         """The states as of the newest record that is outside the deduplication window."""
@@ -228,6 +230,7 @@ class Scavenge:
                 indexes.clear()
                 self._timers_cleared.clear()
                 self._replaced.clear()
+                self._replaced_after.clear()
             if not due:
                 return
 
@@ -246,7 +249,8 @@ class Scavenge:
         previous, previous_index = state_at(self._store, self._partition, command.stream, piece.index - 1)
         if forgets:
             indexes.update({previous_index, piece.index} - {0})  # its own entry may hold an earlier record
-            self._note_replaced(command, state, previous_index)
+            if not command.only_truncates:
+                yield from self._collect_replaced(command, state, piece.index, indexes)
             ranges = [(max(1, previous.first_version - 1), state.first_version - 1)]
         else:
             erased = set(state.erased).difference(previous.erased)
@@ -266,15 +270,20 @@ class Scavenge:
             yield from self._collect_timers(stream_mark(command.stream), until, indexes)
         return True
 
-    def _note_replaced(self, command: Deletion, state: DeletionState, index: int) -> None:
-        """Note which of the stream's records in the entry at `index` a later record replaces."""
-        if not index or command.only_truncates:
-            return
-        entry, name = self._entry(index), mark_name(command.stream)
-        for ordinal, append in enumerate(entry.appends):
-            is_own = append.marks and append.marks[0].name == name
-            if is_own and replaces((command, state), record_in(entry.content(ordinal)[0][0])):
-                self._replaced.add((index, ordinal))
+    def _collect_replaced(
+        self, command: Deletion, state: DeletionState, index: int, indexes: set[int]
+    ) -> Iterator[None]:
+        """Add the stream's records that the one at `index` replaces, back to the first that must stay."""
+        name, bound = mark_name(command.stream), index - 1
+        while bound and (mark := self._store.mark(self._partition, name, index_max=bound)):
+            earlier = record_in(self._entry(mark.index).content(mark.ordinal)[0][0])
+            if earlier[1].archived or not replaces((command, state), earlier):
+                break
+            self._replaced.add((mark.index, mark.ordinal))
+            indexes.add(mark.index)
+            bound = self._replaced_after.get((name, mark.index), mark.index - 1)
+            yield
+        self._replaced_after[name, index] = bound
 
     def _last_firing(self, stream: str, indexes: set[int]) -> Generator[None, None, int]:
         """The last of these entries in which a timer of the stream has fired, or 0. The timer records

@@ -242,6 +242,7 @@ class ScavengeContract(TimerLogContract):
             ([[1], [3], [5], 6, 7], [3, 5]),
             ([[1], "delete", "delete"], [1, 3]),
             (["delete", 9], [1, 2]),
+            (["delete", 9, "delete"], [3]),
             ([4, [1], [5]], [2, 3]),
             ([4, [1], None], [3]),
         ],
