@@ -16,7 +16,7 @@ from typing import Protocol
 
 from allsource.storage.model.chunks import unpack_chunk
 from allsource.storage.model.deletions import DeletionLookup, DeletionView, record_in
-from allsource.storage.model.entry import Entry
+from allsource.storage.model.entry import Entry, LocatedPart
 from allsource.storage.model.log import StreamHead, StreamSlice
 from allsource.storage.model.packing import pack
 from allsource.storage.model.partition import DELETIONS
@@ -122,9 +122,15 @@ class PrefixSize:
         view = DeletionView(self._store, partition, bound)
         full = self._limit // (_SEGMENTS * self._store.partition_count)
         for entries in self._pages(partition, self._measured.setdefault(partition, 0) + 1, bound):
-            for entry in entries:
+            sizes = [0] * len(entries)
+            for runs in self._steps(entries, view):
+                for at, _, _, size in runs:
+                    sizes[at] += size
+                yield
+            # No pause from here on: a caller that abandons the work must not count an entry twice.
+            for entry, size in zip(entries, sizes, strict=True):
                 self._note_deletions(entry, segments)
-                if size := sum(size for _, _, size in self._runs(entry, view)):
+                if size:
                     if not segments or segments[-1].size + size > full:
                         segments.append(_Segment(partition, entry.index, first_us=entry.timestamp_us))
                     last = segments[-1]
@@ -159,29 +165,42 @@ class PrefixSize:
     def _runs_of(self, segment: _Segment) -> Iterator[list[tuple[int, int, int]]]:
         view = DeletionView(self._store, segment.partition, self._measured[segment.partition])
         for entries in self._pages(segment.partition, segment.first_index, segment.last_index):
-            yield [run for entry in entries for run in self._runs(entry, view)]
+            for runs in self._steps(entries, view):
+                yield [run[1:] for run in runs]
 
     def _pages(self, partition: int, first: int, last: int) -> Iterator[list[Entry]]:
         while first <= last and (entries := self._store.entries(partition, first, last, _STEP_BYTES)):
             yield entries
             first = entries[-1].index + 1
 
-    def _runs(self, entry: Entry, view: DeletionView) -> Iterator[tuple[int, int, int]]:
-        """The first position, count and size of each run of the policy's live events in an entry."""
-        for located in entry.located_parts():
-            part = located.part
-            if not part.chunks or policy_for(self._policies, part.stream) is not self._policy:
-                continue
-            state, version = view.state_of(part.stream), part.first_version
-            offset = located.first_position - version
-            for number, head in enumerate(part.chunks):
-                versions = range(version, version + head.count)
-                version += head.count
-                if not state.blanks(versions[0], versions[-1]):
-                    yield offset + versions[0], head.count, head.raw_size
-                elif versions[-1] >= state.first_version:
-                    # Not a share of the chunk, which shrinks when the other events are scavenged.
-                    events = unpack_chunk(entry.chunks(located)[number])
-                    for each, event in zip(versions, events, strict=True):
-                        if not state.blanks(each, each):
-                            yield offset + each, 1, len(pack(event))
+    def _steps(self, entries: list[Entry], view: DeletionView) -> Iterator[list[tuple[int, int, int, int]]]:
+        """The `_runs` of the policy's streams, each preceded by its entry's offset in `entries`. Each list
+        is the work of one step, because the state of each stream can lie in another large entry."""
+        runs: list[tuple[int, int, int, int]] = []
+        end = view.end_of_step()
+        for at, entry in enumerate(entries):
+            for located in entry.located_parts():
+                if view.work > end:
+                    yield runs
+                    runs, end = [], view.end_of_step()
+                if located.part.chunks and policy_for(self._policies, located.part.stream) is self._policy:
+                    runs += [(at, *run) for run in _runs(entry, located, view)]
+        yield runs
+
+
+def _runs(entry: Entry, located: LocatedPart, view: DeletionView) -> Iterator[tuple[int, int, int]]:
+    """The first position, count and size of each run of live events in a part."""
+    part = located.part
+    state, version = view.state_of(part.stream), part.first_version
+    offset = located.first_position - version
+    for number, head in enumerate(part.chunks):
+        versions = range(version, version + head.count)
+        version += head.count
+        if not state.blanks(versions[0], versions[-1]):
+            yield offset + versions[0], head.count, head.raw_size
+        elif versions[-1] >= state.first_version:
+            # Not a share of the chunk, which shrinks when the other events are scavenged.
+            events = unpack_chunk(entry.chunks(located)[number])
+            for each, event in zip(versions, events, strict=True):
+                if not state.blanks(each, each):
+                    yield offset + each, 1, len(pack(event))

@@ -356,11 +356,15 @@ class Scavenge:
 
     def _load_states(self, parts: Sequence[Part]) -> Iterator[None]:
         """Fill the views' caches in steps. Each state can cost a read of another entry."""
-        for at in range(0, len(parts), _PARTS_AT_ONCE):
-            for part in parts[at : at + _PARTS_AT_ONCE]:
-                self._state_of(part, self._current)
-                self._state_of(part, self._expired)
-            yield
+        current, expired = self._current, self._expired
+        end = current.end_of_step() + expired.work
+        for part in parts:
+            for view in (current, expired):
+                self._state_of(part, view)
+                if current.work + expired.work > end:
+                    yield
+                    end = current.end_of_step() + expired.work
+        yield
 
     def _write(self, changed: Sequence[Entry]) -> None:
         """Store the rewritten entries, with each gap extended over the gaps next to it."""
