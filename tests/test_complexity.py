@@ -41,7 +41,6 @@ EXCEPTIONS = {
     "node/replica/member.py act C901": 15,
     "node/replica/scavenger.py __init__ PLR0913": 14,
     "node/requests/context.py __init__ PLR0917": 11,
-    "node/requests/read/reads.py serve C901": 14,
     "node/requests/service.py __init__ PLR0913": 16,
     "node/requests/service.py accept PLR0917": 9,
     "node/requests/service.py partition_of_read C901": 17,

@@ -42,6 +42,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.history import Lineage, unstamped
 from allsource.storage.model.timer_scan import TimerScan
+from allsource.storage.reading.continuation import Continuation
 
 Reply = Callable[[Result | AllsourceError], None]
 
@@ -151,6 +152,7 @@ class RequestContext:
     - `checked`: the result of validating an append's events ahead of time, if that was done.
     - `checked_to`: the tag number up to which no committed event matches an append's condition, or 0.
     - `timer_scan`: what committed steps have found in the timer records of an append's streams, if any.
+    - `continuation`: a read's unfinished page, while the read waits for its next step.
     - `in_doubt`: an earlier attempt may have put the append into a log. `out`: the current attempt may
       have. Both matter only for appends.
     """
@@ -159,6 +161,7 @@ class RequestContext:
         "bucket",
         "checked",
         "checked_to",
+        "continuation",
         "deadline_us",
         "deadlines",
         "follows",
@@ -214,6 +217,7 @@ class RequestContext:
         self.stage = Stage.OWNER
         self.checked: list[CheckedEvents] | None = None
         self.checked_to = 0
+        self.continuation: Continuation | None = None
         self.timer_scan: TimerScan | None = None
         self.bucket: dict[RequestContext, None] | None = None
         self.deadlines: Deadlines | None = None

@@ -600,7 +600,7 @@ class DeletionView:
 
     def end_of_step(self) -> int:
         """The `work` after which a step that begins now must end."""
-        return self.work + STEP_WORK
+        return self.work + STEP_WORK // 4  # a request that takes several iterations waits for as many steps
 
     def state_of(self, stream: str) -> DeletionState:
         """The stream's state, which is `INTACT` itself if it has no record. Raises `Corrupt`."""

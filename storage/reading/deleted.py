@@ -6,7 +6,7 @@ passed, and the deletion records tell when that is (`committed.was_deleted_by`).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from allsource.storage.interface import Storage
@@ -32,53 +32,92 @@ class _Found(NamedTuple):
     ordinal: int
 
 
+class DeletedSoFar:
+    """What the steps of one page have found."""
+
+    def __init__(self) -> None:
+        self.rows: list[tuple[str, DeletedPart]] = []
+        self.streams: set[str] = set()
+        self.work = 0
+        self.has_expired: dict[Place, bool] = {}
+        self.expired_parts: dict[Place, int] = {}
+        """How many of an append's first parts have expired, if a step has paused within it."""
+
+
 class DeletedScan:
-    """One page of a partition, as of the committed log index `bound`. Raises `Corrupt`."""
+    """One step of a page of a partition, as of the committed log index `bound`. Raises `Corrupt`."""
 
     def __init__(
-        self, log: Storage, partition: int, bound: int, deletions: DeletionView, window_start_us: int
+        self,
+        log: Storage,
+        partition: int,
+        bound: int,
+        deletions: DeletionView,
+        window_start_us: int,
+        so_far: DeletedSoFar,
     ) -> None:
         self._log, self._partition, self._bound = log, partition, bound
         self._deletions, self._window_start_us = deletions, window_start_us
         self._expired = DeletionView(log, partition, last_record_by(log, partition, window_start_us))
-        self._has_expired: dict[Place, bool] = {}
-        self._work = 0
+        self._so_far = so_far
+        self._step_end = deletions.end_of_step()
+        self.is_paused = False
+        """Whether the step has ended before the page."""
         self._next = 0
         """The number at which the scan has run out of work, or 0."""
 
-    def page(
-        self, tag: str, prefix: Prefix, first: int, last: int
-    ) -> tuple[list[tuple[str, DeletedPart]], int]:
-        """The stream and the deleted events of each part that begins at the positions `first` to `last`,
-        or at these numbers of a tag. Also returns the number at which to continue, or 0."""
-        rows: list[tuple[str, DeletedPart]] = []
-        streams: set[str] = set()
-        lookups_end = self._deletions.end_of_step()
+    def step(self, tag: str, prefix: Prefix, first: int, last: int) -> int:
+        """Add a row for the deleted events of each part that begins at the positions `first` to `last`,
+        or at these numbers of a tag. Returns the number at which to continue, or 0."""
+        rows, streams = self._so_far.rows, self._so_far.streams
         for found in self._of_tag(tag, first) if tag else self._of_partition(first):
             stream = found.part.stream
             if found.number > last:
-                return rows, 0
-            has_looked_up_much = self._deletions.work + self._expired.work > lookups_end
-            if len(rows) >= PARTS_MAX or len(streams) >= STREAMS_MAX or has_looked_up_much:
-                return rows, found.number
+                return 0
+            if len(rows) >= PARTS_MAX or len(streams) >= STREAMS_MAX or self._pauses():
+                return found.number
+            if self._so_far.has_expired.get(Place(found.entry.index, found.ordinal)):
+                continue
             is_wanted = found.number >= first and stream[:1] != SYSTEM_PREFIX and stream.startswith(prefix)
             if is_wanted and self._deletions.state_of(stream) is not INTACT:
-                streams.add(stream)
                 if (deleted := self._remembered(found)) is not None:
                     rows.append((stream, deleted))
-        return rows, self._next if self._next <= last else 0
+                if self.is_paused:
+                    return found.number
+                streams.add(stream)
+        return self._next if self._next <= last else 0
+
+    def _pauses(self) -> bool:
+        self.is_paused = self._deletions.work + self._expired.work > self._step_end
+        return self.is_paused
 
     def _remembered(self, found: _Found) -> DeletedPart | None:
+        """The part's row. None if it has none, or if the step pauses before that is known."""
         part, place = found.part, Place(found.entry.index, found.ordinal)
         events = min(part.count, self._deletions.state_of(part.stream).first_version - part.first_version)
         if events <= 0 or part.types == (SKIPPED_TYPE,):
             return None
-        if place not in self._has_expired:
-            parts = found.entry.appends[found.ordinal].parts
-            self._has_expired[place] = are_expired(parts, self._expired, self._window_start_us)
-        if self._has_expired[place] or self._log.place_of_append(self._partition, part.first_id) != place:
+        has_expired = self._so_far.has_expired
+        if place not in has_expired:
+            self._check_expiry(place, found.entry.appends[found.ordinal].parts)
+        if self.is_paused or has_expired[place]:
+            return None
+        if self._log.place_of_append(self._partition, part.first_id) != place:
             return None
         return DeletedPart(part.first_version, events, part.first_id, part.types)
+
+    def _check_expiry(self, place: Place, parts: Sequence[Part]) -> None:
+        """Record whether an append has expired, or pause after at least one more of its parts."""
+        so_far = self._so_far
+        start = so_far.expired_parts.pop(place, 0)
+        for at in range(start, len(parts)):
+            if at > start and self._pauses():
+                so_far.expired_parts[place] = at
+                return
+            if not are_expired([parts[at]], self._expired, self._window_start_us):
+                so_far.has_expired[place] = False
+                return
+        so_far.has_expired[place] = True
 
     def _of_partition(self, position: int) -> Iterator[_Found]:
         index = self._log.index_of_position(self._partition, position)
@@ -111,8 +150,8 @@ class DeletedScan:
                 number = piece.first_number + piece.count
 
     def _is_spent(self, examined: Entry) -> bool:
-        self._work += examined.memory_bytes
-        return self._work >= WORK_BYTES
+        self._so_far.work += examined.memory_bytes
+        return self._so_far.work >= WORK_BYTES
 
 
 def _parts_of(entry: Entry) -> list[tuple[Part, int]]:

@@ -15,7 +15,6 @@ from allsource.storage.model.deletions import INTACT, DeletionView, DeletionView
 from allsource.storage.model.entry import GAP, Entry
 from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.finding import FindEvents, FoundPage
-from allsource.storage.model.lookups import STEP_WORK
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.pages import (
     CachedSlices,
@@ -34,6 +33,7 @@ from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.recent import Doorkeeper, Recent
 from allsource.storage.model.structs import NativeStruct
 from allsource.storage.reading.committed import info_of, is_until, last_of, newest_slice
+from allsource.storage.reading.continuation import Continuation
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.filters import EVERYTHING, Filter
 from allsource.storage.reading.runs import EventSequence, PageBuilder, StreamSequence, TagSequence
@@ -124,7 +124,11 @@ def _size_of(page: _CachedPage) -> int:
 
 class LogReader:
     """Executes reads against storage. `limits` cap every page, whatever the caller asks for. `entries` is
-    the cache in front of `log`."""
+    the cache in front of `log`.
+
+    A call does one step of work. A caller either follows the next page, or extends this one by passing
+    `so_far` (`continuation`).
+    """
 
     def __init__(self, log: Storage, entries: RecentEntries, limits: Limits) -> None:
         self._log = log
@@ -144,13 +148,15 @@ class LogReader:
         """The committed entries with log indexes `first` to `last`, inclusive. Raises `Corrupt`."""
         return self._entries.at(partition, range(first, last + 1))
 
-    def page(self, request: PageRead, partition: int, bound: int) -> Page:
+    def page(
+        self, request: PageRead, partition: int, bound: int, so_far: Continuation | None = None
+    ) -> Page:
         """The page as of log index `bound`. Raises `NotFound`, `StreamDeleted` or `Corrupt`."""
         if isinstance(request, ReadStream):
-            return self.read_stream(request, partition, bound)
+            return self.read_stream(request, partition, bound, so_far)
         if isinstance(request, ReadPartition):
-            return self.read_partition(request, bound)
-        return self.read_tag(request, partition, bound)
+            return self.read_partition(request, bound, so_far)
+        return self.read_tag(request, partition, bound, so_far)
 
     def newest(self, request: PageRead, partition: int, bound: int) -> int:
         """The last version, tag number or position of what the read addresses, as of log index `bound`."""
@@ -169,13 +175,15 @@ class LogReader:
         head = self._log.head(partition, stream)
         return None if head is None else info_of(self._log, partition, stream, head, bound)
 
-    def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage:
+    def read_stream(
+        self, request: ReadStream, partition: int, bound: int, so_far: Continuation | None = None
+    ) -> StreamPage:
         """The stream's metadata and a page of its events. Raises `NotFound` or `StreamDeleted`.
 
         For a long poll, a deleted stream is an empty one, so that a subscriber learns what it has missed.
         """
         stream = request.stream
-        info = self._info(partition, stream, bound)
+        info = self._info(partition, stream, bound if so_far is None else so_far.bound)
         if info is None:
             raise NotFound(f"no stream {stream!r}: nothing was appended to it yet", stream=stream)
         last, until_us = info.current_version, request.until_us
@@ -193,7 +201,7 @@ class LogReader:
             return new_tuple(StreamPage, (*info, next_from, True, cached.slices, 0, 1, None, cached.labels))
         sequence, page = (
             StreamSequence(self._log, partition, stream),
-            self._page(partition, request, deletions),
+            self._page(partition, request, deletions, so_far),
         )
         if is_cacheable and limit:
             next_from = self._rereads.forward(page, sequence, first, last)
@@ -212,11 +220,13 @@ class LogReader:
 
     # -- a tag
 
-    def read_tag(self, request: ReadTag, partition: int, bound: int) -> TagPage:
+    def read_tag(
+        self, request: ReadTag, partition: int, bound: int, so_far: Continuation | None = None
+    ) -> TagPage:
         """A page of a tag's events, which is empty if the tag has none."""
         sequence = TagSequence(self._log, partition, request.tag)
-        last = self._last_number(partition, request.tag, bound)
-        page = self._page(partition, request, self.deletions.at(partition, bound))
+        last = self._last_number(partition, request.tag, bound if so_far is None else so_far.bound)
+        page = self._page(partition, request, self.deletions.at(partition, bound), so_far)
         if request.query is None:
             next_from = _collect(page, sequence, request.forward, request.from_number, last)
         else:
@@ -235,11 +245,12 @@ class LogReader:
 
     # -- labels
 
-    def find(self, request: FindEvents, bound: int) -> FoundPage:
+    def find(self, request: FindEvents, bound: int, so_far: Continuation | None = None) -> FoundPage:
         """A page of the events that have the labels. Raises `Corrupt`."""
         partition, tag = request.partition, request.tag
+        page = self._page(partition, request, self.deletions.at(partition, bound), so_far)
+        bound = bound if so_far is None else so_far.bound
         last = self._last_number(partition, tag, bound) if tag else self.last_position(partition, bound)
-        page = self._page(partition, request, self.deletions.at(partition, bound))
         next_from, next_us = LabelSearch(self._log, self._entries, page, request, partition, last).collect()
         slices, labels, is_restricted = tuple(page.slices), tuple(page.labels), request.scope is not None
         return FoundPage(
@@ -249,11 +260,19 @@ class LogReader:
     # -- a listing
 
     def streams(
-        self, partition: int, prefix: str, after: str, limit: int, bound: int
+        self,
+        partition: int,
+        prefix: str,
+        after: str,
+        limit: int,
+        bound: int,
+        so_far: Continuation | None = None,
     ) -> tuple[list[StreamInfo], str, int]:
         """Examine up to `limit` streams in the order of their names. Returns those that exist and are
         listed, the `after` of the next page (empty at the end), and the index of the newest append to any
         of them."""
+        so_far = so_far or Continuation()
+        after, limit = so_far.after or after, limit - so_far.examined
         heads = self._log.streams(partition, prefix=prefix, after=after, limit=limit)
         infos = [info_of(self._log, partition, stream, head, bound) for stream, head in heads]
         existing = [info for info in infos if info is not None]
@@ -261,19 +280,25 @@ class LogReader:
         if (view := self.deletions.at(partition, bound)) is not None:
             if (count := _look_up_states(view, existing)) < len(existing):
                 existing, next_after = existing[:count], existing[count - 1].stream
+                so_far.is_paused, so_far.after = True, next_after
+                so_far.examined += count
             existing = listed(existing, view.state_of, prefix)
         elif prefix[:1] != SYSTEM_PREFIX:
             existing = [info for info in existing if info.stream != POLICY_STREAM]
-        return existing, next_after, max([head.index for _, head in heads], default=0)
+        so_far.infos += existing
+        return so_far.infos, next_after, max([head.index for _, head in heads], default=0)
 
     # -- a partition
 
-    def read_partition(self, request: ReadPartition, bound: int) -> PartitionPage:
+    def read_partition(
+        self, request: ReadPartition, bound: int, so_far: Continuation | None = None
+    ) -> PartitionPage:
         """A page of the partition's events, forward or backward from a position."""
         partition, wanted = request.partition, request.from_position
+        prefix, deletions = request.prefixes or request.prefix, self.deletions.at(partition, bound)
+        page = self._page(partition, request, deletions, so_far, prefix, request.notices)
+        bound = bound if so_far is None else so_far.bound
         last = self.last_position(partition, bound)
-        prefix = request.prefixes or request.prefix
-        page = self._page(partition, request, self.deletions.at(partition, bound), prefix, request.notices)
         scan = Scan(
             self._log,
             self._entries,
@@ -298,13 +323,17 @@ class LogReader:
         partition: int,
         request: PageRead | FindEvents,
         deletions: DeletionView | None,
+        so_far: Continuation | None = None,
         prefix: Prefix = "",
         notices: bool = False,
     ) -> PageBuilder:
+        if so_far is not None and so_far.page is not None:
+            so_far.page.resume(deletions, self._log.has_deletions)
+            return so_far.page
         wanted = EVERYTHING
         if request.types or request.not_types or prefix:
             wanted = Filter(request.types, request.not_types, prefix, notices)
-        return PageBuilder(
+        page = PageBuilder(
             self._entries,
             partition,
             self._limits,
@@ -313,6 +342,9 @@ class LogReader:
             deletions,
             self._log.has_deletions,
         )
+        if so_far is not None:
+            so_far.page = page
+        return page
 
     def last_position(self, partition: int, bound: int) -> int:
         """Position of the newest event up to log index `bound`; 0 if there is none."""
@@ -328,7 +360,7 @@ class LogReader:
 
 def _look_up_states(view: DeletionView, infos: list[StreamInfo]) -> int:
     """Cache the states of as many of these streams as one step allows, and return their number."""
-    end = view.work + STEP_WORK // 2  # reading the heads has taken the other half
+    end = view.end_of_step()
     for count, info in enumerate(infos):
         if view.work > end:
             return count

@@ -6,8 +6,8 @@ that chunk is verified, and it is returned as stored. A `ChunkSlice` is the rang
 belongs to the page.
 
 Whatever the request, and whatever else the entries hold, a page is limited in the events and bytes that it
-returns and in the entries that it fetches, for its events or for the deletion states of their streams. A
-page that reaches a limit ends early, and reports where the next page starts.
+returns and in the entries that it fetches. A page that reaches a limit ends early, and reports where the
+next page starts. Other work, such as looking up deletion states, only pauses it (`continuation`).
 
 Deleted events are passed over and counted, whether the log still holds them or not. Chunks that still hold
 deleted or erased data are returned without it.
@@ -24,6 +24,7 @@ from allsource.storage.model.entry import ChunkHead, Entry, LabelledPart, Locate
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.groups import PARKED
 from allsource.storage.model.log import StreamSlice, TagSlice
+from allsource.storage.model.lookups import STEP_WORK
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.pages import ChunkSlice
 from allsource.storage.model.partition import GROUPS, tag_of
@@ -39,7 +40,9 @@ must be served in between."""
 _SLICE_WORK = 1 << 10
 """The work charged for examining one slice."""
 _DELETED_WORK = 2 << 10
-"""The work charged for passing over a deleted part, which counts towards no other limit."""
+"""The work of a step for passing over a deleted part."""
+_DELETED_BYTES = 512
+"""A lower bound on the entry memory of such a part."""
 _LABEL_BYTES = 64
 """What a label takes of a page's bytes, besides its characters. It bounds their number in a response."""
 _SLICES_AT_ONCE = 64
@@ -95,16 +98,21 @@ class PageBuilder:
         "_fetched",
         "_fetched_bytes",
         "_last_fetched",
-        "_lookups_end",
         "_partition",
+        "_passed_bytes",
+        "_paused_bytes",
+        "_step_end",
+        "_taken_before",
         "_wanted",
         "_work_left",
+        "after_events",
         "bytes_left",
         "deleted",
         "events_left",
         "has_holes",
         "labels",
         "matches_all",
+        "paused_at",
         "slices",
     )
 
@@ -126,7 +134,14 @@ class PageBuilder:
         """How many deleted events the page has passed over."""
         self.has_holes = has_holes
         self._deletions = deletions
-        self._lookups_end = 0 if deletions is None else deletions.end_of_step()
+        self._step_end = STEP_WORK if deletions is None else deletions.end_of_step()
+        self._taken_before = self._passed_bytes = 0
+        self._paused_bytes = 0
+        """During a pause, the value that `bytes_left` had."""
+        self.after_events = 0, 0
+        """For a search: the number that follows the page's last event, and that event's time."""
+        self.paused_at = 0
+        """For a search: the number at which it has paused, if `next_from` does not disclose it."""
         self._entries = entries
         self._partition = partition
         self.events_left = min(limit, limits.read_events_max)
@@ -144,9 +159,27 @@ class PageBuilder:
         return self.events_left <= 0 or self.bytes_left <= 0 or self._work_left <= 0
 
     @property
-    def has_looked_up_much(self) -> bool:
-        """Whether the page has used up its work on deletion states."""
-        return self._deletions is not None and self._deletions.work > self._lookups_end
+    def can_resume(self) -> bool:
+        """Whether the page has paused, and has reached none of its own limits."""
+        return self._paused_bytes > 0 and self.events_left > 0 and self._passed_bytes < WORK_BYTES_MAX
+
+    def pauses(self) -> bool:
+        """Make the page full until `resume`, if this step has done its work."""
+        if (0 if self._deletions is None else self._deletions.work) <= self._step_end:
+            return False
+        if self.bytes_left > 0:
+            self._paused_bytes, self.bytes_left = self.bytes_left, 0
+        return True
+
+    def resume(self, deletions: DeletionView | None, has_holes: bool) -> None:
+        """Begin the next step. It gets a new limit on entries, because it fetches some of them again."""
+        self._deletions, self.has_holes = deletions, has_holes
+        self._step_end = STEP_WORK if deletions is None else deletions.end_of_step()
+        self._work_left = WORK_BYTES_MAX if self.matches_all else WORK_BYTES_MAX // _FILTERED_SHARE
+        self._taken_before = len(self.slices) + self.deleted
+        self.bytes_left = self._paused_bytes
+        self._paused_bytes = self.paused_at = self._fetched = self._fetched_bytes = 0
+        self._last_fetched = None
 
     def covers(self, entry: Entry, located: LocatedPart) -> bool:
         """Like `Filter.wants`, with the notices that were asked for. A filler counts too, because it is
@@ -156,9 +189,10 @@ class PageBuilder:
             self.has_holes and (is_filler(part) or self._wanted.wants_notice(entry, located))
         )
 
-    def limit_as_filtered(self) -> None:
-        """Give the page the work limit of a filtered one, because the caller skips events itself."""
-        self._work_left = min(self._work_left, WORK_BYTES_MAX // _FILTERED_SHARE)
+    def passed(self, size: int, work: int) -> None:
+        """Count `size` bytes of entries that the page has left behind, and the step's `work` on them."""
+        self._passed_bytes += size
+        self._step_end -= work
 
     def charge(self, entry: Entry) -> None:
         """Charge the page for an entry that the caller fetched."""
@@ -272,11 +306,11 @@ class PageBuilder:
         part, position, at = located.part, located.first_position, located.at
         count = part.count
         if self.has_holes:
-            if self._ends_for_lookups():
+            if self._pauses_after_progress():
                 return 0
             if low < (dead := min(self._deleted_in(part), high + 1)):
                 self.deleted += dead - low
-                self._work_left -= _DELETED_WORK if dead > high else 0
+                self.passed(_DELETED_BYTES, _DELETED_WORK)
                 return dead - low + (self.add(entry, located, dead, high) if dead <= high else 0)
         if high - low + 1 == count <= self.events_left and len(part.chunks) == 1:  # the usual case
             return count if self._add(entry, part, position, part.chunks[0], at, 0, 0, count) else 0
@@ -301,12 +335,12 @@ class PageBuilder:
     def add_backward(self, entry: Entry, located: LocatedPart, high: int) -> int:
         """Like `add`, for a part's events from `high` down to 0, last chunk first."""
         part, position, at = located.part, located.first_position, located.at
-        if self.has_holes and self._ends_for_lookups():
+        if self.has_holes and self._pauses_after_progress():
             return 0
         dead = self._deleted_in(part) if self.has_holes else 0
         if high < dead:
             self.deleted += high + 1
-            self._work_left -= _DELETED_WORK
+            self.passed(_DELETED_BYTES, _DELETED_WORK)
             return high + 1
         low = max(dead, high - self.events_left + 1)
         chunks: list[tuple[ChunkHead, int, int]] = []
@@ -330,14 +364,10 @@ class PageBuilder:
             taken += dead
         return taken
 
-    def _ends_for_lookups(self) -> bool:
-        """End the page if it `has_looked_up_much`, unless it has not advanced yet. That can happen within
-        one entry, because the state of each part's stream can lie in another."""
-        deletions = self._deletions
-        if deletions is None or deletions.work <= self._lookups_end or not (self.slices or self.deleted):
-            return False
-        self.bytes_left = 0
-        return True
+    def _pauses_after_progress(self) -> bool:
+        """Like `pauses`, unless the step has not advanced yet. A step can end within one entry, because
+        the state of each part's stream can lie in another."""
+        return len(self.slices) + self.deleted > self._taken_before and self.pauses()
 
     def _deleted_in(self, part: Part) -> int:
         """How many of a part's first events are deleted."""

@@ -42,7 +42,6 @@ class LabelSearch:
         self._log = log
         self._entries = entries
         self._page = page
-        page.limit_as_filtered()
         self._query = with_type_sets(read.query or ())
         self._partition = partition
         self._tag = read.tag
@@ -69,31 +68,29 @@ class LabelSearch:
         elif not forward and until_us:
             number = self._skip_to(until_us + 1, number)
         page, start = self._page, number
-        after_events = after_events_us = 0
         for row, is_candidate in candidate_parts(self._query, self._rows, number, forward=forward):
             if row.first_number > last:
                 return 0, 0
             if (last_of(row) < number) if forward else (row.first_number > number):
                 continue  # an earlier item of the query has found this part
             number = max(number, row.first_number) if forward else min(number, last_of(row))
-            is_exhausted = number != start and (
-                self._lookups_left <= 0 or page.is_full or page.has_looked_up_much
-            )
+            is_exhausted = number != start and (self._lookups_left <= 0 or page.is_full or page.pauses())
             if is_candidate or is_exhausted:
                 entry = self._entry_of(row)
                 time_us = entry.timestamp_us
                 if (0 < until_us < time_us) if forward else (time_us < since_us):
                     return 0, 0
                 if is_exhausted and self._scope is not None and page.slices:
-                    return after_events, after_events_us  # this row may be of a hidden stream
+                    page.paused_at = number
+                    return page.after_events  # this row may be of a hidden stream
                 if is_exhausted:
                     return number, time_us
                 events_left = page.events_left
                 number = self._add(entry, row, number)
+                if page.events_left < events_left:
+                    page.after_events = number, time_us
                 if page.events_left <= 0 or page.bytes_left <= 0:
                     return (number, time_us) if 1 <= number <= last else (0, 0)
-                if page.events_left < events_left:
-                    after_events, after_events_us = number, time_us
         return 0, 0
 
     def _add(self, entry: Entry, row: TagSlice, number: int) -> int:
@@ -156,8 +153,10 @@ class LabelSearch:
     def _entry_of(self, row: TagSlice) -> Entry:
         entry = self._entry
         if entry is None or entry.index != row.index:
+            left_behind = 0 if entry is None else entry.memory_bytes
             self._entry = entry = self._entries.at(self._partition, [row.index], in_passing=True)[0]
             self._page.charge(entry)
+            self._page.passed(left_behind, entry.memory_bytes if left_behind else 0)
         return entry
 
     def _part_of(self, entry: Entry, row: TagSlice) -> LocatedPart:

@@ -37,19 +37,19 @@ def _newest_of(page: Any) -> int:
     return int(page.last_number if hasattr(page, "last_number") else page.current_version)
 
 
-def _jump(self: Reads, request: ReadRequest, partition: int, bound: int, user: str) -> Any:
-    page = _read(self, request, partition, bound, user)
+def _jump(self: Reads, request: ReadRequest, partition: int, bound: int, *rest: Any) -> Any:
+    page = _read(self, request, partition, bound, *rest)
     return _page_that_ends(page, _newest_of(page)) if _waits(request) else page
 
 
 def _tell_the_end_of_the_log(
-    self: Reads, request: ReadRequest, partition: int, bound: int, user: str
+    self: Reads, request: ReadRequest, partition: int, bound: int, *rest: Any
 ) -> Any:
-    page = _read(self, request, partition, bound, user)
+    page = _read(self, request, partition, bound, *rest)
     if not _waits(request) or not bound or 0 < page.next_from <= _newest_of(page):
         return page
     return _page_that_ends(
-        page, _newest_of(_read(self, request, partition, _received(self, partition), user))
+        page, _newest_of(_read(self, request, partition, _received(self, partition), *rest))
     )
 
 

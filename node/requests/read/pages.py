@@ -17,6 +17,7 @@ from allsource.cluster.protocol.requests import (
     ListStreams,
     LogRead,
     MarkState,
+    PageRead,
     PartitionPage,
     ReadDeleted,
     ReadLag,
@@ -30,6 +31,7 @@ from allsource.cluster.protocol.requests import (
     StreamsPage,
     TagPage,
     TimersPage,
+    read_from,
 )
 from allsource.config.schema import Limits
 from allsource.storage.interface import Storage
@@ -38,7 +40,8 @@ from allsource.storage.model.timer_causes import exported
 from allsource.storage.model.timer_records import ended_in, may_have_forgotten, remembers_timers
 from allsource.storage.model.timers import Edition
 from allsource.storage.reading.backlog import Backlog
-from allsource.storage.reading.deleted import DeletedScan
+from allsource.storage.reading.continuation import Continuation
+from allsource.storage.reading.deleted import DeletedScan, DeletedSoFar
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.ids import IdLookup
 from allsource.storage.reading.reader import LogReader
@@ -75,27 +78,51 @@ class Pages(LogReader):
         super().__init__(log, entries, limits)
         self._window_start_us = window_start_us
 
-    def answer(self, request: LogRead, partition: int, bound: int) -> Found:
-        """The result of a read as of log index `bound`. Raises `NotFound` or `Corrupt`."""
+    def answer(
+        self, request: LogRead, partition: int, bound: int, so_far: Continuation | None = None
+    ) -> Found:
+        """The result of a read as of log index `bound`. If `so_far.is_paused` afterwards, the same call
+        extends the result. Raises `NotFound` or `Corrupt`."""
+        if so_far is not None:
+            so_far.is_paused = False
         if isinstance(request, ReadMark):
             return self.read_mark(request, bound)
         if isinstance(request, ListStreams):
             limit = max(1, min(request.limit, STREAMS_MAX))
-            infos, next_after, _ = self.streams(partition, request.prefix, request.after, limit, bound)
+            infos, next_after, _ = self.streams(
+                partition, request.prefix, request.after, limit, bound, so_far
+            )
             return StreamsPage.of(partition, infos, next_after)
         if isinstance(request, ReadStats):
-            return self._stats(request, bound)
+            return self._stats(request, bound, so_far)
         if isinstance(request, ReadTimers):
             return self._timers(request, bound)
         if isinstance(request, ReadDeleted):
-            return self._deleted(request, bound)
+            return self._deleted(request, bound, so_far)
         if isinstance(request, ReadLag):
             return self._lag(request, bound)
         if isinstance(request, FindEventId):
             return self._with_id(request, bound)
+        if so_far is not None:
+            return self._extended(request, partition, bound, so_far)
         if isinstance(request, FindEvents):
             return self.find(request, bound)
         return self.page(request, partition, bound)
+
+    def _extended(
+        self, request: PageRead | FindEvents, partition: int, bound: int, so_far: Continuation
+    ) -> Found:
+        """A page of events after one more step."""
+        if not (number := so_far.number):
+            so_far.bound = bound
+        found: StreamPage | PartitionPage | TagPage | FoundPage
+        if isinstance(request, FindEvents):
+            found = self.find(request._replace(from_number=number) if number else request, bound, so_far)
+        else:
+            found = self.page(read_from(request, number) if number else request, partition, bound, so_far)
+        if (page := so_far.page) is not None and page.can_resume and found.next_from:
+            so_far.is_paused, so_far.number = True, page.paused_at or found.next_from
+        return found
 
     def read_mark(self, request: ReadMark, bound: int) -> MarkState:
         """A mark's position and generation, or zeros if it was never moved."""
@@ -158,16 +185,23 @@ class Pages(LogReader):
         ]
         return TimersPage(partition, last, pending, next_after, tuple(fired), point.whole_index)
 
-    def _deleted(self, request: ReadDeleted, bound: int) -> DeletedPage:
+    def _deleted(self, request: ReadDeleted, bound: int, so_far: Continuation | None) -> DeletedPage:
         partition, first, last, tag, prefix, prefixes, _, _ = request
         if (deletions := self.deletions.at(partition, bound)) is None:
             return DeletedPage(partition, (), 0)
-        scan = DeletedScan(self._log, partition, bound, deletions, self._window_start_us())
-        parts, next_from = scan.page(tag, prefixes or prefix, max(first, 1), last)
-        return DeletedPage(partition, tuple(parts), next_from)
+        steps = so_far or Continuation()
+        found = steps.deleted = steps.deleted or DeletedSoFar()
+        while True:
+            scan = DeletedScan(self._log, partition, bound, deletions, self._window_start_us(), found)
+            steps.number = scan.step(tag, prefixes or prefix, max(first, steps.number, 1), last)
+            steps.is_paused = scan.is_paused
+            if so_far is not None or not scan.is_paused:
+                return DeletedPage(partition, tuple(found.rows), steps.number)
 
-    def _stats(self, request: ReadStats, bound: int) -> StatsPage:
-        infos, next_after, _ = self.streams(request.partition, "", request.after, STREAMS_MAX, bound)
+    def _stats(self, request: ReadStats, bound: int, so_far: Continuation | None) -> StatsPage:
+        infos, next_after, _ = self.streams(
+            request.partition, "", request.after, STREAMS_MAX, bound, so_far
+        )
         versions = [info.current_version - info.first_version + 1 for info in infos]
         updates = [info.updated_us for info in infos]
         return StatsPage(

@@ -17,6 +17,8 @@ A local read can also wait for new events (`long_polls`).
 
 Reads get a few milliseconds of each loop iteration, and less while appends are being committed. Callers are
 served round-robin, and a caller that does not consume its responses is skipped (RULES.md rule 37).
+A costly page takes several turns (`storage.reading.continuation`). It stays first in its caller's queue, so
+a caller has at most one unfinished page in memory.
 """
 
 from __future__ import annotations
@@ -37,11 +39,13 @@ from allsource.cluster.protocol.requests import (
     MemberShare,
     PageRead,
     PartitionPage,
+    ReadDeleted,
     ReadLag,
     ReadMark,
     ReadPartition,
     ReadRequest,
     ReadStream,
+    ReadTag,
     StreamPage,
     TagPage,
     read_from,
@@ -72,7 +76,8 @@ from allsource.storage.model.history import (
     lineage_details,
     stamped,
 )
-from allsource.storage.model.partition import SYSTEM_PREFIX
+from allsource.storage.model.partition import GROUPS, SYSTEM_PREFIX
+from allsource.storage.reading.continuation import Continuation
 
 Answer = Found | MemberShare
 
@@ -82,6 +87,8 @@ RENDERING_US_PER_EVENT = 8
 """Approximate time that the HTTP API needs to serialize one event, later in the same loop iteration."""
 RESTRICTED_SEARCH_US = 500_000
 """How long a search passes over the streams that its user may not read, before it returns an empty page."""
+CONTINUED_US_MIN = 1_000_000
+"""A page is extended for at least this long, even if the read then misses its deadline."""
 BEHIND_MAX = 8192
 """The most local reads that may wait for entries that this node has not received."""
 
@@ -256,22 +263,31 @@ class Reads:
             context, bound = contexts.popleft()
             if self._replica.commit_index(context.partition) >= bound:
                 self.serve(context, bound)
+                if context.continuation is not None:
+                    contexts.appendleft((context, bound))
+                    self._ready_count += 1
             else:  # the replica was dropped, and perhaps re-created, while the read was queued
+                context.continuation = None
                 self._retry(context)
         caller = queue.user if source is None else source
         if not contexts and self._queues.get(caller) is queue:
             del self._queues[caller]
         return bool(contexts)
 
-    def serve(self, context: RequestContext, bound: int) -> None:  # noqa: C901
-        """Respond to a read with what is committed up to log index `bound`."""
-        request = context.request
+    def serve(self, context: RequestContext, bound: int) -> None:
+        """Respond to a read with what is committed up to log index `bound`, or leave its unfinished page in
+        `context.continuation`."""
+        request, so_far = context.request, context.continuation
+        context.continuation = None
         if context.source is not None and context.source.closing:
             context.finish(ShuttingDown("the connection has ended"))  # the response is discarded
         if context.reply is None:
             return
         assert not isinstance(request, AppendRequest)
-        if self._pages.is_scavenged:
+        is_scavenged = self._pages.is_scavenged
+        if so_far is None and not context.waits and _may_pause(request, is_scavenged):
+            so_far = Continuation()
+        if is_scavenged:
             bound = max(bound, self._replica.commit_index(context.partition))
             has_token = context.local and context.min_index > 0 and not context.waits
             if has_token and not self._replica.is_complete(context.partition, bound):
@@ -283,7 +299,7 @@ class Reads:
             if names_history and (changed := self._check_history(context, request)) is not None:
                 context.finish(changed)
                 return
-            answer = self._read(request, context.partition, bound, context.user)
+            answer = self._read(request, context.partition, bound, context.user, so_far)
         except Corrupt as damage:  # another replica has an intact copy
             self._driver.quarantine(context.partition, damage)
             self._retry(context)
@@ -293,6 +309,27 @@ class Reads:
             self._instruments.refused(refusal)
         except Exception as error:  # a read has no side effects, so only this read fails
             answer = self._on_fault(error)
+        if so_far is not None and so_far.is_paused and self._has_time(context, so_far):
+            context.continuation = so_far
+            self._scheduler.yield_to_others()  # a request must not wait for a step in each iteration
+        else:
+            self._conclude(context, request, bound, answer)
+
+    def _has_time(self, context: RequestContext, so_far: Continuation) -> bool:
+        """Whether to extend a paused page. A page that would never meet its deadline is returned after
+        four fifths of the time, so that a caller who follows the next page still advances."""
+        now = self._now_us()
+        if not so_far.end_us:
+            so_far.end_us = now + max(CONTINUED_US_MIN, (context.deadline_us - now) * 4 // 5)
+        request = context.request
+        return now < so_far.end_us or (
+            isinstance(request, ReadDeleted) and so_far.number <= max(request.first, 1)
+        )
+
+    def _conclude(
+        self, context: RequestContext, request: ReadRequest, bound: int, answer: Answer | AllsourceError
+    ) -> None:
+        """Respond, unless the read has to search on, wait for events or go to the leader."""
         if type(answer) is FoundPage and self._searches_on(context, answer):
             self._ready(context, bound)
             return
@@ -364,11 +401,13 @@ class Reads:
             error.details.update(lineage_details(forks))
         return error
 
-    def _read(self, request: ReadRequest, partition: int, bound: int, user: str) -> Answer:
+    def _read(
+        self, request: ReadRequest, partition: int, bound: int, user: str, so_far: Continuation | None
+    ) -> Answer:
         if isinstance(request, GroupHeartbeat):
             return self.groups.beat(request, partition, bound, user)
         try:
-            answer = self._pages.answer(request, partition, bound)
+            answer = self._pages.answer(request, partition, bound, so_far)
         except NotFound:
             if not isinstance(request, ReadStream) or not request.waits:
                 raise
@@ -377,6 +416,7 @@ class Reads:
             history = history_at(self._replica.lineage(partition), answer.index)
             return answer._replace(index=stamped(answer.index, history))
         if isinstance(answer, TagPage):
+            bound = bound if so_far is None else so_far.bound
             return answer._replace(history=history_at(self._replica.lineage(partition), bound))
         return answer
 
@@ -415,6 +455,15 @@ class _BarrierRead:
     def confirmed(self, index: int, *, ok: bool) -> None:
         """Receive the barrier's result."""
         self._reads.barrier_ended(self._context, index, ok=ok)
+
+
+def _may_pause(request: ReadRequest, has_deletions: bool) -> bool:
+    """Whether a read can need several steps. The others do not pay for a `Continuation`."""
+    if isinstance(request, ReadStream):  # a group's links depend on the states of other streams
+        return has_deletions and request.stream.startswith(GROUPS)
+    if isinstance(request, ReadTag):
+        return has_deletions or request.query is not None
+    return has_deletions or isinstance(request, FindEvents)
 
 
 def _read_after(request: ReadRequest, page: Page) -> ReadRequest:

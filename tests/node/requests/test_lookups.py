@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from uuid import uuid4
 
 import pytest
 
+from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     ListStreams,
@@ -14,15 +16,25 @@ from allsource.cluster.protocol.requests import (
     ReadPartition,
     ReadTag,
 )
+from allsource.node.consumer_groups.host import GroupHost
+from allsource.node.observe.instruments import Instruments
+from allsource.node.observe.metrics import LockFreeMetrics
+from allsource.node.requests.context import RequestContext
 from allsource.node.requests.read.pages import Pages
+from allsource.node.requests.read.reads import Reads
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.append import deletion_request
 from allsource.storage.model.deletions import Deletion, deletion, erasure, truncation
 from allsource.storage.model.errors import StreamDeleted
 from allsource.storage.model.events import NewEvent
+from allsource.storage.model.finding import FindEvents, Scope
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.queries import append_request
+from allsource.storage.model.retention import RetentionPolicy
+from allsource.storage.model.retention_sizes import PrefixSize
+from allsource.storage.model.scavenge import Scavenge
 from allsource.storage.reading.timers import timers_at
+from tests.node.requests.read_path import Core
 from tests.node.requests.write_path import P, WritePath
 from tests.storage.timer_contract import event, timer
 
@@ -82,11 +94,41 @@ class Node(WritePath):
         self.depose()
         self.lead_again()
 
-    def read(self, read):
+    def read(self, read, between=lambda: None, deadline_us=1 << 40):
+        """The response to a read. `between` runs in each pause."""
+        core, scheduler, answers = Core(), Manual(), []
+        groups = GroupHost(self.pages, 1, lambda partition: 1, lambda: self.now)
+        reads = Reads(
+            core,
+            self.pages,
+            groups,
+            Instruments(LockFreeMetrics()),
+            retry=answers.append,
+            now_us=lambda: self.now,
+            scheduler=scheduler,
+        )
+        core.commit = self.core.commit
+        reads.local(RequestContext(read, P, self.now, self.now + deadline_us, False, answers.append))
+        for _ in range(100):
+            self.fetched.clear()
+            scheduler.worker.step()
+            assert sum(self.fetched) <= self.step_max
+            if answers:
+                return answers[0]
+            between()
+            core.commit = self.core.commit
+        raise AssertionError("the read does not advance")
+
+    def run(self, steps) -> None:
         self.fetched.clear()
-        page = self.pages.answer(read, P, self.core.commit)
-        assert sum(self.fetched) <= self.step_max
-        return page
+        for _ in chain(steps, [None]):
+            assert sum(self.fetched) <= self.step_max
+            self.fetched.clear()
+
+
+class Manual(Scheduler):
+    def add(self, worker, user="") -> None:
+        self.worker = worker
 
 
 def with_scattered(command, first: AppendRequest | None = None) -> Node:
@@ -145,7 +187,9 @@ def test_searches_and_reads_over_large_events():
     node, query = Node(), (Match(types=["Absent"]),)
     node.store(*[large("{a}") for _ in STREAMS])
     assert node.store(request(["{a}"])._replace(condition=Condition(query)))[0].streams
-    assert node.read(ReadTag("a", query=query)).next_from
+    assert not node.read(ReadTag("a", query=query)).next_from
+    node.store(*[large("{a}") for _ in STREAMS])
+    assert node.read(ReadTag("a", query=query)).next_from > len(STREAMS)
 
 
 @pytest.mark.parametrize("forward", [True, False])
@@ -160,6 +204,70 @@ def test_pages_over_scattered_deletions_miss_nothing(forward, command, left, of_
         streams += [piece.stream for piece in page.slices if piece.stream in STREAMS]
         number, deleted = page.next_from, deleted + page.deleted
     assert (streams, deleted) == (left if forward else left[::-1], last - len(left))
+
+
+@pytest.mark.parametrize("forward", [True, False])
+@pytest.mark.parametrize("limit", [50, 60])
+@pytest.mark.parametrize(
+    "read", [ReadTag("a"), ReadTag("a", query=(Match(["l"]),)), ReadPartition(P), FindEvents(P, ("l",))]
+)
+def test_one_page_reaches_its_limit_while_deletions_commit(read, limit, forward):
+    node = with_scattered(truncated, request(events=2, labels=["l"]))
+    if isinstance(read, ReadPartition) and not forward:
+        read = read._replace(from_position=2 * len(STREAMS))
+    page = node.read(
+        read._replace(limit=limit, forward=forward),
+        lambda: node.store(request(["other"]), removal(deletion("other"))),
+    )
+    assert [event.stream for event in page.events()] == (STREAMS if forward else STREAMS[::-1])[:limit]
+
+
+@pytest.mark.parametrize("forward", [True, False])
+def test_the_last_number_of_a_page_excludes_appends_during_its_steps(forward):
+    node = with_scattered(erasure, request())
+    page = node.read(ReadTag("a", forward=forward), lambda: node.store(request(["{a}"])))
+    assert (len(page.events()), page.last_number, page.next_from) == (len(STREAMS), len(STREAMS), 0)
+
+
+def test_a_page_passes_over_thousands_of_deleted_parts():
+    node = Node()
+    for _ in range(50):
+        node.store(request())
+    node.store(*[removal(deletion(stream)) for stream in STREAMS], request(["{a}"]))
+    page = node.read(ReadPartition(P, prefix="{a}"))
+    assert (len(page.events()), page.deleted) == (1, 50 * len(STREAMS))
+
+
+def test_a_restricted_search_does_not_disclose_where_it_paused():
+    node = Node()
+    node.store(request(["seen"], labels=["l"]))
+    for _ in range(100):
+        node.store(request(["hidden"], labels=["l"]), large())
+    page = node.read(FindEvents(P, ("l",), scope=Scope(("seen",), (), (), ())))
+    assert (len(page.events()), page.next_from) == (1, 2)
+
+
+def test_a_page_that_would_miss_its_deadline_is_returned_in_part():
+    node = with_scattered(erasure, request())
+
+    def wait() -> None:
+        node.now += 9_000_000
+
+    page = node.read(ReadTag("a"), wait, 10_000_000)
+    assert page.next_from == len(page.events()) + 1 > 1
+
+
+def test_one_listing_reaches_its_limit():
+    page = with_scattered(truncated).read(ListStreams(P, "{a}", limit=50))
+    assert ([info.stream for info in page.infos()], page.next_after) == (STREAMS[:50], STREAMS[49])
+
+
+@pytest.mark.parametrize("survives", [False, True])
+def test_the_expiry_of_a_wide_append_is_checked_in_steps(survives):
+    node = with_scattered(deletion, request([*STREAMS, *["{a}-kept"] * survives]))
+    node.pages = Pages(node.storage, node.entries, node.limits, lambda: 1 << 60)
+    page = node.read(ReadDeleted(P, 1, len(STREAMS)))
+    assert ([stream for stream, _ in page.parts], page.next_from) == (STREAMS * survives, 0)
 
 
 def test_a_listing_over_scattered_deletions_misses_nothing():
@@ -204,3 +312,37 @@ def test_the_writer_forgets_the_deletions_of_a_lost_entry():
     node.lead_again()
     node.store(removal(deletion(STREAMS[0], forever=True)))
     assert isinstance(node.store(request(STREAMS[:1]))[0], StreamDeleted)
+
+
+@pytest.mark.parametrize("read", [ReadTag("a"), ReadPartition(P, prefix="{a}"), FindEvents(P, ("l",))])
+def test_a_page_survives_scavenging_during_a_pause(read):
+    node = Node()
+    for stream in STREAMS:
+        node.store(request([stream], events=2, labels=["l"]))
+    node.scatter(removal(truncated(stream)) for stream in STREAMS)
+    doomed = STREAMS[30:]
+
+    def scavenge() -> None:
+        while doomed:
+            node.store(removal(deletion(doomed.pop())))
+        list(Scavenge(node.storage, P, node.core.commit, 1 << 60).steps())
+
+    assert [event.stream for event in node.read(read, scavenge).events()] == STREAMS[:30]
+
+
+def test_retention_measures_a_wide_append_in_steps():
+    node, policy = with_scattered(truncated), RetentionPolicy("{a}", max_bytes=1)
+    size, interrupted = (PrefixSize(node.storage, (policy,), policy) for _ in range(2))
+    bounds = {P: node.core.commit}
+    node.run(size.measure(bounds))
+    node.run(size.cuts())
+    next(interrupted.measure(bounds))
+    node.run(interrupted.measure(bounds))
+    assert size.total == interrupted.total > 0
+
+
+def test_scavenging_looks_up_the_states_of_a_wide_append_in_steps():
+    node = with_scattered(truncated, request([*STREAMS, *[f"{{a}}-kept-{n}" for n in range(10)]], 2))
+    scavenge = Scavenge(node.storage, P, node.core.commit, 0)
+    node.run(scavenge.steps())
+    assert scavenge.rewritten_entries
