@@ -23,7 +23,8 @@ def item_of(stream: str, event: NewEvent) -> dict[str, Any]:
 
 async def send(world: World, appends: list[tuple[str, NewEvent]]) -> list[dict[str, Any]]:
     """The outcomes of a batch, which is repeated while one of them is temporary."""
-    node = world.cluster.members[min(world.cluster.running)]
+    cluster = world.cluster
+    node = cluster.members[min(cluster.running.keys() - cluster.second_processes)]
     url, outcomes = f"http://{node['host']}:{node['http_port']}/v1/append/batch", []
 
     async def is_decided() -> None:
