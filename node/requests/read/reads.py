@@ -17,8 +17,8 @@ A local read can also wait for new events (`long_polls`).
 
 Reads get a few milliseconds of each loop iteration, and less while appends are being committed. Callers are
 served round-robin, and a caller that does not consume its responses is skipped (RULES.md rule 37).
-A costly page takes several turns (`storage.reading.continuation`). It stays first in its caller's queue, so
-a caller has at most one unfinished page in memory.
+A costly page takes several turns (`storage.reading.continuation`). It alternates with its caller's other
+reads. Further costly pages wait for it, so a caller has at most one unfinished page in memory.
 """
 
 from __future__ import annotations
@@ -201,7 +201,7 @@ class Reads:
         """Drop waiting reads whose deadline has passed."""
         for caller, queue in list(self._queues.items()):
             self._ready_count -= queue.forget_finished()
-            if not queue.contexts:
+            if queue.is_empty:
                 del self._queues[caller]
         for partition, waiting in list(self._waiting.items()):
             kept = [behind for behind in waiting if behind.context.reply is not None]
@@ -255,7 +255,7 @@ class Reads:
 
     def serve_next(self, queue: _ReadQueue) -> bool:
         """Serve the first read of a queue, if its caller accepts responses. True if more can be served."""
-        source, contexts = queue.source, queue.contexts
+        source, contexts = queue.source, queue.next_in_turn()
         if contexts and source is not None and not source.accepts_responses():
             return False
         if contexts:
@@ -264,15 +264,15 @@ class Reads:
             if self._replica.commit_index(context.partition) >= bound:
                 self.serve(context, bound)
                 if context.continuation is not None:
-                    contexts.appendleft((context, bound))
+                    queue.pause(context, bound, was_paused=contexts is queue.paused)
                     self._ready_count += 1
             else:  # the replica was dropped, and perhaps re-created, while the read was queued
                 context.continuation = None
                 self._retry(context)
         caller = queue.user if source is None else source
-        if not contexts and self._queues.get(caller) is queue:
+        if queue.is_empty and self._queues.get(caller) is queue:
             del self._queues[caller]
-        return bool(contexts)
+        return not queue.is_empty
 
     def serve(self, context: RequestContext, bound: int) -> None:
         """Respond to a read with what is committed up to log index `bound`, or leave its unfinished page in
@@ -424,12 +424,15 @@ class Reads:
 class _ReadQueue:
     """One caller's reads that are ready to be served, in order."""
 
-    __slots__ = ("_reads", "contexts", "source", "user")
+    __slots__ = ("_is_turn_of_paused", "_reads", "contexts", "paused", "source", "user")
 
     def __init__(self, reads: Reads, source: RequestSource | None, user: str) -> None:
         self._reads = reads
         self.source = source
         self.user = user
+        self.paused: deque[tuple[RequestContext, int]] = deque()
+        """The reads that need several steps. Only the first keeps its unfinished page."""
+        self._is_turn_of_paused = False
         self.contexts: deque[tuple[RequestContext, int]] = deque()
 
     def step(self) -> bool:
@@ -438,9 +441,29 @@ class _ReadQueue:
 
     def forget_finished(self) -> int:
         """Drop the reads whose deadline has passed, and return their number."""
-        before = len(self.contexts)
+        before = len(self.contexts) + len(self.paused)
         self.contexts = deque([item for item in self.contexts if item[0].reply is not None])
-        return before - len(self.contexts)
+        self.paused = deque([item for item in self.paused if item[0].reply is not None])
+        return before - len(self.contexts) - len(self.paused)
+
+    @property
+    def is_empty(self) -> bool:
+        return not self.contexts and not self.paused
+
+    def next_in_turn(self) -> deque[tuple[RequestContext, int]]:
+        """The paused reads and the others, alternately."""
+        if not self.paused:
+            return self.contexts
+        self._is_turn_of_paused = not self._is_turn_of_paused or not self.contexts
+        return self.paused if self._is_turn_of_paused else self.contexts
+
+    def pause(self, context: RequestContext, bound: int, *, was_paused: bool) -> None:
+        """Queue a read for its next step. Behind another paused read, it starts again."""
+        if was_paused or not self.paused:
+            self.paused.appendleft((context, bound))
+        else:
+            context.continuation = None
+            self.paused.append((context, bound))
 
 
 class _BarrierRead:

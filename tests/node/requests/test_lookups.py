@@ -96,6 +96,10 @@ class Node(WritePath):
 
     def read(self, read, between=lambda: None, deadline_us=1 << 40):
         """The response to a read. `between` runs in each pause."""
+        return self.read_all([read], between, deadline_us)[0]
+
+    def read_all(self, every, between=lambda: None, deadline_us=1 << 40):
+        """The responses to one caller's reads, in the order in which they are sent."""
         core, scheduler, answers = Core(), Manual(), []
         groups = GroupHost(self.pages, 1, lambda partition: 1, lambda: self.now)
         reads = Reads(
@@ -108,13 +112,14 @@ class Node(WritePath):
             scheduler=scheduler,
         )
         core.commit = self.core.commit
-        reads.local(RequestContext(read, P, self.now, self.now + deadline_us, False, answers.append))
+        for read in every:
+            reads.local(RequestContext(read, P, self.now, self.now + deadline_us, False, answers.append))
         for _ in range(100):
             self.fetched.clear()
             scheduler.worker.step()
             assert sum(self.fetched) <= self.step_max
-            if answers:
-                return answers[0]
+            if len(answers) == len(every):
+                return answers
             between()
             core.commit = self.core.commit
         raise AssertionError("the read does not advance")
@@ -255,6 +260,12 @@ def test_a_page_that_would_miss_its_deadline_is_returned_in_part():
 
     page = node.read(ReadTag("a"), wait, 10_000_000)
     assert page.next_from == len(page.events()) + 1 > 1
+
+
+def test_a_cheap_read_passes_the_costly_pages_of_its_caller():
+    node = with_scattered(erasure, request())
+    cheap, *costly = node.read_all([ReadTag("a"), ReadTag("a"), ReadTag("none")])
+    assert [len(page.events()) for page in (cheap, *costly)] == [0, len(STREAMS), len(STREAMS)]
 
 
 def test_one_listing_reaches_its_limit():
