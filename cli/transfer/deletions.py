@@ -24,6 +24,7 @@ from allsource.cli.records import Place
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES, DeletedCopies
 from allsource.cli.transfer.destination import Destination, Head, StreamMismatch, at_line
 from allsource.cli.transfer.lines import Stored
+from allsource.cli.transfer.records import read_records
 from allsource.client import AccessDenied, Event, InvalidRequest, Mark, NewEvent, WrongExpectedVersion
 from allsource.storage.model.deleted_parts import PARTS_MAX, DeletedPart, Remembered
 from allsource.storage.model.deletions import Deletion, DeletionState, Ranges, erasures, merged
@@ -235,6 +236,8 @@ class Removing:
         self._may_keep_erased: set[str] = set()
         """The same for erased events, according to the stream's last removal."""
         self._not_recorded: set[str] = set()
+        self._erased: dict[int, dict[str, list[tuple[int, int]]]] = {}
+        """By partition and stream, the versions that the cluster's records erase. It is read on demand."""
 
     def warnings(self) -> Iterator[str]:
         """Say which deleted events may remain, and which of their ids are left out."""
@@ -393,6 +396,7 @@ class Removing:
         first, deleted_at = state.first_version, state.deleted_at
         clipped = ((max(low, head.first_version), min(high, known)) for low, high in state.erased)
         commands = await self._erasure(stream, head, tuple(span for span in clipped if span[0] <= span[1]))
+        commands += await self._erasure_of_deleted(removal, head)
         if self._spares(state) and head.has_events and head.first_version < first:
             return commands
         skip_to = first - 1 if first - 1 > head.version else 0
@@ -406,6 +410,27 @@ class Removing:
                 Deletion("truncate", stream, before=first, skip_to=skip_to, deleted_at=deleted_at)
             )
         return commands
+
+    async def _erasure_of_deleted(self, removal: Removal, head: Head) -> list[Deletion]:
+        """The commands for the input's erased events that the cluster has only deleted. Its own exports may
+        have their data, which `--undelete` would bring back."""
+        passed = max([removal.since - 1, *(version for version, _ in removal.earlier_events())])
+        last = min(head.first_version - 1, passed)
+        wanted = [(low, min(high, last)) for low, high in removal.state.erased if low <= last]
+        if not wanted:
+            return []
+        known = DeletionState(erased=await self._erased_in(removal.stream))
+        return list(erasures(removal.stream, tuple(span for span in wanted if not known.blanks_all(*span))))
+
+    async def _erased_in(self, stream: str) -> Ranges:
+        client, count = self._destination.client, self._destination.partitions
+        if (partition := partition_of(stream, count)) not in self._erased:
+            found: dict[str, list[tuple[int, int]]] = {}
+            records, _ = await self._destination.retrying(read_records, client, partition, count)
+            for record in records:
+                found.setdefault(record.stream, []).extend(record.state.erased + record.erased_deleted)
+            self._erased[partition] = found
+        return merged(self._erased[partition].get(stream, ()))
 
     async def _by_ids(self, removal: Removal, head: Head, *, is_repeated: bool) -> list[Deletion]:
         """The commands for a stream in which the input's events may be anywhere."""
