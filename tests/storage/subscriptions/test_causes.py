@@ -21,6 +21,8 @@ from allsource.storage.subscriptions.causes import HandlerCall
 from allsource.storage.subscriptions.outputs import batch_handler
 from tests.support.deliveries import CLOSE, NOTE, OPEN, Crash, Handler, cuts_of, describe, events_of
 
+pytestmark = pytest.mark.long
+
 SEEDS = 1500
 
 

@@ -25,6 +25,8 @@ from allsource.storage.subscriptions.causes import HandlerCall
 from allsource.storage.subscriptions.outputs import batch_handler
 from tests.support.deliveries import CLOSE, NOTE, OPEN, Crash, Handler, cuts_of, describe, events_of
 
+pytestmark = pytest.mark.long
+
 PARTITIONS = pytest.mark.parametrize("partition", [0, None], ids=["one partition", "ordered"])
 
 

@@ -8,6 +8,8 @@ from allsource.storage.model.timers import HISTORY_MAX
 from allsource.storage.repository import open_repository
 from tests.support.deliveries import CLOSE, OPEN, Crash, Handler, events_of
 
+pytestmark = pytest.mark.long
+
 COUNT = HISTORY_MAX + 20
 TYPES = pytest.mark.parametrize("types", [OPEN, CLOSE + OPEN], ids=["moved", "cancelled and set"])
 
