@@ -10,7 +10,6 @@ recognizes a retry of them (`deleted_parts`).
 
 from __future__ import annotations
 
-import shlex
 import struct
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -19,7 +18,7 @@ from hashlib import blake2b
 from itertools import chain
 from typing import NamedTuple
 
-from allsource.cli.output import note
+from allsource.cli.output import note, to_type
 from allsource.cli.records import Place
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES, DeletedCopies
 from allsource.cli.transfer.destination import Destination, Head, StreamMismatch, at_line
@@ -528,7 +527,7 @@ def _other_events(stream: str, head: Head, last_deleted: int) -> StreamMismatch:
     """The advice is a truncation, because deleting the stream would cancel its timers."""
     message = _OTHER_EVENTS.format(stream)
     if head.first_version <= last_deleted:
-        command = f"allsource truncate {shlex.quote(stream)} --before {last_deleted + 1}"
+        command = to_type("truncate", stream, "--before", str(last_deleted + 1))
         message += f". To delete them, run `{command}`, and repeat the import"
     return StreamMismatch(message)
 
