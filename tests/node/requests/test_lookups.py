@@ -7,7 +7,7 @@ from uuid import uuid4
 
 import pytest
 
-from allsource.cluster.budgets.time_slices import Scheduler
+from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     ListStreams,
@@ -100,7 +100,7 @@ class Node(WritePath):
 
     def read_all(self, every, between=lambda: None, deadline_us=1 << 40):
         """The responses to one caller's reads, in the order in which they are sent."""
-        core, scheduler, answers = Core(), Manual(), []
+        core, callbacks, answers = Core(), [], []
         groups = GroupHost(self.pages, 1, lambda partition: 1, lambda: self.now)
         reads = Reads(
             core,
@@ -109,14 +109,14 @@ class Node(WritePath):
             Instruments(LockFreeMetrics()),
             retry=answers.append,
             now_us=lambda: self.now,
-            scheduler=scheduler,
+            scheduler=TimeSlices(callbacks.append, lambda: self.now, budget_us=0),  # one step per slice
         )
         core.commit = self.core.commit
         for read in every:
             reads.local(RequestContext(read, P, self.now, self.now + deadline_us, False, answers.append))
         for _ in range(100):
             self.fetched.clear()
-            scheduler.worker.step()
+            callbacks.pop(0)()
             assert sum(self.fetched) <= self.step_max
             if len(answers) == len(every):
                 return answers
@@ -129,11 +129,6 @@ class Node(WritePath):
         for _ in chain(steps, [None]):
             assert sum(self.fetched) <= self.step_max
             self.fetched.clear()
-
-
-class Manual(Scheduler):
-    def add(self, worker, user="") -> None:
-        self.worker = worker
 
 
 def with_scattered(command, first: AppendRequest | None = None) -> Node:
