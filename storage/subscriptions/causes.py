@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from math import inf
+from time import monotonic
 
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import AppendRequest
@@ -16,6 +18,10 @@ from allsource.storage.model.timers import Cause, point_of
 
 Send = Callable[[AppendRequest], Awaitable[AppendResult]]
 
+AFTER_FAILURE_S = 60.0
+"""How long the tasks of a failed call still belong to it. `asyncio.gather` leaves its other tasks running,
+and their changes race with the next attempt. A task that lives on is another writer."""
+
 
 class HandlerCall:
     """One call of a group's handler. It covers the appends inside its `with` block, also those of other
@@ -24,6 +30,7 @@ class HandlerCall:
 
     __slots__ = (
         "_cause",
+        "_ends_at",
         "_events",
         "_group",
         "_is_in_order",
@@ -31,7 +38,6 @@ class HandlerCall:
         "_partition",
         "_steps",
         "_token",
-        "is_running",
         "must_divide",
     )
 
@@ -47,7 +53,7 @@ class HandlerCall:
         self._is_in_order, self._is_parked = is_in_order and not is_parked, is_parked
         self._cause: Cause | None = None
         self._steps: dict[tuple[str, str], int] = {}
-        self.is_running = True
+        self._ends_at = inf
         self.must_divide = False
         """Whether an append was rejected because it needs these events to be handled singly."""
 
@@ -55,9 +61,14 @@ class HandlerCall:
         self._token = _CALL.set(self)
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.is_running = False  # a task of the handler may outlive the call
+    def __exit__(self, failure: object, *_: object) -> None:
+        self._ends_at = monotonic() + AFTER_FAILURE_S if failure else -inf
         _CALL.reset(self._token)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the appends of its tasks belong to it. A task can outlive the call."""
+        return monotonic() < self._ends_at
 
     def next_cause(self, request: AppendRequest) -> Cause:
         """The cause of the handler's next append that changes timers. Each timer has its own count of

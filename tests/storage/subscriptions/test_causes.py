@@ -17,6 +17,7 @@ from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.timers import Timer
 from allsource.storage.repository import open_repository
+from allsource.storage.subscriptions import causes
 from allsource.storage.subscriptions.causes import HandlerCall
 from allsource.storage.subscriptions.outputs import batch_handler
 from tests.support.deliveries import CLOSE, NOTE, OPEN, Crash, Handler, cuts_of, describe, events_of
@@ -278,6 +279,25 @@ async def test_a_task_that_outlives_its_call_is_another_writer(store):
     go.set()
     await task
     assert await handler.pending() == []
+
+
+@pytest.mark.parametrize(("seconds", "pending"), [(1, [2]), (causes.AFTER_FAILURE_S, [])])
+async def test_a_task_of_a_failed_call_does_not_undo_the_next_attempt(store, monkeypatch, seconds, pending):
+    handler, events, go = Handler(store, ""), events_of(CLOSE + OPEN), asyncio.Event()
+
+    async def close_later():
+        await go.wait()
+        await handler.handle(events[:1])
+
+    monkeypatch.setattr(causes, "monotonic", lambda: 0)
+    with suppress(Crash), batch_handler(), HandlerCall("g", 0, events):
+        task = asyncio.create_task(close_later())
+        raise Crash
+    await handler.deliver([events[:1], events[1:]])
+    monkeypatch.setattr(causes, "monotonic", lambda: seconds)
+    go.set()
+    await asyncio.gather(task, return_exceptions=True)
+    assert await handler.pending() == pending
 
 
 @pytest.mark.parametrize("partitions", [(0, None), (None, 0)], ids=["to ordered", "from ordered"])
