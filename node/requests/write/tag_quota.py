@@ -37,9 +37,9 @@ def charge_quota(
     """The append, with marks added that update the user's totals. Raises `AccessDenied` if a total would
     exceed `bytes_max`. The timers that its `request` changes count now, and not when they fire.
 
-    An append that adds no event and no timer is never denied. If it removes no timer either, its record
-    only recognizes a repetition. It is left out if it does not fit, so that it cannot be stored without
-    limit."""
+    An append that only removes timers is free. If it changes none, its record only recognizes a repetition,
+    and is left out if it does not fit. A handler depends on that record, so it has a higher limit
+    instead."""
     if request is None or request.parts or request.fired_timers or not new.append.timers:
         return _charged(new, user, bytes_max, marks, request)
     records = [record.content for record in new.append.timers]
@@ -47,8 +47,10 @@ def charge_quota(
         return _charged(new, user, bytes_max, marks, request)
     if any(_removes_timers(after, marks) for after in map(timers_in, records)):
         return new
+    if request.cause:
+        return _charged(new, user, bytes_max, marks, request, _HANDLER_FACTOR)
     try:
-        return _charged(new, user, bytes_max * (_HANDLER_FACTOR if request.cause else 1), marks, request)
+        return _charged(new, user, bytes_max, marks, request)
     except AccessDenied:
         return NewAppend(Append((), tuple(m for m in new.append.marks if not stream_mark_of(m.name))), ())
 
@@ -63,7 +65,12 @@ def _removes_timers(after: StreamTimers, log: DecisionLog) -> bool:
 
 
 def _charged(
-    new: NewAppend, user: str, bytes_max: int, marks: DecisionLog, request: AppendRequest | None
+    new: NewAppend,
+    user: str,
+    bytes_max: int,
+    marks: DecisionLog,
+    request: AppendRequest | None,
+    factor: int = 1,
 ) -> NewAppend:
     added: dict[str, int] = {}
     for part in new.append.parts:
@@ -79,7 +86,7 @@ def _charged(
         name = mark_of(user, tag)
         before = marks.mark(name)
         stored = 0 if before is None else before.position
-        if stored + size > bytes_max:
+        if stored + size > factor * bytes_max:
             raise AccessDenied(
                 f"user {user} may store {bytes_max} bytes under a tag, and has stored {stored} under "
                 f"{tag!r}: another {size} bytes would exceed the quota",

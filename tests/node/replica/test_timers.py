@@ -213,8 +213,12 @@ def test_the_records_of_a_handler_may_exceed_the_quota_within_a_bound():
     ask(user="bob", timers=[timer("t")])
     ask(events[2:3], cancel_timers=["t"])
     assert {each.name for each in stored().pending} == {"own", "t"}
-    assert all(isinstance(ask([each], cancel_timers=["none"]), AppendResult) for each in events[3:])
-    assert stored().revision < 10
+    for each in events[3:]:
+        revision, answer = stored().revision, ask([each], cancel_timers=["none"])
+        assert isinstance(answer, AppendResult) == (stored().revision > revision), "recorded, or denied"
+    assert answer.details["most"] == 2000
+    assert revision < 10
+    assert isinstance(ask(events[-1:], cancel_timers=["own"]), AppendResult)
 
 
 def test_a_cancellation_without_effect_succeeds_at_the_quota_and_stores_no_record():
