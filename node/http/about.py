@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from typing import Annotated, Any, Literal, TypedDict
 
 import msgspec
@@ -33,6 +33,8 @@ from allsource.node.http.responses import JSON_TYPE, Answer, answer, respond
 
 METRICS_EFFORT = 32 << 10
 """The cost of rendering `/metrics` (about 4 ms) in bytes parsed: two scrapes per loop iteration."""
+_OPENAPI_EFFORT = 1 << 20
+"""The same for building the OpenAPI document, which is too much for the event loop."""
 
 _PARTIAL = Parameter(
     "partial", "query", "Whether it is enough that the node can serve some partitions.", schemas.FLAG
@@ -179,7 +181,8 @@ class ApiRoutes:
     )
     async def openapi(self, request: web.Request) -> web.Response:
         """Read this OpenAPI document."""
-        return answer(self._openapi_under(self._proxies.forwarded(request).prefix), JSON_TYPE)
+        render = partial(self._openapi_under, self._proxies.forwarded(request).prefix)
+        return answer(await connection_context_of(request).work(_OPENAPI_EFFORT, render), JSON_TYPE)
 
     @Operation(
         "GET /v1/asyncapi.json", "describeSubscriptions", {200: Returns("An AsyncAPI document.", dict)}

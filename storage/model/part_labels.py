@@ -50,8 +50,8 @@ def label_bytes(labels: Iterable[Iterable[str]]) -> int:
     """The size of the labels of these parts in UTF-8. They need not be valid."""
     size = 0
     for own in labels:
-        for label in own:
-            size += len(label) if label.isascii() else len(label.encode(errors="replace"))
+        text = "".join(own)
+        size += len(text) if text.isascii() else len(text.encode(errors="replace"))
     return size
 
 

@@ -290,7 +290,8 @@ class TimerQueue:
         """The marks up to this name are stale as of `_bound`."""
         self._bound = 0
         self._bound_us = 0
-        """The timestamp at `_bound`. Later entries queue nothing before it."""
+        """The timestamp at the bound when `_after` last advanced. Later entries queue nothing before it."""
+        self._dated_bound = 0
         self._stored = ""
         self._stale_count = 0
         self._decoded = DecodedRecords(log, partition)
@@ -310,7 +311,7 @@ class TimerQueue:
         if bound != self._bound:
             self._stored = _queue_start(log, partition, bound)
             self._after = max(self._stored, min(self._after, queue_at(self._bound_us)))
-            self._bound, self._bound_us = bound, log.entries_at(partition, [bound])[0].timestamp_us
+            self._bound = bound
         is_at_start = after <= self._after
         names = log.mark_names(partition, QUEUE_MARKS, max(after, self._after), _MARKS_AT_ONCE)
         due, records = DueStreams(now_us), _Records(log, partition, TimersAsOf(bound), self._decoded)
@@ -322,9 +323,15 @@ class TimerQueue:
                 if due.is_full or records.decoded.has_read_much:
                     return QueuePage(due.streams, name)
             elif is_at_start and not due.streams:
-                self._after = name
-                self._stale_count += 1
+                self._skip_stale(name)
         return QueuePage(due.streams, names[-1] if len(names) == _MARKS_AT_ONCE else "")
+
+    def _skip_stale(self, name: str) -> None:
+        if self._dated_bound != self._bound:  # not for each new bound, whose entry can be large
+            self._bound_us = self._log.entries_at(self._partition, [self._bound])[0].timestamp_us
+            self._dated_bound = self._bound
+        self._after = name
+        self._stale_count += 1
 
     def start_to_store(self) -> int:
         """A new `Firing.queue_from_us`, or 0 unless it would spare the next leader much work."""

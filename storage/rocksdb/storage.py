@@ -459,6 +459,8 @@ class RocksStorage:
             if records and size > bytes_max:
                 break
             records.append(record)
+            if index == last or size >= bytes_max:  # `next` would load a value, which can have megabytes
+                break
             if cursor.valid():
                 if has_gaps:  # a gap is stored under its last index
                     index = max(index, keys.index_of(cursor.key()))

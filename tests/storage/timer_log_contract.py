@@ -370,3 +370,11 @@ class TimerLogContract:
         with mock.patch.object(log_view, "timers_in", wraps=timers_in) as decode:
             assert not writer.write(AppendRequest((), timers=tuple(timers)))
         assert decode.call_count < len(STREAMS)
+
+    def test_a_queue_with_nothing_due_fetches_no_entry(self, storage):
+        writer = TimerWriter(storage)
+        assert writer.write(writer.setting("s", "t", 999))
+        last = writer.last
+        with mock.patch.object(storage, "entries_at", wraps=storage.entries_at) as fetch:
+            assert writer.queue.page(last, writer.now_us).next_us == 999
+        assert not fetch.called

@@ -71,6 +71,8 @@ HUGE_BYTES = 256 << 10
 """An append of this size, unpacked or in memory, is validated ahead of time even for a single user."""
 _TIMER_BYTES = 2_048
 """The change of a timer counts as an event of this size."""
+_PARTS_AT_ONCE = 256
+"""A huge append with more parts is decided in another loop iteration than it is written."""
 PENDING_MAX = 2_048
 PENDING_US = 250_000
 """How many appends may wait for a quorum: `PENDING_MAX`, or as many as commit in `PENDING_US` if that is
@@ -241,7 +243,8 @@ class Batcher:
             return context
         request = context.request
         assert isinstance(request, AppendRequest)
-        if not (request.timers or request.cancelled_timers or context is self._costly):
+        is_wide = len(request.parts) > _PARTS_AT_ONCE
+        if not (is_wide or request.timers or request.cancelled_timers or context is self._costly):
             return None
         preparation = self._preparation_of(context)
         return context if preparation is None or not preparation.is_done else None

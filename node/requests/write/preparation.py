@@ -1,7 +1,7 @@
 """Decides a costly append over several loop iterations, while it is first in the queue.
 
-An append is costly if it changes many timers, or if its lookups have fetched too many entries for one step
-(`storage.model.lookups`).
+An append is costly if it has many streams or changes many timers, or if its lookups have fetched too many
+entries for one step (`storage.model.lookups`).
 
 The batcher decides no other append meanwhile. So appends keep their order, only one draft is in memory, and
 only consensus can change the partition's log. If it does, the batcher discards the work. Nothing has an

@@ -94,6 +94,17 @@ def test_each_turn_reads_the_timers_of_few_streams(events):
     assert path.proposed() == [1, 1, 1]
 
 
+def test_an_append_to_many_streams_is_decided_before_the_turn_that_writes_it():
+    path = slow_path()
+    answers, last = ask(path, request([f"{{a}}-{n}" for n in range(1000)], events=1)), len(path.core.log)
+    with mock.patch.object(path.storage, "head", wraps=path.storage.head) as lookups:
+        while not lookups.called:
+            path.turn()
+    assert len(path.core.log) == last
+    path.settle()
+    assert len(answers[0].streams) == 1000
+
+
 def test_the_entry_does_not_depend_on_when_the_work_began():
     before = request(STREAMS[:50], timers=[timer("at a time", as_datetime(3 * DELAY_US))])
     delayed, past = timer("t", timedelta(microseconds=DELAY_US)), timer("past", as_datetime(5))
