@@ -35,6 +35,9 @@ LARGE_VALUES_MAX = 131_072
 """The most values in a dialler's payload above SMALL_BYTES. Responses have no such limit."""
 DEPTH_MAX = 8
 MAP_ITEMS_MAX = 1_024
+_ARRAYS = frozenset([*range(0x90, 0xA0), 0xDC, 0xDD])
+_CONTAINERS = _ARRAYS | {*range(0x80, 0x90), 0xDE, 0xDF}
+"""The first bytes of msgpack's arrays and maps."""
 
 
 def pack(value: Any) -> bytes:
@@ -86,27 +89,23 @@ def check_bounds(payload: bytes | memoryview) -> None:
     walker = msgpack.Unpacker(max_buffer_size=len(payload))
     walker.feed(payload)
     budget = LARGE_VALUES_MAX
-    pending = [1]
+    pending, tell, skip = [iter(range(1))], walker.tell, walker.skip
     try:
         while pending:
-            pending[-1] -= 1
-            if pending[-1] < 0:
+            for _ in pending[-1]:
+                if (head := payload[tell()]) in _CONTAINERS:
+                    break
+                skip()
+            else:
                 pending.pop()
                 continue
-            head = payload[walker.tell()]
-            if 0x90 <= head <= 0x9F or head in (0xDC, 0xDD):
-                inside = walker.read_array_header()
-            elif 0x80 <= head <= 0x8F or head in (0xDE, 0xDF):
-                inside = 2 * walker.read_map_header()
-            else:
-                walker.skip()
-                continue
+            inside = walker.read_array_header() if head in _ARRAYS else 2 * walker.read_map_header()
             budget -= inside
             if budget < 0 or len(pending) > DEPTH_MAX:
                 raise malformed(
                     f"a large frame of more than {LARGE_VALUES_MAX} values or {DEPTH_MAX} levels"
                 )
-            pending.append(inside)
+            pending.append(iter(range(inside)))
     except (ValueError, IndexError, msgpack.OutOfData) as error:
         raise malformed("not one msgpack value: the input is truncated") from error
 

@@ -59,6 +59,8 @@ _APPEND_EFFORT = 256
 """What an append costs besides its body, as the number of body bytes that take as long to parse."""
 _BYTE_EFFORT = 2
 """The same for each byte of its body, which is decided in the same loop iteration as it is parsed."""
+_TIMER_EFFORT, _LABEL_EFFORT = 512, 64
+"""The same for each timer and label, which cost far more than their text suggests."""
 _NAME_BYTES_MAX = 1024
 """The size limit of a stream id as written. A character may be a six-byte escape."""
 RECEIPTS_MAX = 32
@@ -280,6 +282,8 @@ class _Batch:
         try:
             self._left_ms()
             asked = await self._context.work(size + _APPEND_EFFORT, partial(self._request_of, append))
+            if extra := _TIMER_EFFORT * len(asked.timers) + _LABEL_EFFORT * sum(map(len, asked.labels)):
+                await self._context.turn(extra)
             left_ms = self._left_ms()
         except AllsourceError as error:
             self._finish(append, error)

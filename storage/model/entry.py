@@ -475,8 +475,7 @@ def make_entry(
         form, flags = FORMAT_WITH_LABELS, _WITH_DELETIONS if form == FORMAT_WITH_DELETIONS else 0
     size = len(payload)
     body = _BODY.pack(form, kind, flags, partition, term, index, first_position, count, timestamp_us, size)
-    body += payload
-    record = b"".join([_CRC.pack(zlib.crc32(body)), body, *chunks])
+    record = b"".join([_CRC.pack(zlib.crc32(payload, zlib.crc32(body))), body, payload, *chunks])
     return Entry(partition, index, term, kind, first_position, count, timestamp_us, heads, record)
 
 
@@ -527,7 +526,8 @@ def decode_entry(record: bytes, *, whole: bool = True) -> Entry:  # noqa: C901
     )
     end = HEADER_BYTES + heads_bytes
     # Slices copy, and are still quicker than memoryviews up to some 10 kB; most heads are far smaller.
-    if zlib.crc32(record[4:end]) != crc or end > len(record):
+    source: bytes | memoryview = record if end < 10_000 else memoryview(record)
+    if zlib.crc32(source[4:end]) != crc or end > len(record):
         raise Corrupt(f"log record fails its CRC (claims partition {partition}, index {index})")
     if (
         (form != FORMAT or flags or kind not in _KINDS)
@@ -544,9 +544,11 @@ def decode_entry(record: bytes, *, whole: bool = True) -> Entry:  # noqa: C901
     appends: tuple[Append, ...] = ()
     fault = ""
     if kind == EVENTS:
-        appends, fault = _appends_of(record, end)
+        appends, fault = _appends_of(source[HEADER_BYTES:end], form)
         if whole and not fault:
             fault = _fault_of(appends, record, end, count)
+            if form != FORMAT and not fault:
+                fault = _fault_of_labels(appends)
     elif end != len(record):
         fault = f"{len(record) - end} extra bytes follow its end"
     elif kind == GAP:
@@ -561,22 +563,21 @@ def decode_entry(record: bytes, *, whole: bool = True) -> Entry:  # noqa: C901
     return Entry(partition, index, term, kind, first_position, count, timestamp_us, appends, bytes(record))
 
 
-def _appends_of(record: bytes, end: int) -> tuple[tuple[Append, ...], str]:
+def _appends_of(heads: bytes | memoryview, form: int) -> tuple[tuple[Append, ...], str]:
     """The appends, or why they cannot be read."""
-    heads = record[HEADER_BYTES:end]
     if array_length(heads) > APPENDS_MAX:
         return (), f"it claims more than {APPENDS_MAX} appends"
     try:
-        if record[_FORMAT_AT] == FORMAT_WITH_LABELS:
+        if form == FORMAT_WITH_LABELS:
             return _appends_with_labels(heads, False)
-        if record[_FORMAT_AT] == FORMAT_WITH_ARCHIVES:
+        if form == FORMAT_WITH_ARCHIVES:
             return _appends_with_labels(heads, True)
         return _decode_appends(heads), ""
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         return (), f"unreadable heads: {error}"
 
 
-def _appends_with_labels(heads: bytes, is_format_5: bool) -> tuple[tuple[Append, ...], str]:
+def _appends_with_labels(heads: bytes | memoryview, is_format_5: bool) -> tuple[tuple[Append, ...], str]:
     """`_appends_of` from format 4 on. A part without labels becomes a `Part`, and is packed as one."""
     appends: list[Append] = []
     has_format_4 = False
@@ -584,8 +585,8 @@ def _appends_with_labels(heads: bytes, is_format_5: bool) -> tuple[tuple[Append,
         parts: list[Part] = []
         for part in append.parts:
             labels = part.labels
-            if labels and (not part.chunks or len(set(labels)) < len(labels)):
-                return (), f"a part of {part.stream!r} repeats a label, or has labels but no events"
+            if labels and not part.chunks:
+                return (), f"a part of {part.stream!r} has labels but no events"
             has_format_4 = has_format_4 or bool(labels)
             parts.append(part if labels else with_content(part, part.chunks, ()))
         if append.timers:
@@ -632,6 +633,14 @@ def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) 
     if at != len(record):
         return f"its chunks end at byte {at}"
     return "" if events_seen == count else f"it holds {pluralize(events_seen, 'event')}, not {count}"
+
+
+def _fault_of_labels(appends: tuple[Append, ...]) -> str:
+    for append in appends:
+        for part in append.parts:
+            if len(set(part.labels)) < len(part.labels):
+                return f"a part of {part.stream!r} repeats a label"
+    return ""
 
 
 def _fault_of_names(parts: Sequence[Part], marks: Sequence[Mark]) -> str:

@@ -56,6 +56,7 @@ class LogView:
         "_tagged",
         "_tags",
         "_timers",
+        "_unwritten_labels",
         "_window_start_us",
         "lookups",
         "partition",
@@ -80,6 +81,8 @@ class LogView:
         self._marks: Recent[str, MarkAt] = Recent(HEADS_MAX)
         self._labels: Recent[tuple[str, str], int] = Recent(HEADS_MAX)
         """By tag and label: the number of the newest event with both, or 0."""
+        self._unwritten_labels = 0
+        """How many labels storage does not have yet. If they exceed the cache, it is not used."""
         self._tagged: list[tuple[Part, NewAppend, int]] = []
         """The parts with a tag that storage does not have yet, each with its append and log index."""
         self._ids: dict[bytes, Place] = {}
@@ -166,7 +169,9 @@ class LogView:
         return self._first_unwritten(search, tag)
 
     def _may_match(self, tag: str, item: Match, after: int) -> bool:
-        """Whether each label of the item was used above the number `after`."""
+        """Whether each label of the item may have been used above the number `after`."""
+        if self._unwritten_labels > HEADS_MAX:
+            return True
         for label in item.labels:
             newest = self._labels[tag, label]
             if newest is None:
@@ -218,8 +223,8 @@ class LogView:
                 tag, last = tag_of(part.stream), part.first_tag_number + part.count - 1
                 self._tags[tag] = (last, index)
                 self._tagged.append((part, new, index))
-                for label in part.labels:
-                    self._labels[tag, label] = last
+                if part.labels:
+                    self._note_labels(tag, part.labels, last)
         for name, position, generation in new.append.marks:
             self._marks[name] = MarkAt(position, generation, index, place.ordinal)
             if name.startswith(DELETION_MARKS):
@@ -240,6 +245,14 @@ class LogView:
             data = [chunk.data for chunks in entry.content(ordinal) for chunk in chunks]
             self.decided(NewAppend(append, tuple(data)), Place(entry.index, ordinal))
 
+    def _note_labels(self, tag: str, labels: Sequence[str], last: int) -> None:
+        self._unwritten_labels += len(labels)
+        if self._unwritten_labels > HEADS_MAX:
+            self._labels.clear()
+            return
+        for label in labels:
+            self._labels[tag, label] = last
+
     def written(self) -> None:
         """Note that storage now holds everything decided so far."""
         self._ids.clear()
@@ -253,6 +266,7 @@ class LogView:
             self._tags.age()
         if self._tagged:
             self._tagged.clear()
+            self._unwritten_labels = 0
         if self._labels:
             self._labels.age()
         if self._marks:
@@ -264,6 +278,7 @@ class LogView:
         self._tags.clear()
         self._labels.clear()
         self._tagged.clear()
+        self._unwritten_labels = 0
         self._marks.clear()
         self._deletions.clear()
         self._timers.clear()

@@ -12,7 +12,14 @@ from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.requests.write.batcher import RUN_US
 from allsource.storage.model import timer_scan
 from allsource.storage.model.answers import StreamAppend
-from allsource.storage.model.errors import Corrupt, TooLarge, Unavailable, WrongExpectedVersion
+from allsource.storage.model.errors import (
+    ConditionFailed,
+    Corrupt,
+    TooLarge,
+    Unavailable,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.queries import append_request
 from allsource.storage.model.timers import TIMERS_MAX
@@ -103,6 +110,22 @@ def test_an_append_to_many_streams_is_decided_before_the_turn_that_writes_it():
     assert len(path.core.log) == last
     path.settle()
     assert len(answers[0].streams) == 1000
+
+
+def test_a_condition_sees_an_append_with_more_labels_than_the_cache_holds():
+    path = WritePath()
+
+    def conditional(label: str) -> AppendRequest:
+        return request(["{a}"], events=1)._replace(condition=Condition((Match([label]),)))
+
+    assert store(path, conditional("last")).streams  # the cache now says that the label is unused
+    ask(path, request(events=1, labels=list(map(str, range(32)))))
+    ask(path, request(["{a}-last"], events=1, labels=["last"]))
+    unwritten, unrelated = ask(path, conditional("last")), ask(path, conditional("other"))
+    path.settle()
+    assert path.proposed()[1] == 2
+    assert unrelated[0].streams
+    assert type(unwritten[0]) is type(store(path, conditional("last"))) is ConditionFailed
 
 
 def test_the_entry_does_not_depend_on_when_the_work_began():
