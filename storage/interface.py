@@ -203,6 +203,7 @@ class Storage(Protocol):
         Each of `entries` replaces all stored entries of its indexes. The index rows that it lacks are
         removed (`index_rows.removed_rows`); an event id's row only if it still points there. Like `write`,
         the call is atomic, ordered and visible at once, but not durable. It may use reserved disk space.
+        Only RocksDB accepts an entry with another timestamp (`embedded.undated`).
         """
         ...
 

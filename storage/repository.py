@@ -26,6 +26,7 @@ from allsource.config.text_file import padding_of
 from allsource.storage.embedded.log_repository import LogRepository
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S
 from allsource.storage.embedded.stream_repository import EventStreamRepository
+from allsource.storage.embedded.undated import repair_undated
 from allsource.storage.files.format import STANDALONE
 from allsource.storage.interface import Storage
 from allsource.storage.model.arguments import text
@@ -91,7 +92,7 @@ class RocksDBEventStreamRepository(LogRepository):
         check_rocksdb_can_run()
         from allsource.storage.rocksdb.adoption import prepare_repository
 
-        return open_storage(
+        storage = open_storage(
             backend="rocksdb",
             data_dir=self._path,
             cluster_id=_CLUSTER,
@@ -100,6 +101,12 @@ class RocksDBEventStreamRepository(LogRepository):
             durability=self._durability,
             disk_free_bytes_min=disk_free_bytes_min,
         )
+        try:
+            repair_undated(storage, self._clock_us())
+        except BaseException:
+            storage.close()
+            raise
+        return storage
 
 
 def open_repository(address: str) -> EventStreamRepository:

@@ -55,7 +55,6 @@ EXCEPTIONS = {
     "storage/model/queries.py partition_read PLR0917": 11,
     "storage/model/queries.py stream_read PLR0917": 9,
     "storage/model/queries.py tag_read PLR0917": 9,
-    "storage/postgres/appending.py _decide_then_write C901": 13,
     "storage/postgres/failures.py explain C901": 13,
     "storage/reading/searching.py collect C901": 13,
     "tests/node/http/test_http_reference.py tries C901": 14,

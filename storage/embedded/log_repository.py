@@ -340,14 +340,15 @@ class LogRepository(EventStreamRepository):
         self._stored_end(partition)
         log = writer.view(partition)
         while True:
-            decision, timestamp_us = decide(request, checked, log, checked_to=checked_to), 0
+            decision = decide(request, checked, log, checked_to=checked_to)
             if isinstance(decision, Unfinished):
                 return decision, 0
-            if isinstance(decision, NewAppend):
-                given_us, newest_us = request.timestamp_us, writer.newest_us(partition)
-                timestamp_us = time_of_append(
-                    partition, given_us, newest_us, self._clock_us(), request.after_us
-                )
+            # `with_timers` can turn any decision into a write, so each needs a time.
+            given_us = request.timestamp_us if isinstance(decision, NewAppend) else None
+            newest_us = writer.newest_us(partition)
+            timestamp_us = time_of_append(
+                partition, given_us, newest_us, self._clock_us(), request.after_us
+            )
             if scan is not None:
                 room = self._limits.append_bytes_max
                 decision = with_timers(request, decision, log, timestamp_us, room, scan)

@@ -116,6 +116,7 @@ _SPAN_AT = _HEADER.size - 24  # first_position and count are followed by timesta
 _PLACE = struct.Struct(">H8xQ")
 _PLACE_AT = _CRC.size + 3  # the partition, then the term (skipped), then the index
 _HEADS_BYTES_AT = _HEADER.size - 4
+_TIMESTAMP_AT = _HEADS_BYTES_AT - 8
 HEADER_BYTES = _HEADER.size
 GAP_BYTES = HEADER_BYTES + _FIRST_INDEX.size
 
@@ -492,6 +493,14 @@ def archives(marks: Sequence[Any]) -> bool:
     return len(marks) > 1 and bool(marks[1].name[: len(ARCHIVE_MARKS)] == ARCHIVE_MARKS)
 
 
+def with_timestamp(entry: Entry, timestamp_us: int) -> Entry:
+    """The same entry with another timestamp."""
+    record = entry.record
+    end = HEADER_BYTES + _heads_bytes(record)
+    body = record[4:_TIMESTAMP_AT] + timestamp_us.to_bytes(8, "big") + record[_HEADS_BYTES_AT:end]
+    return decode_entry(_CRC.pack(zlib.crc32(body)) + body + record[end:], whole=False)
+
+
 def make_gap(last: Entry, first_index: int, first_position: int) -> Entry:
     """The gap that begins at this index and position, and ends where `last` ends."""
     partition, index, term, timestamp_us = last.partition, last.index, last.term, last.timestamp_us
@@ -546,9 +555,9 @@ def decode_entry(record: bytes, *, whole: bool = True) -> Entry:  # noqa: C901
     if kind == EVENTS:
         appends, fault = _appends_of(source[HEADER_BYTES:end], form)
         if whole and not fault:
-            fault = _fault_of(appends, record, end, count)
-            if form != FORMAT and not fault:
-                fault = _fault_of_labels(appends)
+            fault = _fault_of(appends, record, end, count) or (
+                "" if form == FORMAT else _fault_of_labels(appends)
+            )
     elif end != len(record):
         fault = f"{len(record) - end} extra bytes follow its end"
     elif kind == GAP:

@@ -121,7 +121,10 @@ class _Replay:
         if entry.term < state.last_term:
             say(f"{at} has term {entry.term} after term {state.last_term}")
         if entry.timestamp_us < state.last_timestamp_us:
-            say(f"{at} has an earlier timestamp than the entry before it")
+            advice = (
+                "" if entry.timestamp_us else "; an embedded store of 0.4 is repaired when it is opened"
+            )
+            say(f"{at} has an earlier timestamp than the entry before it{advice}")
         try:
             state.append(entry)
         except Corrupt as error:

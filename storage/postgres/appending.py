@@ -209,16 +209,17 @@ class Appending:
             duplicate=False,
         )
 
-    async def _decide_then_write(self, connection: Any) -> AppendResult:  # noqa: C901
+    async def _decide_then_write(self, connection: Any) -> AppendResult:
         command = deletion_in(self.request)
         log, position, timestamp_us = await self._look(connection, command)
         condition = self.request.condition
         if condition is not None and condition.after < log.tags[tag_of(self.request.parts[0].stream)]:
             log = replace(log, match=await self._search(connection))
         decision = decide(self.request, self.checked, log)
-        newest_us, given_us, after_us = timestamp_us, self.request.timestamp_us, self.request.after_us
-        if isinstance(decision, NewAppend):
-            timestamp_us = time_of_append(self.partition, given_us, newest_us, self.clock_us(), after_us)
+        newest_us, after_us = timestamp_us, self.request.after_us
+        # `with_timers` can turn any decision into a write, so each needs a time.
+        given_us = self.request.timestamp_us if isinstance(decision, NewAppend) else None
+        timestamp_us = time_of_append(self.partition, given_us, newest_us, self.clock_us(), after_us)
         if may_change_timers(self.request):
             now_us = max(timestamp_us, self.server_us)
             decision = with_timers(self.request, decision, log, now_us, sys.maxsize)  # it has no entries

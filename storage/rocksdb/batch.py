@@ -228,6 +228,20 @@ class BatchBuilder:
         for row in ids:
             if self._database.ids.get(prefix + row[0]) == keys.pack_place(row[1], row[2]):
                 delete(prefix + row[0], self._ids)
+        if new.timestamp_us != old[0].timestamp_us:
+            self._redate(prefix, new)
+
+    def _redate(self, prefix: bytes, entry: Entry) -> None:
+        """Write the rows that hold an entry's timestamp again."""
+        for number, part in enumerate(entry.parts):
+            if is_filler(part):
+                continue
+            key = prefix + part.stream.encode()
+            self.heads[key] = None
+            if part.first_version == 1:
+                self.batch.put(key, keys.pack_u64(entry.timestamp_us), self._streams)
+            value = keys.pack_slice(entry.index, number, part.count, entry.timestamp_us)
+            self.batch.put(key + b"\0" + keys.pack_u64(part.first_version), value, self._slices)
 
     def _truncate(self, partition: int, first: int, tail: Tail) -> Tail:
         delete, prefix = self.batch.delete, keys.partition_prefix(partition)

@@ -303,6 +303,11 @@ class RocksStorage:
         if entries:
             self._allow_deletions()
         self._commit(builder.batch)
+        self._heads.drop(builder.heads)
+        if entries and entries[-1].index == (tail := self._tail(partition)).last_index:
+            self._tails[partition] = Tail(
+                tail.last_index, tail.last_term, tail.next_position, entries[-1].timestamp_us
+            )
         self._last_read.pop(partition, None)
         self._removed_bytes += builder.replaced_bytes
 

@@ -148,3 +148,13 @@ async def test_an_erasure_by_label_removes_a_cancelled_timer_without_a_notice(tm
         await events.append("a", event())
         async with events.subscribe(notices=True) as subscription:
             assert (await anext(aiter(subscription))).stream == "a"
+
+
+@pytest.mark.parametrize("operation", ["erase", "delete", "erase_by_label"])
+async def test_the_removal_of_a_stream_with_only_timers_has_the_current_time(operation):
+    async with InMemoryEventStreamRepository() as events:
+        first = await events.append("a", [], timers=[timer("t", labels=["ada"])])
+        await getattr(events, operation)(["ada"] if operation == "erase_by_label" else "a")
+        times = [each.timestamp_us for each in events._storage.entries(first.partition, 1, 99, 1 << 20)]
+        assert times == sorted(times)
+        assert times[-1] > first.timestamp_us
