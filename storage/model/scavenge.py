@@ -28,6 +28,7 @@ repeats work.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from itertools import product
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -85,7 +86,6 @@ STEP_BYTES = 32 << 10
 _UNPRUNED = (DELETION_MARKS, ARCHIVE_MARKS)
 _RECORDS_AT_ONCE = 32
 _SLICES_AT_ONCE = 256
-_PARTS_AT_ONCE = 64
 _INDEXES_MAX = 100_000
 """How many affected entries are collected before they are rewritten. Many streams share an entry, so
 collecting saves rewriting it once for each."""
@@ -335,13 +335,16 @@ class Scavenge:
 
     def _rewrite(self, indexes: Iterable[int]) -> Iterator[None]:
         changed: list[Entry] = []
-        size = 0
+        current, expired = self._current, self._expired
+        size, end = 0, current.end_of_step() + expired.work
         for index in sorted(indexes):
             entry = self._entry(index)
-            if len(parts := entry.parts) > _PARTS_AT_ONCE:
-                self._write(changed)
-                changed, size = [], 0
-                yield from self._load_states(parts)
+            for part, view in product(entry.parts, (current, expired)):
+                self._state_of(part, view)  # this fills the view's cache, and can read another entry
+                if current.work + expired.work > end:
+                    self._write(changed)
+                    changed, size, end = [], 0, current.end_of_step() + expired.work
+                    yield
             size += entry.memory_bytes
             new = self._scavenged(entry) if entry.kind == EVENTS else entry
             if new is not entry:
@@ -353,18 +356,6 @@ class Scavenge:
                 changed, size = [], 0
                 yield
         self._write(changed)
-
-    def _load_states(self, parts: Sequence[Part]) -> Iterator[None]:
-        """Fill the views' caches in steps. Each state can cost a read of another entry."""
-        current, expired = self._current, self._expired
-        end = current.end_of_step() + expired.work
-        for part in parts:
-            for view in (current, expired):
-                self._state_of(part, view)
-                if current.work + expired.work > end:
-                    yield
-                    end = current.end_of_step() + expired.work
-        yield
 
     def _write(self, changed: Sequence[Entry]) -> None:
         """Store the rewritten entries, with each gap extended over the gaps next to it."""

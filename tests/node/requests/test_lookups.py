@@ -347,8 +347,9 @@ def test_retention_measures_a_wide_append_in_steps():
     assert size.total == interrupted.total > 0
 
 
-def test_scavenging_looks_up_the_states_of_a_wide_append_in_steps():
-    node = with_scattered(truncated, request([*STREAMS, *[f"{{a}}-kept-{n}" for n in range(10)]], 2))
+@pytest.mark.parametrize("kept", [0, 10])
+def test_scavenging_looks_up_the_states_of_a_wide_append_in_steps(kept):
+    node = with_scattered(truncated, request([*STREAMS, *[f"{{a}}-kept-{n}" for n in range(kept)]], 2))
     scavenge = Scavenge(node.storage, P, node.core.commit, 0)
     node.run(scavenge.steps())
     assert scavenge.rewritten_entries
