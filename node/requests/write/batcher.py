@@ -143,6 +143,8 @@ class Batcher:
         """The queued append that is being validated in steps."""
         self._preparation: Preparation | None = None
         """The decision on the `_costly` append."""
+        self._skipped: list[NewAppend] = []
+        """The `skipped_versions` of the last accepted append with marks."""
         self._costly: RequestContext | None = None
         """The first append of the queue, if it is known to need a `Preparation`."""
         self._until_huge = 0
@@ -348,6 +350,13 @@ class Batcher:
                 and (bytes_max := self._tag_bytes_of(context.user)) is not None
             ):
                 decision = charge_quota(decision, context.user, bytes_max, backlog.view, request)
+            if type(decision) is NewAppend and decision.append.marks:
+                prepared = self._preparation_of(context)
+                self._skipped = (
+                    skipped_versions(request, backlog.view)
+                    if prepared is None
+                    else prepared.skipped(request)
+                )
         except Corrupt as damage:
             self._driver.quarantine(partition, damage)
             self._retry(context)
@@ -494,8 +503,7 @@ class Batcher:
     def _join_skipped(self, backlog: PendingAppends, context: RequestContext) -> None:
         """Add the appends that precede a deletion which skips versions. Nobody waits for their results."""
         request = context.request
-        assert isinstance(request, AppendRequest)
-        for hollow in skipped_versions(request, backlog.view):
+        for hollow in self._skipped:
             unawaited = RequestContext(request, context.partition, context.started_us, 0, False, _discard)
             unawaited.reply = None
             backlog.join(hollow, unawaited, size_in_record(hollow))

@@ -18,9 +18,9 @@ from allsource.node.requests.context import ReplicaState, RequestContext
 from allsource.node.requests.write.pending import PendingAppends
 from allsource.storage.model.append import may_change_timers
 from allsource.storage.model.chunks import CheckedEvents
-from allsource.storage.model.decision import decide
+from allsource.storage.model.decision import decide, skipped_versions
 from allsource.storage.model.deletions import DeletionState
-from allsource.storage.model.entry import Place
+from allsource.storage.model.entry import NewAppend, Place
 from allsource.storage.model.errors import Corrupt, Unavailable
 from allsource.storage.model.timed_append import Decision, Draft, dated, drafting
 from allsource.storage.model.timer_scan import Pausing, TimerScan
@@ -42,7 +42,8 @@ class Preparation:
         self._context, self._replica, self._backlog = context, replica, backlog
         self.scan, context.timer_scan = context.timer_scan or TimerScan(), None
         self._last_entry = self._log_end()
-        self._work = _drafting(context, backlog, now_us, bytes_max, self.scan)
+        self._log = _Prefetched(backlog.view)
+        self._work = _drafting(context, backlog, self._log, now_us, bytes_max, self.scan)
         self._outcome: Decision | Draft | Corrupt | Unavailable | None = None
 
     def _log_end(self) -> tuple[int, int | None]:
@@ -82,6 +83,10 @@ class Preparation:
             raise self._outcome
         return dated(self._outcome, now_us)
 
+    def skipped(self, request: AppendRequest) -> list[NewAppend]:
+        """The `skipped_versions` of the append, after its `decision`."""
+        return skipped_versions(request, self._log)
+
 
 class _Prefetched:
     """A view that has made the costly lookups of one append in advance, because `decide` cannot pause."""
@@ -94,17 +99,22 @@ class _Prefetched:
 
     def fetch(self, request: AppendRequest, checked: Sequence[CheckedEvents]) -> Pausing[None]:
         view = self._view
-        for _, first_id, _ in checked:
-            place = view.place_of_append(first_id)
-            if place is not None and place not in self._expired:
-                self._expired[place] = yield from view.expiry(place)
-            yield
+        yield from self._fetch_expiry([first_id for _, first_id, _ in checked])
         if not all(self._expired.values()):  # it is a retry, so its streams do not matter
             return
+        if request.remembered is not None:
+            yield from self._fetch_expiry([part.first_id for part in request.remembered.parts])
         for stream in [each.stream for each in request.checks] + [each.stream for each in request.parts]:
             version, _ = self._heads[stream] = view.head(stream)
             if version < 0:
                 self._deleted[stream] = view.deletion(stream)
+            yield
+
+    def _fetch_expiry(self, first_ids: Sequence[bytes]) -> Pausing[None]:
+        for first_id in first_ids:
+            place = self._view.place_of_append(first_id)
+            if place is not None and place not in self._expired:
+                self._expired[place] = yield from self._view.expiry(place)
             yield
 
     def has_expired(self, place: Place) -> bool:
@@ -121,12 +131,16 @@ class _Prefetched:
 
 
 def _drafting(
-    context: RequestContext, backlog: PendingAppends, now_us: int, bytes_max: int, scan: TimerScan
+    context: RequestContext,
+    backlog: PendingAppends,
+    log: _Prefetched,
+    now_us: int,
+    bytes_max: int,
+    scan: TimerScan,
 ) -> Pausing[Decision | Draft]:
     request = context.request
     assert isinstance(request, AppendRequest)
     assert context.checked is not None
-    log = _Prefetched(backlog.view)
     if backlog.view.has_deletions:
         yield from log.fetch(request, context.checked)
     decision = decide(request, context.checked, log, True, context.checked_to)

@@ -24,6 +24,7 @@ from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.append import deletion_request
+from allsource.storage.model.deleted_parts import DeletedPart, Remembered
 from allsource.storage.model.deletions import Deletion, deletion, erasure, truncation
 from allsource.storage.model.errors import StreamDeleted
 from allsource.storage.model.events import NewEvent
@@ -353,3 +354,15 @@ def test_scavenging_looks_up_the_states_of_a_wide_append_in_steps(kept):
     scavenge = Scavenge(node.storage, P, node.core.commit, 0)
     node.run(scavenge.steps())
     assert scavenge.rewritten_entries
+
+
+@pytest.mark.parametrize("survives", [False, True])
+def test_an_imported_deletion_checks_the_expiry_of_known_ids_in_steps(survives):
+    node = with_scattered(deletion, request([*STREAMS, *["{a}-kept"] * survives]))
+    node.batcher._deduplication_window_us = 1
+    node.wall_us += 1000
+    known = node.core.log[0].parts[0].first_id
+    remembered = Remembered((DeletedPart(2, 1, known, ("T",)),), 0)
+    node.store(removal(Deletion("delete", "copy", skip_to=3))._replace(remembered=remembered))
+    versions = [part.first_version for part in node.core.log[-1].parts if part.stream == "copy"]
+    assert versions == ([1, 3] if survives else [1, 2, 3])
