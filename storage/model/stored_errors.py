@@ -15,7 +15,7 @@ from typing import Annotated
 import msgspec
 
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.chunks import ZSTD, Chunk, pack_chunks, unpack_chunk
+from allsource.storage.model.chunks import PackedEvent
 from allsource.storage.model.groups import FAILED, PARKED
 
 CRASHED = "members crashed while they handled it"
@@ -66,13 +66,11 @@ def without_error(event_type: str, data: bytes) -> bytes:
     return msgspec.json.encode({**record, "error": _REMOVED_CRASH if CRASHED in stored.error else REMOVED})
 
 
-def served_links(chunk: Chunk, is_removed: Callable[[str, int], bool]) -> Chunk:
-    """A chunk of a group's stream, without the errors of the parked events whose stream and version
-    `is_removed` accepts. Raises `Corrupt`."""
-    stored = unpack_chunk(chunk)
-    events = list(stored)
-    for at, (event_id, event_type, data, metadata, encoding) in enumerate(stored):
-        link = error_in(event_type, data) if event_type == PARKED else None
-        if link is not None and is_removed(link.stream, link.version):
-            events[at] = event_id, event_type, without_error(event_type, data), metadata, encoding
-    return chunk if events == stored else pack_chunks(events, compress=chunk.codec == ZSTD)[0]
+def served_link(event: PackedEvent, is_removed: Callable[[str, int], bool]) -> PackedEvent:
+    """An event of a group's stream, without its error if it links to a parked event whose stream and
+    version `is_removed` accepts."""
+    event_id, event_type, data, metadata, encoding = event
+    link = error_in(event_type, data) if event_type == PARKED else None
+    if link is None or not is_removed(link.stream, link.version):
+        return event
+    return event_id, event_type, without_error(event_type, data), metadata, encoding

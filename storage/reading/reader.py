@@ -193,7 +193,7 @@ class LogReader:
         deletions = self.deletions.at(partition, bound)
         state = INTACT if deletions is None else deletions.state_of(stream)
         first, limit = max(request.from_version, 1), min(request.limit, self._limits.read_events_max)
-        # A deletion in another stream can change a group's links (`served_links`).
+        # A deletion in another stream can change a group's links (`served_link`).
         is_fixed = state is INTACT and (deletions is None or not stream.startswith(GROUPS))
         is_cacheable = is_fixed and request.forward and not (request.types or request.not_types)
         if is_cacheable and (cached := self._rereads.exactly(stream, first, min(limit, last + 1 - first))):

@@ -19,6 +19,7 @@ from collections.abc import Iterator, Sequence
 
 from allsource.config.schema import Limits
 from allsource.storage.interface import Storage
+from allsource.storage.model.chunks import ZSTD, Chunk, PackedEvent, pack_chunks, unpack_chunk
 from allsource.storage.model.deletions import INTACT, DeletionState, DeletionView
 from allsource.storage.model.entry import ChunkHead, Entry, LabelledPart, LocatedPart, Part, is_filler
 from allsource.storage.model.errors import Corrupt
@@ -28,7 +29,7 @@ from allsource.storage.model.lookups import STEP_WORK
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.pages import ChunkSlice
 from allsource.storage.model.partition import GROUPS, tag_of
-from allsource.storage.model.stored_errors import served_links
+from allsource.storage.model.stored_errors import served_link
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.filters import EVERYTHING, Filter
 
@@ -43,6 +44,8 @@ _DELETED_WORK = 2 << 10
 """The work of a step for passing over a deleted part."""
 _DELETED_BYTES = 512
 """A lower bound on the entry memory of such a part."""
+_LINK_WORK = 1 << 10
+"""The work of a step for decoding and rewriting a link to a parked event."""
 _LABEL_BYTES = 64
 """What a label takes of a page's bytes, besides its characters. It bounds their number in a response."""
 _SLICES_AT_ONCE = 64
@@ -167,9 +170,12 @@ class PageBuilder:
         """Make the page full until `resume`, if this step has done its work."""
         if (0 if self._deletions is None else self._deletions.work) <= self._step_end:
             return False
+        self._pause()
+        return True
+
+    def _pause(self) -> None:
         if self.bytes_left > 0:
             self._paused_bytes, self.bytes_left = self.bytes_left, 0
-        return True
 
     def resume(self, deletions: DeletionView | None, has_holes: bool) -> None:
         """Begin the next step. It gets a new limit on entries, because it fetches some of them again."""
@@ -313,7 +319,7 @@ class PageBuilder:
                 self.passed(_DELETED_BYTES, _DELETED_WORK)
                 return dead - low + (self.add(entry, located, dead, high) if dead <= high else 0)
         if high - low + 1 == count <= self.events_left and len(part.chunks) == 1:  # the usual case
-            return count if self._add(entry, part, position, part.chunks[0], at, 0, 0, count) else 0
+            return self._add(entry, part, position, part.chunks[0], at, 0, 0, count)
         if self.events_left <= 0:  # the part may begin with deleted events, so `low` can be inside a chunk
             return 0
         high = min(high, low + self.events_left - 1)
@@ -325,9 +331,10 @@ class PageBuilder:
             if end > low:
                 skip = max(0, low - first)
                 take = min(end, high + 1) - first - skip
-                if not self._add(entry, part, position, head, at, first, skip, take):
+                added = self._add(entry, part, position, head, at, first, skip, take)
+                taken += added
+                if added < take:
                     break
-                taken += take
             first = end
             at += head.stored_size
         return taken
@@ -356,9 +363,10 @@ class PageBuilder:
         for head, at, first in reversed(chunks):
             skip = max(0, low - first)
             take = min(first + head.count, high + 1) - first - skip
-            if not self._add(entry, part, position, head, at, first, skip, take):
+            added = self._add(entry, part, position, head, at, first, skip, take, forward=False)
+            taken += added
+            if added < take:
                 break
-            taken += take
         if dead and taken == high + 1 - dead:
             self.deleted += dead
             taken += dead
@@ -389,17 +397,24 @@ class PageBuilder:
         first: int,
         skip: int,
         take: int,
-    ) -> bool:
-        """Add a slice of one chunk, which starts at event `first` of the part. False if it does not fit."""
+        *,
+        forward: bool = True,
+    ) -> int:
+        """Add a slice of one chunk, which starts at event `first` of the part. Returns how many of its
+        events were added, in reading order. If that is not all, the page is full."""
         size = head.raw_size if head.raw_size > head.stored_size else head.stored_size
         if self.slices and size > self.bytes_left:
             self.bytes_left = 0
-            return False
-        chunk = entry.chunk(head, at)
+            return 0
+        chunk, wanted = entry.chunk(head, at), take
         if self._deletions is not None:
             chunk = self.state_of(part.stream).blanked(chunk, part.first_version + first)
             if part.stream.startswith(GROUPS) and PARKED in part.types:
-                chunk = served_links(chunk, self._deletions.is_removed)
+                if self._pauses_after_progress():
+                    return 0
+                chunk = self._links(self._deletions, chunk, skip, take, forward)
+                first += skip if forward else skip + take - chunk.count
+                skip, take, size = 0, chunk.count, chunk.raw_size
         first_number = part.first_tag_number
         fields = (
             part.stream,
@@ -416,7 +431,23 @@ class PageBuilder:
         self.events_left -= take
         if type(part) is LabelledPart:
             self._add_labels(part, position + first, part.first_version + first + skip, take)
-        return True
+        if take < wanted:
+            self._pause()
+        return take
+
+    def _links(self, deletions: DeletionView, chunk: Chunk, skip: int, take: int, forward: bool) -> Chunk:
+        """A new chunk with as many of a slice's links as this step can serve, and at least one. It has no
+        other events, because their errors have not been checked."""
+        stored = unpack_chunk(chunk)[skip : skip + take]
+        served: list[PackedEvent] = []
+        for event in stored if forward else stored[::-1]:
+            served.append(served_link(event, deletions.is_removed))
+            self._step_end -= _LINK_WORK
+            if deletions.work > self._step_end:
+                break
+        # The text that replaces an error can be longer, so the links may no longer fit into one chunk.
+        chunks = pack_chunks(served if forward else served[::-1], compress=chunk.codec == ZSTD)
+        return chunks[0 if forward else -1]
 
     def _add_labels(self, part: Part, position: int, version: int, count: int) -> None:
         """Add the labels of the slice at this position, which has `count` events from `version` on. They

@@ -14,6 +14,7 @@ from allsource.cluster.protocol.requests import (
     ReadDeleted,
     ReadLag,
     ReadPartition,
+    ReadStream,
     ReadTag,
 )
 from allsource.node.consumer_groups.host import GroupHost
@@ -23,23 +24,29 @@ from allsource.node.requests.context import RequestContext
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.storage.model.answers import StreamAppend
-from allsource.storage.model.append import deletion_request
+from allsource.storage.model.append import AppendPart, deletion_request
+from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.deleted_parts import DeletedPart, Remembered
 from allsource.storage.model.deletions import Deletion, deletion, erasure, truncation
 from allsource.storage.model.errors import StreamDeleted
 from allsource.storage.model.events import NewEvent
+from allsource.storage.model.expected import ANY
 from allsource.storage.model.finding import FindEvents, Scope
+from allsource.storage.model.groups import PARKED
 from allsource.storage.model.labels import Condition, Match
+from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.queries import append_request
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.model.retention_sizes import PrefixSize
 from allsource.storage.model.scavenge import Scavenge
+from allsource.storage.model.stored_errors import REMOVED
 from allsource.storage.reading.timers import timers_at
 from tests.node.requests.read_path import Core
 from tests.node.requests.write_path import P, WritePath
 from tests.storage.timer_contract import event, timer
 
 STREAMS = [f"{{a}}-{number:02}" for number in range(60)]
+LINKS = f"{GROUPS}g/parked"
 STEP_MAX = 5 << 20
 """The entry memory that a step may fetch. The large entries of `STREAMS` have three times as much."""
 
@@ -366,3 +373,41 @@ def test_an_imported_deletion_checks_the_expiry_of_known_ids_in_steps(survives):
     node.store(removal(Deletion("delete", "copy", skip_to=3))._replace(remembered=remembered))
     versions = [part.first_version for part in node.core.log[-1].parts if part.stream == "copy"]
     assert versions == ([1, 3] if survives else [1, 2, 3])
+
+
+def links(parked, padding: int = 0) -> AppendRequest:
+    """The append that parks the events with these streams and versions."""
+    events = [
+        NewEvent.json(
+            PARKED, {"error": "e", "stream": stream, "version": version, "position": 1, "x": "x" * padding}
+        )
+        for stream, version in parked
+    ]
+    return AppendRequest((AppendPart(LINKS, ANY, pack_events(events)),))
+
+
+@pytest.mark.parametrize("forward", [True, False])
+@pytest.mark.parametrize("read", [ReadStream(LINKS), ReadPartition(P, prefix=LINKS)])
+def test_links_to_streams_with_scattered_deletions_are_served_in_steps(read, forward):
+    node, parked = with_scattered(truncated), [(stream, at) for stream in STREAMS for at in (1, 2)]
+    start = node.core.log[-1].next_position
+    node.store(links(parked))
+    if forward and isinstance(read, ReadPartition):
+        read = read._replace(from_position=start)
+    events = node.read(read._replace(forward=forward, limit=100)).events()
+    expected = [
+        (at + 1, start + at, stream, REMOVED if version == 1 else "e")
+        for at, (stream, version) in enumerate(parked)
+    ]
+    served = [(each.version, each.position, each.json()["stream"], each.json()["error"]) for each in events]
+    assert served == (expected if forward else expected[::-1])[:100]
+
+
+@pytest.mark.parametrize("forward", [True, False])
+@pytest.mark.parametrize("padding", [0, 130])
+def test_many_links_that_grow_without_their_errors_are_served_in_steps(padding, forward):
+    node, pauses = Node(), []
+    node.store(request(["s"]), removal(erasure("s")), links([("s", 1)] * 2000, padding))
+    page = node.read(ReadStream(LINKS, limit=2000, forward=forward), lambda: pauses.append(1))
+    assert [each.version for each in page.events()] == sorted(range(1, 2001), reverse=not forward)
+    assert pauses
