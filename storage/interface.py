@@ -249,9 +249,10 @@ class Storage(Protocol):
         """Like `entries`, but return the raw records: verified (`entry.check_record`), not decoded."""
         ...
 
-    def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
+    def entries_at(self, partition: int, indexes: Sequence[int], bytes_max: int = 0) -> list[Entry]:
         """Fetch the entries at these indexes together, in the given order. Each must exist. A chunk is
-        verified only when it is read (`Entry.chunk`)."""
+        verified only when it is read (`Entry.chunk`). With `bytes_max`, the result ends with the entry
+        at which the sum of `Entry.memory_bytes` reaches that."""
         ...
 
     def index_of_position(self, partition: int, position: int) -> int | None:

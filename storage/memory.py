@@ -43,6 +43,7 @@ from allsource.storage.model.log import (
     combined,
     progress_key,
 )
+from allsource.storage.model.lookups import until_bytes
 from allsource.storage.model.partition import PARTITION_COUNT
 from allsource.storage.model.verification import audit
 
@@ -163,13 +164,13 @@ class MemoryStorage:
     def records(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
         return [entry.record for entry in self.entries(partition, first, last, bytes_max)]
 
-    def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
+    def entries_at(self, partition: int, indexes: Sequence[int], bytes_max: int = 0) -> list[Entry]:
         log = self._log(partition)
         last = log.state.last_index
         for index in indexes:
             if not 0 < index <= last:
                 raise Corrupt(f"partition {partition} has no entry {index}; its log ends at {last}")
-        return [log.entries[log.offset_of(index)] for index in indexes]
+        return until_bytes([log.entries[log.offset_of(index)] for index in indexes], bytes_max)
 
     def index_of_position(self, partition: int, position: int) -> int | None:
         entries = self._log(partition).entries

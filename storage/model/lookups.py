@@ -7,7 +7,7 @@ or a decision compares `Lookups.work` with its value at the start, and ends its 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Protocol
 
 from allsource.storage.model.entry import Entry
@@ -50,3 +50,16 @@ class Lookups:
         (entry,) = self._store.entries_at(self._partition, [index])
         self.work += entry.memory_bytes
         return entry
+
+
+def until_bytes(entries: Iterable[Entry], bytes_max: int) -> list[Entry]:
+    """Take entries until their memory reaches `bytes_max`, or all of them if it is 0."""
+    if not bytes_max:
+        return list(entries)
+    taken = []
+    for entry in entries:
+        taken.append(entry)
+        bytes_max -= entry.memory_bytes
+        if bytes_max <= 0:
+            break
+    return taken

@@ -44,9 +44,12 @@ _ENTRIES = f"""
     ORDER BY log_index
 """
 _ENTRIES_AT = """
-    SELECT wanted, found.* FROM unnest($2::bigint[]) AS wanted, LATERAL (
-        SELECT log_index, record FROM log WHERE partition_id = $1 AND log_index >= wanted
-        ORDER BY log_index LIMIT 1) AS found
+    SELECT wanted, log_index, record FROM (
+        SELECT wanted, found.*, sum(octet_length(record)) OVER (ORDER BY place) AS total
+        FROM unnest($2::bigint[]) WITH ORDINALITY AS asked (wanted, place), LATERAL (
+            SELECT log_index, record FROM log WHERE partition_id = $1 AND log_index >= wanted
+            ORDER BY log_index LIMIT 1) AS found
+    ) AS sized WHERE $3::bigint = 0 OR total - octet_length(record) < $3
 """
 _TERMS = f"""
     SELECT log_index, term, CASE WHEN kind = {GAP} THEN record END FROM log
@@ -260,9 +263,12 @@ async def entries(
     return [tuple(row) for row in await connection.fetch(_ENTRIES, log_id, first, last, bytes_max)]
 
 
-async def entries_at(connection: Any, log_id: int, indexes: Sequence[int]) -> dict[int, tuple[int, bytes]]:
-    """For each index, `(index, record)` of the first row at or after it, if there is one."""
-    rows = await connection.fetch(_ENTRIES_AT, log_id, indexes)
+async def entries_at(
+    connection: Any, log_id: int, indexes: Sequence[int], bytes_max: int = 0
+) -> dict[int, tuple[int, bytes]]:
+    """For each index, `(index, record)` of the first row at or after it, if there is one. With
+    `bytes_max`, no row follows the one at which the records reach that size."""
+    rows = await connection.fetch(_ENTRIES_AT, log_id, indexes, bytes_max)
     return {wanted: (index, record) for wanted, index, record in rows}
 
 

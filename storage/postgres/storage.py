@@ -70,6 +70,7 @@ from allsource.storage.model.log import (
     combined,
     progress_key,
 )
+from allsource.storage.model.lookups import until_bytes
 from allsource.storage.model.partition import DELETION_MARKS, PARTITION_COUNT, tag_of
 from allsource.storage.model.recent import Recent
 from allsource.storage.model.verification import audit
@@ -416,14 +417,14 @@ class PostgresStorage:
         # New entries are cached decoded. Older ones cost a round trip, which dwarfs the decoding.
         return [entry.record for entry in self.entries(partition, first, last, bytes_max)]
 
-    def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
+    def entries_at(self, partition: int, indexes: Sequence[int], bytes_max: int = 0) -> list[Entry]:
         last = self._log(partition).last_index
         for index in indexes:
             if not 0 < index <= last:
                 raise self._missing(partition, index)
-        return self._entries_at(partition, indexes)
+        return self._entries_at(partition, indexes, bytes_max)
 
-    def _entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
+    def _entries_at(self, partition: int, indexes: Sequence[int], bytes_max: int = 0) -> list[Entry]:
         overlay = self._overlay(partition)
         by_index = {
             index: entry
@@ -432,11 +433,13 @@ class PostgresStorage:
             is not None
         }
         uncached = [index for index in indexes if index not in by_index]
-        if uncached:
-            rows = self._session.query_log(log_tables.entries_at, partition, uncached)
-            for index in uncached:
-                by_index[index] = self._decoded(partition, index, rows.get(index), whole=False)
-        return [by_index[index] for index in indexes]
+        query = self._session.query_log
+        rows = query(log_tables.entries_at, partition, uncached, bytes_max) if uncached else {}
+        entries = (
+            by_index.get(index) or self._decoded(partition, index, rows.get(index), whole=False)
+            for index in indexes
+        )
+        return until_bytes(entries, bytes_max)
 
     def _decoded(
         self, partition: int, wanted: int, row: tuple[int, bytes] | None, *, whole: bool = True

@@ -62,36 +62,50 @@ class RecentEntries:
         (stored,) = self._store.entries_at(entry.partition, [entry.index])
         return stored if stored.appends and stored != entry else None
 
-    def at(self, partition: int, indexes: Sequence[int], *, in_passing: bool = False) -> list[Entry]:
+    def at(
+        self, partition: int, indexes: Sequence[int], *, in_passing: bool = False, bytes_max: int = 0
+    ) -> list[Entry]:
         """The committed entries at these indexes, in the order given. Raises `Corrupt`.
 
         With `in_passing`, an entry is unlikely to be read again, and is cached only on its second fetch.
+        With `bytes_max`, the result can end early, once that much memory was fetched from storage.
         """
         if not self._entry_bytes_max:
-            fetched = self._fetch(partition, indexes)
-            return [fetched[index] for index in indexes]
+            fetched = self._fetch(partition, indexes, bytes_max)
+            return _until_missing(indexes, [None] * len(indexes), fetched)
         self._to_keep[partition] = KEPT_AFTER_A_READ
         recent = self._recent
         known = [recent[partition, index] for index in indexes]
         missing = [index for index, entry in zip(indexes, known, strict=True) if entry is None]
         if not missing:
             return known  # type: ignore[return-value]  # None is not among them
-        fetched = self._fetch(partition, missing)
+        fetched = self._fetch(partition, missing, bytes_max)
         for index, entry in fetched.items():
             key, size = (partition, index), entry.memory_bytes
             if size <= self._entry_bytes_max and (not in_passing or self._admission.admits(key, size)):
                 recent.put(key, entry)
-        return [
-            fetched[index] if entry is None else entry for index, entry in zip(indexes, known, strict=True)
-        ]
+        return _until_missing(indexes, known, fetched)
 
-    def _fetch(self, partition: int, indexes: Sequence[int]) -> dict[int, Entry]:
+    def _fetch(self, partition: int, indexes: Sequence[int], bytes_max: int) -> dict[int, Entry]:
         """Read each entry once. Many slices of a page can lie in one entry of several megabytes, and the
         store returns a copy for each index."""
         distinct = list(dict.fromkeys(indexes))
-        entries = self._store.entries_at(partition, distinct)
+        entries = self._store.entries_at(partition, distinct, bytes_max)
         self.fetched_bytes += sum([entry.memory_bytes for entry in entries])
-        return dict(zip(distinct, entries, strict=True))
+        return dict(zip(distinct, entries, strict=False))
+
+
+def _until_missing(
+    indexes: Sequence[int], known: list[Entry | None], fetched: dict[int, Entry]
+) -> list[Entry]:
+    """The entry of each index, up to the first that is neither known nor fetched."""
+    entries: list[Entry] = []
+    for at, cached in enumerate(known):
+        entry = fetched.get(indexes[at]) if cached is None else cached
+        if entry is None:
+            break
+        entries.append(entry)
+    return entries
 
 
 def _size_of(entry: Entry) -> int:

@@ -279,8 +279,8 @@ class PageBuilder:
 
     def fetch(self, indexes: Sequence[int], are_needed: bool = False) -> Iterator[Entry]:
         """Yield the entries at these indexes until the page is full. An entry can have 200 bytes or 8 MB,
-        so each fetch takes only as many as are likely to fit. Unless the page is known to need them
-        all, the fetches start with one entry and double."""
+        so each fetch asks for as many as are likely to fit, and ends at the page's limit on entries. Unless
+        the page is known to need them all, the fetches start with one entry and double."""
         entries, partition = self._entries, self._partition
         at = 0
         while at < len(indexes) and not self.is_full:
@@ -295,12 +295,12 @@ class PageBuilder:
                 count = max(1, min(_SLICES_AT_ONCE, budget * self._fetched // (self._fetched_bytes or 1)))
             some = indexes[at : at + (count if are_needed else min(count, self._fetched + 1))]
             before = entries.fetched_bytes
-            fetched = entries.at(partition, some, in_passing=True)
+            fetched = entries.at(partition, some, in_passing=True, bytes_max=self._work_left)
             cost = entries.fetched_bytes - before
-            at += len(some)
-            self._fetched += len(some)
+            at += len(fetched)
+            self._fetched += len(fetched)
             self._fetched_bytes += cost
-            self._work_left -= cost + _SLICE_WORK * len(some)
+            self._work_left -= cost + _SLICE_WORK * len(fetched)
             self._last_fetched = fetched[-1]
             yield from fetched
 

@@ -56,6 +56,7 @@ from allsource.storage.model.log import (
     TermStart,
     combined,
 )
+from allsource.storage.model.lookups import until_bytes
 from allsource.storage.model.recent import Recent
 from allsource.storage.model.timer_records import STREAM_MARKS
 from allsource.storage.model.verification import audit
@@ -480,11 +481,19 @@ class RocksStorage:
         return record
 
     @named_faults
-    def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
+    def entries_at(self, partition: int, indexes: Sequence[int], bytes_max: int = 0) -> list[Entry]:
         get = self._database.events.get
         records: list[bytes | None]
         if len(indexes) == 1:
             records = [get(keys.entry_key(partition, indexes[0]))]
+        elif bytes_max:  # the size of a record is unknown until it is read
+            return until_bytes(
+                (
+                    self._decoded(partition, index, get(keys.entry_key(partition, index)), whole=False)
+                    for index in indexes
+                ),
+                bytes_max,
+            )
         else:
             records = get([keys.entry_key(partition, index) for index in indexes]) or []
         return [

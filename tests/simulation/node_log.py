@@ -59,7 +59,7 @@ class NodeLog:
             raise Unavailable("no request outlives the deduplication window")
         return place
 
-    def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
+    def entries_at(self, partition: int, indexes: Sequence[int], bytes_max: int = 0) -> list[Entry]:
         return [self._node.disk.view[partition].entries[index - 1] for index in indexes]
 
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]:

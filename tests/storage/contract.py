@@ -238,6 +238,13 @@ class StorageContract:
             with pytest.raises(Corrupt, match="no entry"):
                 storage.entries_at(P, missing)
 
+    def test_entries_at_ends_at_its_limit(self, storage: Storage) -> None:
+        log = LogModel(P)
+        storage.write([log.write(*[log.events((f"s{i}", 1)) for i in range(9)])])
+        wanted, size = [7, 1, 9, 4], log.entries[6].memory_bytes
+        for bytes_max, taken in [(1, 1), (size, 1), (size + 1, 2), (1 << 20, 4)]:
+            assert [entry.index for entry in storage.entries_at(P, wanted, bytes_max)] == wanted[:taken]
+
     def test_positions_skip_entries_without_events(self, storage: Storage) -> None:
         log = LogModel(P)
         log.configuration("n1", term=0)

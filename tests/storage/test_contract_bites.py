@@ -181,7 +181,7 @@ def test_broken_storages_fail_the_contract(mutant: type[MemoryStorage]) -> None:
 
 def test_a_misread_entry_is_detected() -> None:
     class Stale(MemoryStorage):
-        def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
+        def entries_at(self, partition: int, indexes: Sequence[int], bytes_max: int = 0) -> list[Entry]:
             return super().entries_at(partition, [max(1, index - 1) for index in indexes])
 
     async def run() -> None:

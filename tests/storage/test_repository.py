@@ -386,7 +386,7 @@ class Counting(MemoryStorage):
         self.count += len(found)
         return found
 
-    def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
+    def entries_at(self, partition: int, indexes: Sequence[int], bytes_max: int = 0) -> list[Entry]:
         self.count += len(indexes)
         return super().entries_at(partition, indexes)
 

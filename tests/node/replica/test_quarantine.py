@@ -50,10 +50,10 @@ def damage(cluster: Cluster, node_id: str, partition: int = P) -> None:
     cluster.members[node_id].pages._entries._recent.clear()
     real_at, real = storage.entries_at, storage.entries
 
-    def entries_at(wanted: int, indexes: Sequence[int]) -> list[Entry]:
+    def entries_at(wanted: int, indexes: Sequence[int], bytes_max: int = 0) -> list[Entry]:
         if wanted == partition:
             raise Corrupt("log record fails its CRC")
-        return real_at(wanted, indexes)
+        return real_at(wanted, indexes, bytes_max)
 
     def entries(wanted: int, first: int, last: int, bytes_max: int) -> list[Entry]:
         if wanted == partition:

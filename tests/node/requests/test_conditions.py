@@ -122,9 +122,9 @@ def count_fetches(path: WritePath, monkeypatch: pytest.MonkeyPatch) -> list[int]
     fetched: list[int] = []
     entries_at = path.storage.entries_at
 
-    def counting(partition: int, indexes: Sequence[int]) -> Any:
+    def counting(partition: int, indexes: Sequence[int], bytes_max: int = 0) -> Any:
         fetched.extend(indexes)
-        return entries_at(partition, indexes)
+        return entries_at(partition, indexes, bytes_max)
 
     monkeypatch.setattr(path.storage, "entries_at", counting)
     return fetched

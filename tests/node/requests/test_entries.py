@@ -19,7 +19,7 @@ class Store:
         self.entries = {entry.index: entry for entry in entries}
         self.fetched: list[int] = []
 
-    def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
+    def entries_at(self, partition: int, indexes: Sequence[int], bytes_max: int = 0) -> list[Entry]:
         self.fetched += indexes
         return [self.entries[index] for index in indexes]
 

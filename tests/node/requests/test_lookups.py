@@ -40,6 +40,7 @@ from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.model.retention_sizes import PrefixSize
 from allsource.storage.model.scavenge import Scavenge
 from allsource.storage.model.stored_errors import REMOVED
+from allsource.storage.reading.runs import WORK_BYTES_MAX
 from allsource.storage.reading.timers import timers_at
 from tests.node.requests.read_path import Core
 from tests.node.requests.write_path import P, WritePath
@@ -74,8 +75,8 @@ class Node(WritePath):
         self.fetched: list[int] = []
         entries_at = self.storage.entries_at
 
-        def counting(partition, indexes):
-            entries = entries_at(partition, indexes)
+        def counting(*asked):
+            entries = entries_at(*asked)
             self.fetched += [entry.memory_bytes for entry in entries]
             self.now += sum(entry.memory_bytes for entry in entries) // 300
             return entries
@@ -411,3 +412,14 @@ def test_many_links_that_grow_without_their_errors_are_served_in_steps(padding, 
     page = node.read(ReadStream(LINKS, limit=2000, forward=forward), lambda: pauses.append(1))
     assert [each.version for each in page.events()] == sorted(range(1, 2001), reverse=not forward)
     assert pauses
+
+
+def test_small_entries_do_not_make_a_page_fetch_many_large_ones():
+    node, size = Node(), 1_000_000
+    for data in [b"x"] * 16 + [bytes(size)] * 24:
+        parts = [StreamAppend("{a}", [event()]), StreamAppend("{a}-b", [NewEvent("T", data, encoding=1)])]
+        node.store(append_request("appends", parts, compress=False))
+    node.step_max = WORK_BYTES_MAX + size
+    first = node.read(ReadStream("{a}"))
+    rest = node.read(ReadStream("{a}", first.next_from))
+    assert [each.version for each in first.events() + rest.events()] == list(range(1, 41))

@@ -388,8 +388,8 @@ class Costs:
         self.bytes = self.looks = 0
         entries_at, slices = log.storage.entries_at, log.storage.slices
 
-        def read(partition: int, indexes: Sequence[int]) -> list[Entry]:
-            found = entries_at(partition, indexes)
+        def read(partition: int, indexes: Sequence[int], bytes_max: int = 0) -> list[Entry]:
+            found = entries_at(partition, indexes, bytes_max)
             self.bytes += sum(len(entry.record) for entry in found)
             return found
 
