@@ -178,7 +178,7 @@ class LabelRoutes(ServiceRoutes):
         fetch = partial(self._fetch, request, self.timer(request))
         events: list[Event] = []
         size = 0
-        for _ in range(ROUNDS_MAX):
+        for _ in self.rounds(request, ROUNDS_MAX):
             taken = await searches.next_events(merge, fetch)
             events += taken
             size += sum(len(event.data) + len(event.metadata) for event in taken)

@@ -176,7 +176,7 @@ class LogRoutes(ServiceRoutes):
                 events = only_notices(events)
             merge.add(partition, events, page.next_from)
 
-        for step in range(BACKWARD_STEPS):
+        for step in self.rounds(request, BACKWARD_STEPS):
             most = limit - len(merge.events) if step else self._share_of(limit)
             await asyncio.gather(*[read(partition, last, most) for partition, last in merge.wanted()])
             merge.release()

@@ -310,6 +310,10 @@ class Query:
             check_event_type(event_type)
         return types
 
+    def has_timeout(self) -> bool:
+        """Whether the caller has said how long it waits."""
+        return "timeout" in self._values or "X-Request-Timeout" in self._headers
+
     def timeout_ms(self, limits: Limits) -> int:
         """How long the caller waits: `timeout=` or `X-Request-Timeout:`, as `1500ms`, `2s` or `1500`."""
         texts = (self._values.get("timeout"), self._headers.get("X-Request-Timeout"))

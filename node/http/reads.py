@@ -51,7 +51,7 @@ from allsource.node.http.queries import (
 )
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes, effort_of
-from allsource.storage.model.errors import HistoryChanged, NotFound, StreamDeleted
+from allsource.storage.model.errors import HistoryChanged, NotFound, StreamDeleted, Unavailable
 from allsource.storage.model.pages import PageRead, addressed_partition, read_from
 from allsource.storage.model.partition import partition_of, partitions_of
 from allsource.storage.model.queries import with_query
@@ -170,12 +170,16 @@ class ReadRoutes(ServiceRoutes):
             local=query.is_local(),
         )
         merged = MergedStreams(first, partitions_of(first.prefix, self.partitions))
-        clock = asyncio.get_running_loop().time
-        ends = clock() + query.timeout_ms(self.limits) / 1000
+        timer = self.timer(request)
         while questions := merged.questions():
-            left_ms = max(1, int(1000 * (ends - clock())))
+            # A short list would look complete. So the default timeout applies to each round.
+            left_ms = timer() if query.has_timeout() else self.limits.request_timeout_ms
             asked = (self.call(request, question, StreamsPage, left_ms) for question in questions)
             merged.answered(await asyncio.gather(*asked))
+            if left_ms <= 1 and merged.questions():
+                raise Unavailable(
+                    "the listing timed out; raise or omit `timeout`, or lower `limit`", reason="timeout"
+                )
         return respond(request, responses.stream_list(merged.streams, first.limit))
 
     @Operation(

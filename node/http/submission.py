@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -92,6 +92,16 @@ class ServiceRoutes:
         clock = asyncio.get_running_loop().time
         ends = clock() + Query(request).timeout_ms(self.limits) / 1000
         return lambda: max(1, int(1000 * (ends - clock())))
+
+    def rounds(self, request: web.Request, most: int) -> Iterator[int]:
+        """Number the rounds of reads for a page that may end early. None begins after half of the timeout,
+        because its failure would discard the progress of the others."""
+        left_ms = self.timer(request)
+        half_ms = left_ms() // 2
+        for number in range(most):
+            yield number
+            if left_ms() <= half_ms:
+                return
 
     def own_submit(self, left_ms: Callable[[], int]) -> SubmitSystem:
         """Submits the node's own requests, each within the time that is then left."""

@@ -135,6 +135,8 @@ class Stage(Enum):
     """Waiting for the partition to have a leader, or for the leader's response."""
     TOKEN = "token"
     """Waiting for this replica to receive the entry that the consistency token names."""
+    READ = "read"
+    """Waiting for this node to build the page, or to continue it."""
 
 
 class RequestContext:
@@ -308,6 +310,13 @@ class RequestContext:
                 "deadline; raise the timeout, or use a linearizable read",
                 partition=partition,
                 reason="behind",
+            )
+        if self.stage is Stage.READ:
+            return Unavailable(
+                f"the read of partition {partition} timed out while this node worked on it or on earlier "
+                "reads; raise the timeout, or send fewer reads at once",
+                partition=partition,
+                reason="timeout",
             )
         return NoOwner(
             f"no leader of partition {partition} responded before the deadline; nothing was "

@@ -133,7 +133,8 @@ class Client:
       authenticates a user.
     - `cluster_id`: reject any other cluster.
     - `name`: shown in the nodes' logs.
-    - `timeout_s`: the default timeout of a call.
+    - `timeout_s`: the default timeout of a call. A read of several pages has it for each page, whereas a
+      call's own `timeout_s` covers all its pages.
     - `inflight_max`, `inflight_bytes_max`: bound the calls in flight. Further calls wait, and raise
       `QueueFull` at their timeout.
     - `compression`: compress events with zstd when that makes them smaller, which trades client CPU time
@@ -992,9 +993,12 @@ class Client:
         return self._start(request, self._timeout_s)
 
     def _sender(self, timeout_s: float | None) -> paging.Send:
-        """A function that sends the reads of one call, which share its timeout."""
+        """A function that sends the reads of one call. They share the call's own timeout. The default
+        applies to each page, so that a read that advances can finish."""
+        if timeout_s is None:
+            return self._send
         deadline = paging.Deadline(arguments.timeout(timeout_s, self._timeout_s))
-        return lambda request: self._start(request, deadline.left_s())
+        return lambda request: self._start(request, deadline.for_page_s())
 
     async def _wait_for_capacity(self, size: int, wait_s: float) -> float:
         """Wait for the in-flight limit, and return what is left of `wait_s`."""

@@ -39,7 +39,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.cluster.protocol.subscriptions import deleted_at
 from allsource.storage.model.answers import PartitionStats, StreamInfo
-from allsource.storage.model.errors import NotFound, overtaken
+from allsource.storage.model.errors import NotFound, Unavailable, overtaken
 from allsource.storage.model.events import Event
 from allsource.storage.model.finding import Found, Search, seen_up_to
 from allsource.storage.model.pages import (
@@ -78,6 +78,16 @@ class Deadline:
         if self._began is None:
             self._began = now
         return max(0.0, self._timeout_s - (now - self._began))
+
+    def for_page_s(self) -> float:
+        """Like `left_s`, for the next page of a read. Raises `Unavailable` if no time is left."""
+        if left_s := self.left_s():
+            return left_s
+        raise Unavailable(
+            f"the read timed out after {self._timeout_s:g} s, before its last page; raise `timeout_s`, or "
+            "omit it to give each page the default timeout",
+            reason="timeout",
+        )
 
 
 class FetchedPage(NamedTuple):

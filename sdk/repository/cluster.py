@@ -112,7 +112,8 @@ class _RepositoryClient(Client):
 
     def send_read(self, request: ReadRequest) -> Awaitable[Call]:
         """Send the request for one page."""
-        return self._start(request, _OPTIONS.get().timeout_s() or self._timeout_s)
+        deadline = _OPTIONS.get().deadline
+        return self._start(request, self._timeout_s if deadline is None else deadline.for_page_s())
 
 
 class ClusterRepository(EventStreamRepository):

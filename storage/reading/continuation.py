@@ -20,10 +20,10 @@ class Continuation:
 
     __slots__ = ("after", "bound", "deleted", "end_us", "examined", "infos", "is_paused", "number", "page")
 
-    def __init__(self) -> None:
+    def __init__(self, end_us: int = 0) -> None:
         self.is_paused = False
         """Whether another step would extend the page."""
-        self.end_us = 0
+        self.end_us = end_us
         """When the caller settles for the page so far, or 0 if it has not decided."""
         self.page: PageBuilder | None = None
         self.bound = 0

@@ -2,10 +2,12 @@
 
 import asyncio
 from datetime import UTC, datetime
+from itertools import chain, repeat
 
 import pytest
 
-from allsource import Client, EventsDeleted, InvalidRequest, NewEvent, Notice, StreamDeleted
+from allsource import Client, EventsDeleted, InvalidRequest, NewEvent, Notice, StreamDeleted, Unavailable
+from allsource.client.paging import Deadline
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import Event
 from allsource.storage.model.subscriptions import EventSource, Selection, Span
@@ -95,6 +97,20 @@ async def test_an_unfiltered_page_is_empty_only_at_the_end(client):
     assert ([event.position for event in newest.events], newest.deleted, newest.next_from) == ([2], 2, 0)
     rest = await client.read_partition(0, from_position=3, limit=1)
     assert (rest.events, rest.deleted, rest.next_from) == ([], 1, rest.last_position + 1)
+
+
+async def test_only_a_timeout_of_the_call_covers_all_emptied_pages(client, monkeypatch):
+    await fill(client, "a", 1)
+    for _ in range(3):
+        await fill(client, "b", 1)
+        await client.delete("b")
+    left_s = chain([30.0], repeat(0.0))  # the first page takes all the time
+    monkeypatch.setattr(Deadline, "left_s", lambda _: next(left_s))
+    with pytest.raises(Unavailable) as raised:
+        await client.read_partition(0, backward=True, limit=1, timeout_s=30)
+    assert raised.value.details["reason"] == "timeout"
+    page = await client.read_partition(0, backward=True, limit=1)
+    assert [event.stream for event in page.events] == ["a"]
 
 
 async def test_listings_and_statistics_show_live_events(client):

@@ -87,8 +87,6 @@ RENDERING_US_PER_EVENT = 8
 """Approximate time that the HTTP API needs to serialize one event, later in the same loop iteration."""
 RESTRICTED_SEARCH_US = 500_000
 """How long a search passes over the streams that its user may not read, before it returns an empty page."""
-CONTINUED_US_MIN = 1_000_000
-"""A page is extended for at least this long, even if the read then misses its deadline."""
 BEHIND_MAX = 8192
 """The most local reads that may wait for entries that this node has not received."""
 
@@ -242,6 +240,7 @@ class Reads:
         if queue is None:
             queue = self._queues[caller] = _ReadQueue(self, context.source, context.user)
         queue.contexts.append((context, bound))
+        context.stage = Stage.READ
         self._ready_count += 1
         self._scheduler.add(queue, queue.user)
 
@@ -261,9 +260,11 @@ class Reads:
         if contexts:
             self._ready_count -= 1
             context, bound = contexts.popleft()
+            context.stage = Stage.OWNER
             if self._replica.commit_index(context.partition) >= bound:
                 self.serve(context, bound)
                 if context.continuation is not None:
+                    context.stage = Stage.READ
                     queue.pause(context, bound, was_paused=contexts is queue.paused)
                     self._ready_count += 1
             else:  # the replica was dropped, and perhaps re-created, while the read was queued
@@ -320,7 +321,7 @@ class Reads:
         four fifths of the time, so that a caller who follows the next page still advances."""
         now = self._now_us()
         if not so_far.end_us:
-            so_far.end_us = now + max(CONTINUED_US_MIN, (context.deadline_us - now) * 4 // 5)
+            so_far.end_us = now + (context.deadline_us - now) * 4 // 5
         request = context.request
         return now < so_far.end_us or (
             isinstance(request, ReadDeleted) and so_far.number <= max(request.first, 1)
@@ -458,11 +459,13 @@ class _ReadQueue:
         return self.paused if self._is_turn_of_paused else self.contexts
 
     def pause(self, context: RequestContext, bound: int, *, was_paused: bool) -> None:
-        """Queue a read for its next step. Behind another paused read, it starts again."""
+        """Queue a read for its next step. Behind another paused read, it starts again, and its wait
+        counts towards its time. So each of many concurrent pages advances before its deadline."""
         if was_paused or not self.paused:
             self.paused.appendleft((context, bound))
         else:
-            context.continuation = None
+            assert context.continuation is not None
+            context.continuation = Continuation(context.continuation.end_us)
             self.paused.append((context, bound))
 
 
@@ -486,6 +489,8 @@ def _may_pause(request: ReadRequest, has_deletions: bool) -> bool:
         return has_deletions and request.stream.startswith(GROUPS)
     if isinstance(request, ReadTag):
         return has_deletions or request.query is not None
+    if isinstance(request, ReadPartition):  # a merge follows `next_from`, and may have an earlier deadline
+        return has_deletions and not request.ordered
     return has_deletions or isinstance(request, FindEvents)
 
 

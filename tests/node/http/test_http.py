@@ -694,3 +694,15 @@ async def test_all_rounds_of_a_stream_listing_share_one_timeout(
     assert (status, len(body["streams"])) == (200, 100)
     first, *_, last = service.timeouts_ms[before:]
     assert 9_000 < last < first <= 10_000
+
+
+async def test_the_default_timeout_applies_to_each_round_of_a_stream_listing(
+    http: TestClient[Any, Any], service: ToyService
+) -> None:
+    for number in range(100):
+        await append(http, f"s{number}-{{one}}", event())
+    default, before = service.timeouts_ms[-1], len(service.timeouts_ms)
+    assert (await get(http, "/v1/streams?limit=100"))[0] == 200
+    assert set(service.timeouts_ms[before:]) == {default}
+    status, body = await get(http, "/v1/streams?limit=100&timeout=1ms")
+    assert (status, body["error"]) == (503, "unavailable")

@@ -16,6 +16,7 @@ from allsource.config.schema import Limits
 from allsource.node.bootstrap.member_formats import MemberFormats
 from allsource.node.http import log
 from allsource.node.http.connection import HttpConnection
+from allsource.node.http.submission import ServiceRoutes
 from allsource.node.http.subscriptions import heartbeat, subscribe
 from allsource.storage.model.times import as_microseconds, read_time
 from allsource.testing.node import MemoryNode
@@ -197,3 +198,24 @@ async def test_a_leader_refuses_ordered_reads_while_another_member_is_outdated(m
             [end] = await messages(http, ordered="true")
             assert (end.kind, end.data["error"]) == ("end", "upgrade_required")
             assert numbers_in(await pages(http, direction="backward")) == []
+
+
+@pytest.mark.parametrize("route", ["/v1/log?direction=backward&prefix=", "/v1/events?label="])
+async def test_a_page_ends_after_a_round_that_took_most_of_its_timeout(
+    http: aiohttp.ClientSession,
+    client: BlockingClient,
+    prefix: str,
+    route: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    client.append(prefix, [NewEvent.json("E", number) for number in range(50)], labels=[prefix])
+
+    def timer(*_: object) -> Any:
+        left_ms = iter([60_000])
+        return lambda: next(left_ms, 20_000)
+
+    monkeypatch.setattr(ServiceRoutes, "timer", timer)
+    async with http.get(f"{route}{prefix}&limit=50") as answer:
+        page = await answer.json()
+    assert 0 < len(page["events"]) < 50
+    assert page["next_from"]

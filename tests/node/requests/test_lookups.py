@@ -121,8 +121,10 @@ class Node(WritePath):
             scheduler=TimeSlices(callbacks.append, lambda: self.now, budget_us=0),  # one step per slice
         )
         core.commit = self.core.commit
-        for read in every:
-            reads.local(RequestContext(read, P, self.now, self.now + deadline_us, False, answers.append))
+        end_us = self.now + deadline_us
+        contexts = [RequestContext(read, P, self.now, end_us, False, answers.append) for read in every]
+        for context in contexts:
+            reads.local(context)
         for _ in range(100):
             self.fetched.clear()
             callbacks.pop(0)()
@@ -130,6 +132,8 @@ class Node(WritePath):
             if len(answers) == len(every):
                 return answers
             between()
+            for context in contexts if self.now > end_us else ():
+                context.expire()
             core.commit = self.core.commit
         raise AssertionError("the read does not advance")
 
@@ -264,6 +268,32 @@ def test_a_page_that_would_miss_its_deadline_is_returned_in_part():
 
     page = node.read(ReadTag("a"), wait, 10_000_000)
     assert page.next_from == len(page.events()) + 1 > 1
+
+
+@pytest.mark.parametrize(("count", "deadline_us"), [(1, 30_000), (8, 250_000)])
+def test_costly_pages_advance_within_a_short_timeout(count, deadline_us):
+    node = with_scattered(deletion)
+
+    def empty_the_caches() -> None:
+        node.store(request(["other"]), removal(deletion("other")))
+
+    pages = node.read_all([ReadTag("a")] * count, empty_the_caches, deadline_us)
+    assert all(page.deleted for page in pages)
+
+
+def test_a_page_that_misses_its_deadline_reports_a_timeout():
+    node = with_scattered(deletion)
+
+    def wait() -> None:
+        node.now += 2_000_000
+
+    error = node.read(ReadTag("a"), wait, 1_000_000)
+    assert (error.code, error.details["reason"]) == ("unavailable", "timeout")
+
+
+def test_an_ordered_read_returns_after_one_step():
+    page = with_scattered(deletion).read(ReadPartition(P, ordered=True))
+    assert page.next_from == page.deleted + 1 < len(STREAMS)
 
 
 def test_a_cheap_read_passes_the_costly_pages_of_its_caller():

@@ -25,7 +25,6 @@ from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.entry import Entry, Mark
 from allsource.storage.model.errors import (
     InvalidRequest,
-    NoOwner,
     NotFound,
     Overloaded,
     Unavailable,
@@ -355,7 +354,7 @@ def test_no_read_is_served_to_a_caller_that_does_not_accept_responses() -> None:
     deaf.takes = True
     slow.log.reads.on_drain(deaf)
     slow.goes_round()
-    assert [type(answer) for answer in deaf.answers] == [NoOwner, StreamPage, StreamPage]
+    assert [type(answer) for answer in deaf.answers] == [Unavailable, StreamPage, StreamPage]
 
 
 def test_the_reads_of_a_closed_connection_cost_nothing() -> None:
