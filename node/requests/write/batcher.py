@@ -502,10 +502,14 @@ class Batcher:
 
     def _join_skipped(self, backlog: PendingAppends, context: RequestContext) -> None:
         """Add the appends that precede a deletion which skips versions. Nobody waits for their results."""
-        request = context.request
+        if not self._skipped:
+            return
+        # They share a context, because creating one measures the whole request.
+        unawaited = RequestContext(
+            context.request, context.partition, context.started_us, 0, False, _discard
+        )
+        unawaited.reply = None
         for hollow in self._skipped:
-            unawaited = RequestContext(request, context.partition, context.started_us, 0, False, _discard)
-            unawaited.reply = None
             backlog.join(hollow, unawaited, size_in_record(hollow))
             self._responder.pending_count += 1
 

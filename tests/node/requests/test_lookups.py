@@ -453,3 +453,11 @@ def test_small_entries_do_not_make_a_page_fetch_many_large_ones():
     first = node.read(ReadStream("{a}"))
     rest = node.read(ReadStream("{a}", first.next_from))
     assert [each.version for each in first.events() + rest.events()] == list(range(1, 41))
+
+
+def test_an_imported_deletion_is_not_measured_again_for_each_part(monkeypatch):
+    parts, measured = tuple(DeletedPart(n, 1, uuid4().bytes, ("T",)) for n in range(1, 51)), []
+    monkeypatch.setattr(DeletedPart, "size", property(lambda part: measured.append(part) or 35))
+    asked = removal(Deletion("delete", "copy", skip_to=50))._replace(remembered=Remembered(parts, 0))
+    assert Node().store(asked)[0].streams
+    assert len(measured) < 10 * len(parts)
