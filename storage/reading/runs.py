@@ -375,6 +375,8 @@ class PageBuilder:
     def _pauses_after_progress(self) -> bool:
         """Like `pauses`, unless the step has not advanced yet. A step can end within one entry, because
         the state of each part's stream can lie in another."""
+        if self._deletions is not None and self._deletions.work <= self._step_end:  # the usual case
+            return False
         return len(self.slices) + self.deleted > self._taken_before and self.pauses()
 
     def _deleted_in(self, part: Part) -> int:

@@ -24,6 +24,7 @@ from allsource.cluster.protocol.requests import (
     ReadMark,
     ReadPartition,
     ReadStats,
+    ReadStream,
     ReadTimers,
     RememberedTimers,
     StatsPage,
@@ -85,6 +86,8 @@ class Pages(LogReader):
         extends the result. Raises `NotFound` or `Corrupt`."""
         if so_far is not None:
             so_far.is_paused = False
+        elif isinstance(request, ReadStream):  # the most frequent read
+            return self.read_stream(request, partition, bound)
         if isinstance(request, ReadMark):
             return self.read_mark(request, bound)
         if isinstance(request, ListStreams):

@@ -254,7 +254,7 @@ class Reads:
 
     def serve_next(self, queue: _ReadQueue) -> bool:
         """Serve the first read of a queue, if its caller accepts responses. True if more can be served."""
-        source, contexts = queue.source, queue.next_in_turn()
+        source, contexts = queue.source, queue.next_in_turn() if queue.paused else queue.contexts
         if contexts and source is not None and not source.accepts_responses():
             return False
         if contexts:
@@ -270,10 +270,12 @@ class Reads:
             else:  # the replica was dropped, and perhaps re-created, while the read was queued
                 context.continuation = None
                 self._retry(context)
+        if queue.contexts or queue.paused:
+            return True
         caller = queue.user if source is None else source
-        if queue.is_empty and self._queues.get(caller) is queue:
+        if self._queues.get(caller) is queue:
             del self._queues[caller]
-        return not queue.is_empty
+        return False
 
     def serve(self, context: RequestContext, bound: int) -> None:
         """Respond to a read with what is committed up to log index `bound`, or leave its unfinished page in
@@ -413,6 +415,8 @@ class Reads:
             if not isinstance(request, ReadStream) or not request.waits:
                 raise
             return StreamPage(request.stream, partition, 0, 0, 0, 0, True, ())
+        if isinstance(answer, StreamPage):
+            return answer
         if isinstance(answer, MarkState):  # its index also serves as a token
             history = history_at(self._replica.lineage(partition), answer.index)
             return answer._replace(index=stamped(answer.index, history))
@@ -452,9 +456,7 @@ class _ReadQueue:
         return not self.contexts and not self.paused
 
     def next_in_turn(self) -> deque[tuple[RequestContext, int]]:
-        """The paused reads and the others, alternately."""
-        if not self.paused:
-            return self.contexts
+        """The paused reads and the others, alternately. There must be a paused one."""
         self._is_turn_of_paused = not self._is_turn_of_paused or not self.contexts
         return self.paused if self._is_turn_of_paused else self.contexts
 
