@@ -58,6 +58,10 @@ def check_remembered(remembered: Remembered, command: Deletion | None, bytes_max
     """Raise `InvalidRequest` or `TooLarge` unless the append with this command can take these along."""
     if command is None:
         raise InvalidRequest("only a deletion can bring the ids of deleted events")
+    if (types := sum([len(part.types) for part in remembered.parts])) > PART_EVENTS_MAX:
+        raise TooLarge(
+            f"the deleted events have over {PART_EVENTS_MAX} types", limit=PART_EVENTS_MAX, actual=types
+        )
     if (size := sum([part.size for part in remembered.parts])) > bytes_max:
         raise TooLarge(f"the deleted events have over {bytes_max} bytes", limit=bytes_max, actual=size)
     version = 0

@@ -28,7 +28,7 @@ from allsource.storage.model.append import AppendPart, deletion_request
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.deleted_parts import DeletedPart, Remembered
 from allsource.storage.model.deletions import Deletion, deletion, erasure, truncation
-from allsource.storage.model.errors import StreamDeleted
+from allsource.storage.model.errors import StreamDeleted, TooLarge
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.finding import FindEvents, Scope
@@ -461,3 +461,9 @@ def test_an_imported_deletion_is_not_measured_again_for_each_part(monkeypatch):
     asked = removal(Deletion("delete", "copy", skip_to=50))._replace(remembered=Remembered(parts, 0))
     assert Node().store(asked)[0].streams
     assert len(measured) < 10 * len(parts)
+
+
+def test_an_imported_deletion_has_no_more_types_than_one_append_can_have():
+    parts = tuple(DeletedPart(n, 1, uuid4().bytes, ("T",) * 50_001) for n in (1, 2))
+    asked = removal(Deletion("delete", "copy", skip_to=2))._replace(remembered=Remembered(parts, 0))
+    assert isinstance(Node().store(asked)[0], TooLarge)
