@@ -66,8 +66,9 @@ SKIP_MAX = 10**18
 _CACHED_STATES = 2048
 _CACHED_BLOCKS = 64
 _CACHED_RECORD_BYTES = 512 << 10
-_RECORD_OVERHEAD = 256
-"""The approximate memory of a cached record, besides its bytes."""
+_STATE_OVERHEAD = 48
+_ENTRY_OVERHEAD = 256
+"""The approximate memory of a cached state besides its bytes, and of an entry's list of them."""
 _WORK_PER_RECORD_BYTE = 10
 _MARK_WORK = 2 << 10
 _RECORD_WORK = 8 << 10
@@ -511,26 +512,30 @@ def state_at(
     if mark is None:
         return INTACT, 0
     (entry,) = store.entries_at(partition, [mark.index])
-    return _state_in(entry.content(mark.ordinal)[0][0], store, partition, stream, mark.index), mark.index
+    _, _, _, encoded, _ = unpack_chunk(entry.content(mark.ordinal)[0][0])[0]
+    return _state_in(encoded, store, partition, stream, mark.index), mark.index
 
 
 def _state_in(
-    record: Chunk, store: DeletionLookup, partition: int, stream: str, index: int
+    encoded: bytes, store: DeletionLookup, partition: int, stream: str, index: int
 ) -> DeletionState:
-    state = record_in(record)[1]
+    try:
+        state = _decode_state(encoded)
+    except ValueError as error:
+        raise Corrupt(f"unreadable deletion record: {error}") from error
     if state.archived_before:
         state = state.with_archive(bitmaps_of(stream, partial(store.mark, partition, index_max=index)))
     return state
 
 
 class DeletionRecords:
-    """Looks up the states of many streams. One entry can hold the records of a thousand, so those of the
-    entries that were read last are kept. An instance is valid until the log is truncated."""
+    """Looks up the states of many streams. One entry can hold the records of a thousand, so the states in
+    the entries that were read last are kept. An instance is valid until the log is truncated."""
 
     def __init__(self, store: DeletionLookup, partition: int) -> None:
         self._store, self._partition = store, partition
         self.lookups = Lookups(store, partition)
-        self._by_index: Recent[int, dict[str, Chunk]] = Recent(_CACHED_RECORD_BYTES, _memory_of)
+        self._by_index: Recent[int, list[bytes]] = Recent(_CACHED_RECORD_BYTES, _memory_of)
 
     def state_at(self, stream: str, bound: int = NUMBER_MAX) -> tuple[DeletionState, int]:
         """Like the function `state_at`."""
@@ -540,36 +545,39 @@ class DeletionRecords:
         name = mark_name(stream)
         if (mark := store.mark(partition, name, index_max=bound)) is None:
             return INTACT, 0
-        if (records := self._by_index[mark.index]) is None:
-            records = _records_in(self.lookups.entry(mark.index))
-            self._by_index.put(mark.index, records)
-        if (record := records.get(name)) is None:
+        if (states := self._by_index[mark.index]) is None:
+            states = _states_in(self.lookups.entry(mark.index))
+            self._by_index.put(mark.index, states)
+        if mark.ordinal >= len(states) or not (encoded := states[mark.ordinal]):
             raise Corrupt(
                 f"log record {partition}/{mark.index} lacks the deletion record of the mark {name}",
                 partition=partition,
             )
-        self.lookups.charge(_RECORD_WORK + _WORK_PER_RECORD_BYTE * record.raw_size)
-        return _state_in(record, store, partition, stream, mark.index), mark.index
+        self.lookups.charge(_RECORD_WORK + _WORK_PER_RECORD_BYTE * len(encoded))
+        return _state_in(encoded, store, partition, stream, mark.index), mark.index
 
     def clear(self) -> None:
         """Forget all records."""
         self._by_index.clear()
 
 
-def _records_in(entry: Entry) -> dict[str, Chunk]:
-    """The newest deletion record of each stream in an entry, by the stream's mark. Raises `Corrupt`."""
-    records: dict[str, Chunk] = {}
+def _states_in(entry: Entry) -> list[bytes]:
+    """The encoded state in each append of an entry, which is empty unless it is a deletion record. Equal
+    states share their memory. Raises `Corrupt`."""
+    states: list[bytes] = []
+    distinct: dict[bytes, bytes] = {}
     parts, first = entry.located_parts(), 0
     for append in entry.appends:
-        for mark in append.marks:
-            if mark.name.startswith(DELETION_MARKS) and append.parts and append.parts[0].chunks:
-                records[mark.name] = entry.chunk(append.parts[0].chunks[0], parts[first].at)
+        state = b""
+        if append.parts and (part := append.parts[0]).chunks and part.stream.startswith(DELETIONS):
+            _, _, _, state, _ = unpack_chunk(entry.chunk(part.chunks[0], parts[first].at))[0]
+        states.append(distinct.setdefault(state, state))
         first += len(append.parts)
-    return records
+    return states
 
 
-def _memory_of(records: dict[str, Chunk]) -> int:
-    return sum([len(record.data) for record in records.values()]) + _RECORD_OVERHEAD * (len(records) + 1)
+def _memory_of(states: list[bytes]) -> int:
+    return _ENTRY_OVERHEAD + 8 * len(states) + sum([len(state) + _STATE_OVERHEAD for state in set(states)])
 
 
 def head_of(

@@ -467,3 +467,14 @@ def test_an_imported_deletion_has_no_more_types_than_one_append_can_have():
     parts = tuple(DeletedPart(n, 1, uuid4().bytes, ("T",) * 50_001) for n in (1, 2))
     asked = removal(Deletion("delete", "copy", skip_to=2))._replace(remembered=Remembered(parts, 0))
     assert isinstance(Node().store(asked)[0], TooLarge)
+
+
+def test_streams_that_were_truncated_in_another_order_share_the_fetches_of_their_states():
+    node, streams = Node(), [f"{{a}}-{number:0100}" for number in range(3000)]
+    node.store(*[request(streams[at : at + 1000]) for at in range(0, 3000, 1000)])
+    for at in range(30):
+        node.store(*[removal(truncated(stream)) for stream in streams[at::30]])
+    view = node.pages.deletions.at(P, node.core.commit)
+    node.fetched.clear()
+    assert all(view.state_of(stream).first_version == 2 for stream in streams[:90])
+    assert len(node.fetched) == 30
