@@ -48,6 +48,8 @@ _SLICE_BYTES = 900
 
 _BYTES_AT_FIRST = 128 << 10
 """Bytes of records in a page's first fetch. It is small, because the page may need only ten events."""
+_BYTES_AT_ONCE = 512 << 10
+"""The most bytes of records in one fetch. If they are all headers, decoding multiplies that by ten."""
 _BYTES_MARGIN = 16 << 10
 """Added to the estimate of a later fetch, so that a third one is rare."""
 _ENTRIES_AT_ONCE = 256
@@ -429,7 +431,7 @@ class Scan:
         while position <= last and index <= bound and not page.is_full:
             end = index + (page.events_left if page.matches_all else _ENTRIES_AT_ONCE)
             entries = self._log.entries(
-                self._partition, index, min(bound, end - 1), min(bytes_max, page.bytes_left)
+                self._partition, index, min(bound, end - 1), min(bytes_max, page.bytes_left, _BYTES_AT_ONCE)
             )
             for entry in entries:
                 if until_us and entry.timestamp_us > until_us:

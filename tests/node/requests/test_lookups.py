@@ -302,6 +302,21 @@ def test_a_cheap_read_passes_the_costly_pages_of_its_caller():
     assert [len(page.events()) for page in (cheap, *costly)] == [0, len(STREAMS), len(STREAMS)]
 
 
+def test_a_scan_that_finds_nothing_decodes_little_beyond_its_limit():
+    node, decoded = Node(), []
+    for _ in range(40):
+        node.store(request(labels=[f"{number:0100}" for number in range(8)]))
+    entries = node.storage.entries
+
+    def counting(*asked):
+        decoded.extend(found := entries(*asked))
+        return found
+
+    node.storage.entries = counting
+    assert not node.read(ReadPartition(P, prefix="absent")).slices
+    assert sum(entry.memory_bytes for entry in decoded) < 2 * STEP_MAX
+
+
 def test_one_listing_reaches_its_limit():
     page = with_scattered(truncated).read(ListStreams(P, "{a}", limit=50))
     assert ([info.stream for info in page.infos()], page.next_after) == (STREAMS[:50], STREAMS[49])
