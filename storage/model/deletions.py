@@ -195,7 +195,7 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
         at = bisect_left(self.erased, last, key=itemgetter(1))
         return first > last or (at < len(self.erased) and self.erased[at][0] <= first)
 
-    def blanked(self, chunk: Chunk, first_version: int) -> Chunk:
+    def blanked(self, chunk: Chunk, first_version: int, *, may_grow: bool = True) -> Chunk:
         """The chunk without the data and metadata of its deleted and erased events. Returns `chunk` itself
         if that changes nothing. Raises `Corrupt`."""
         if not self.blanks(first_version, first_version + chunk.count - 1):
@@ -206,13 +206,20 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
             if not self.blanks(first_version + at, first_version + at):
                 continue
             if self.errors_only:
-                events[at] = event_id, kind, without_error(kind, data), metadata, encoding
+                events[at] = (
+                    event_id,
+                    kind,
+                    without_error(kind, data, may_grow=may_grow),
+                    metadata,
+                    encoding,
+                )
             else:
                 events[at] = event_id, kind, b"", b"", JSON
         if events == stored:
             return chunk
-        (packed,) = pack_chunks(events, compress=chunk.codec == ZSTD)
-        return packed
+        packed, *overflow = pack_chunks(events, compress=chunk.codec == ZSTD)
+        assert may_grow or not overflow
+        return self.blanked(chunk, first_version, may_grow=False) if overflow else packed
 
 
 class _WithArchive(DeletionState, frozen=True, kw_only=True):

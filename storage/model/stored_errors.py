@@ -25,7 +25,7 @@ HELD_UP = "an earlier event of its stream is parked"
 LOST = "parked before a restore, which lost the error"
 REMOVED = "the error was removed, because its event was erased or deleted"
 _REMOVED_CRASH = f"{CRASHED}; {REMOVED}"
-_WITHOUT_QUOTATIONS = frozenset(("", HELD_UP, LOST, REMOVED, _REMOVED_CRASH))
+_WITHOUT_QUOTATIONS = frozenset(("", CRASHED, HELD_UP, LOST, REMOVED, _REMOVED_CRASH))
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 
@@ -57,13 +57,14 @@ def error_in(event_type: str, data: bytes) -> StoredError | None:
     return stored if has_event and stored.error not in _WITHOUT_QUOTATIONS else None
 
 
-def without_error(event_type: str, data: bytes) -> bytes:
+def without_error(event_type: str, data: bytes, *, may_grow: bool = True) -> bytes:
     """The data of an event in a group's stream, with a fixed text in place of its error."""
     stored = error_in(event_type, data)
     if stored is None:
         return data
     record = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
-    return msgspec.json.encode({**record, "error": _REMOVED_CRASH if CRASHED in stored.error else REMOVED})
+    text, shortest = (_REMOVED_CRASH, CRASHED) if CRASHED in stored.error else (REMOVED, "")
+    return msgspec.json.encode({**record, "error": text if may_grow else shortest})
 
 
 def served_link(event: PackedEvent, is_removed: Callable[[str, int], bool]) -> PackedEvent:

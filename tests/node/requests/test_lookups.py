@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from itertools import chain
 from uuid import uuid4
 
@@ -25,9 +26,9 @@ from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.append import AppendPart, deletion_request
-from allsource.storage.model.chunks import pack_events
+from allsource.storage.model.chunks import pack_events, unpack_chunk
 from allsource.storage.model.deleted_parts import DeletedPart, Remembered
-from allsource.storage.model.deletions import Deletion, deletion, erasure, truncation
+from allsource.storage.model.deletions import Deletion, DeletionState, deletion, erasure, truncation
 from allsource.storage.model.errors import StreamDeleted, TooLarge
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.expected import ANY
@@ -430,6 +431,12 @@ def links(parked, padding: int = 0) -> AppendRequest:
         for stream, version in parked
     ]
     return AppendRequest((AppendPart(LINKS, ANY, pack_events(events)),))
+
+
+def test_the_errors_of_a_full_chunk_are_removed_without_growing_it():
+    (chunk,) = links([("s", 1)] * 256, 130).parts[0].chunks
+    blanked = DeletionState(erased=((1, 256),), errors_only=True).blanked(chunk, 1)
+    assert [json.loads(each[2])["error"] for each in unpack_chunk(blanked)] == [""] * 256
 
 
 @pytest.mark.parametrize("forward", [True, False])
