@@ -344,19 +344,8 @@ class Batcher:
                 decision, scan = self._decide_with_scan(backlog, context, checked)
             else:
                 decision = decide(request, checked, backlog.view, True, context.checked_to)
-            if (
-                type(decision) is NewAppend
-                and context.user
-                and (bytes_max := self._tag_bytes_of(context.user)) is not None
-            ):
-                decision = charge_quota(decision, context.user, bytes_max, backlog.view, request)
-            if type(decision) is NewAppend and decision.append.marks:
-                prepared = self._preparation_of(context)
-                self._skipped = (
-                    skipped_versions(request, backlog.view)
-                    if prepared is None
-                    else prepared.skipped(request)
-                )
+            if type(decision) is NewAppend and (context.user or decision.append.marks):
+                decision = self._completed(decision, request, context, backlog.view)
         except Corrupt as damage:
             self._driver.quarantine(partition, damage)
             self._retry(context)
@@ -402,6 +391,19 @@ class Batcher:
                 self._driver.read(partition, _Rejection(self, context, decision.error), decision.index)
             else:
                 self._retry(context)
+
+    def _completed(
+        self, new: NewAppend, request: AppendRequest, context: RequestContext, view: LogView
+    ) -> NewAppend:
+        """Make the remaining lookups of an accepted append: its quota, and the versions that it skips."""
+        if context.user and (bytes_max := self._tag_bytes_of(context.user)) is not None:
+            new = charge_quota(new, context.user, bytes_max, view, request)
+        if new.append.marks:
+            prepared = self._preparation_of(context)
+            self._skipped = (
+                skipped_versions(request, view) if prepared is None else prepared.skipped(request)
+            )
+        return new
 
     def _decide_with_scan(
         self, backlog: PendingAppends, context: RequestContext, checked: list[CheckedEvents]
