@@ -104,7 +104,7 @@ class DeletedEvents:
         if self._is_denied:
             return
         try:
-            records, self._record_versions[partition] = await destination.retrying(
+            records, self._record_versions[partition], _ = await destination.retrying(
                 read_records, destination.client, partition, destination.partitions, known + 1
             )
         except AccessDenied:

@@ -425,7 +425,7 @@ class Removing:
         client, count = self._destination.client, self._destination.partitions
         if (partition := partition_of(stream, count)) not in self._erased:
             found: dict[str, list[tuple[int, int]]] = {}
-            records, _ = await self._destination.retrying(read_records, client, partition, count)
+            records, _, _ = await self._destination.retrying(read_records, client, partition, count)
             for record in records:
                 found.setdefault(record.stream, []).extend(record.state.erased + record.erased_deleted)
             self._erased[partition] = found

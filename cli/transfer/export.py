@@ -21,6 +21,7 @@ from allsource.cli.output import note
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.deleted_ids import DeletedIds
 from allsource.cli.transfer.lines import (
+    Barrier,
     DeletedEventsLine,
     DeletionCursor,
     DeletionLine,
@@ -34,7 +35,7 @@ from allsource.cli.transfer.lines import (
     other_bytes,
 )
 from allsource.cli.transfer.progress import ProgressLine, reporting_outages
-from allsource.cli.transfer.records import DeletionRecord, read_records
+from allsource.cli.transfer.records import DeletionRecord, DeletionRecords, read_records
 from allsource.cli.transfer.sections import (
     COMPRESSED,
     PlainSink,
@@ -45,13 +46,13 @@ from allsource.cli.transfer.sections import (
     what_is_in,
 )
 from allsource.cli.transfer.selection import EndPositions, start_of, subscribed, type_options
-from allsource.cli.transfer.timers import ExportedTimers, digest_of, pending_at, without_removed
+from allsource.cli.transfer.timers import ExportedTimers, digest_of, has_stream, pending_at, without_removed
 from allsource.client import Client, Event, StoredBatch, Subscription
 from allsource.node.admission.redaction import HIDDEN_STREAM
 from allsource.storage.model.deletions import DeletionState
 from allsource.storage.model.errors import AccessDenied, HistoryChanged, InvalidRequest
 from allsource.storage.model.groups import is_group_event
-from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted, tag_of
+from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Selection, selection_of
 from allsource.storage.platform import IS_POSIX
@@ -213,6 +214,7 @@ class Export:
         self._timers_digest = ""
         """Of the timer lines with which the file ends."""
         self._ended_cursor: dict[int, int] = {}
+        self._barriers: dict[int, Barrier] = {}
         self._selection = selection
         self._start = start
         self._what = what
@@ -241,6 +243,7 @@ class Export:
                     self._deletion_cursor = dict(existing.mark.deletion_cursor)
                     self._timers_digest = existing.mark.timers_digest
                     self._ended_cursor = existing.mark.ended_timers_cursor
+                    self._barriers = existing.mark.timer_barriers
                     sink = ResumedSink(path, file, existing.size)
                     await self._write(client, header, events, now, sink, is_open=existing.mark.continues)
 
@@ -283,8 +286,8 @@ class Export:
         try:
             states = {
                 record.stream: record.state
-                async for _, records in self._new_deletions(client, partitions)
-                for record in records
+                async for _, new in self._new_deletions(client, partitions)
+                for record in new.records
             }
         except AccessDenied:
             note(_DELETIONS_DENIED)
@@ -366,25 +369,41 @@ class Export:
 
     async def _new_deletions(
         self, client: Client, partitions: int
-    ) -> AsyncIterator[tuple[int, list[DeletionRecord]]]:
-        """Yield the records of the selected streams that the export lacks, for each partition that has
-        any. Raises `AccessDenied`, and `HistoryChanged` if the cluster has lost one that the export has."""
+    ) -> AsyncIterator[tuple[int, DeletionRecords]]:
+        """Yield the records of the selected streams that the export lacks, for each partition.
+        Raises `AccessDenied`, and `HistoryChanged` if the cluster has lost one that the export has."""
         selection = self._selection
         for _, partition, _ in selection.sources(partitions):
             version, timestamp_us = self._deletion_cursor.get(partition, (0, 0))
-            records, newest = await read_records(client, partition, partitions, version)
+            records, newest, removals = await read_records(client, partition, partitions, version)
             if newest < version or any(
                 record.version == version and record.timestamp_us != timestamp_us for record in records
             ):
                 raise HistoryChanged(f"partition {partition} has lost deletions", partition=partition)
-            if new := [
-                record
-                for record in records
-                if record.version > version
-                and record.stream.startswith(selection.prefix)
-                and selection.tag in ("", tag_of(record.stream))
-            ]:
-                yield partition, new
+            yield (
+                partition,
+                DeletionRecords(self._after(version, records), newest, self._after(version, removals)),
+            )
+
+    def _after(self, version: int, records: list[DeletionRecord]) -> list[DeletionRecord]:
+        return [
+            each
+            for each in records
+            if each.version > version
+            and (each.state.is_barrier or has_stream(self._selection, each.stream))
+        ]
+
+    def _note_barrier(self, partition: int, removals: list[DeletionRecord], found: ExportedTimers) -> None:
+        """Keep the newest of these records that may concern exported timers."""
+        if partition not in self._ended_cursor and partition not in found.changed:
+            return
+        known = [self._barriers[partition]._replace(is_settled=True)] if partition in self._barriers else []
+        for each in removals:
+            is_settled = each.position <= found.positions.get(partition, 0)
+            if each.state.is_barrier or not is_settled or each.stream in found.changed.get(partition, ()):
+                known.append(Barrier(each.timestamp_us, each.version, is_settled))
+        if known:
+            self._barriers[partition] = max(known)
 
     async def _write(
         self,
@@ -400,7 +419,7 @@ class Export:
         the timers. `is_open`: the file lacks its closing line. On cancellation, the lines written so far
         are kept."""
         cursor, size, ends = events.cursor, 0, time.monotonic() + SECTION_S
-
+        barriers = dict(self._barriers)
         ids = DeletedIds(client, header.partitions, self._selection)
 
         def write(text: bytes, *, is_last: bool = False) -> None:
@@ -430,7 +449,12 @@ class Export:
                     now.ends.update({source: numbers[source] + 1 for source in pending.unfinished})
             removed: set[str] = set()
             try:
-                async for partition, records in self._new_deletions(client, header.partitions):
+                async for partition, (records, _, removals) in self._new_deletions(
+                    client, header.partitions
+                ):
+                    self._note_barrier(partition, removals, pending)
+                    if not records:
+                        continue
                     lines = _deletion_lines(records)
                     self._deletions += len(lines)
                     self._deletion_cursor[partition] = records[-1].version, records[-1].timestamp_us
@@ -449,7 +473,7 @@ class Export:
             raise
         finally:
             self.progress.end()
-        self._end_run(sink, cursor, pending, is_open=is_open)
+        self._end_run(sink, cursor, pending, is_open=is_open or barriers != self._barriers)
 
     def _end_run(self, sink: Sink, cursor: str, found: ExportedTimers, *, is_open: bool) -> None:
         """Write the timers and the closing line, unless the file is up to date."""
@@ -470,7 +494,9 @@ class Export:
             deletions=self._deletions,
             deletion_cursor=self._deletion_cursor,
         )
-        return msgspec.structs.replace(end, ended_timers_cursor=self._ended_cursor)
+        return msgspec.structs.replace(
+            end, ended_timers_cursor=self._ended_cursor, timer_barriers=self._barriers
+        )
 
 
 def _deletion_lines(records: list[DeletionRecord]) -> list[DeletionLine]:

@@ -217,6 +217,15 @@ DeletionCursor = dict[int, tuple[int, int]]
 """By partition: the version and the time of the newest deletion record that an export holds."""
 
 
+class Barrier(NamedTuple):
+    """The newest deletion record of a partition that covers the data of ended timers (`erased_timers`)."""
+
+    timestamp_us: Natural
+    version: Annotated[int, msgspec.Meta(ge=1, le=SKIP_MAX)]
+    is_settled: bool
+    """Whether the export has read the timers after it. If not, the next run may end more of them."""
+
+
 class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The end of a section."""
 
@@ -233,6 +242,8 @@ class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_
     """The number of lines with ended timers in this section."""
     ended_timers_cursor: dict[int, int] = {}
     """By partition that has such lines, the log index up to which the export has them."""
+    timer_barriers: dict[int, Barrier] = {}
+    """By partition."""
 
     @classmethod
     def at(

@@ -535,8 +535,7 @@ class Import:
         else:
             self._timers.append(timers)
             is_unordered = not (self._orders or self._keep_times)
-            removed = {stream for storing in self._storings for stream in storing.removing.streams}
-            await timers.store(client, removed, keep_times=self._keep_times, is_unordered=is_unordered)
+            await timers.store(client, keep_times=self._keep_times, is_unordered=is_unordered)
         if self._undelete and not self._skip_timers:
             spared = {stream for storing in self._storings for stream in storing.removing.spared}
             ended = await timers.left_ended(await _destination(client), spared)

@@ -30,6 +30,9 @@ class DeletionRecords(NamedTuple):
 
     records: list[DeletionRecord]
     version: int
+    timer_removals: list[DeletionRecord]
+    """The newest timer barrier, and each stream's newest record that is no truncation of events. The data
+    of the timers that ended before such a record counts as deleted."""
 
 
 async def read_records(client: Client, partition: int, partitions: int, first: int = 1) -> DeletionRecords:
@@ -42,19 +45,27 @@ async def read_records(client: Client, partition: int, partitions: int, first: i
     try:
         start = newest = (await client.stream_info(name)).current_version
     except NotFound:
-        return DeletionRecords([], 0)
+        return DeletionRecords([], 0, [])
     records: list[DeletionRecord] = []
     streams: set[str] = set()
     late: dict[str, list[tuple[int, int]]] = {}
+    timer_removals: dict[str, DeletionRecord] = {}
     while start >= max(first, 1):
         limit = min(_PAGE, start + 1 - first)
         page = await client.read_stream(name, from_version=start, limit=limit, backward=True)
         start = page.next_from
         for event in page.events:
             command, state = record_of(event.data, event.metadata)
+            if event.version < first or state.errors_only:
+                continue
             is_superseded = command.stream in streams and command.operation != "erase"
             may_cancel = bool(state.deleted_at) or command.operation != "truncate" or command.before == 1
-            if event.version >= first and not (is_superseded or state.errors_only):
+            record = DeletionRecord(
+                event.version, event.timestamp_us, command.stream, state, event.position, may_cancel
+            )
+            if not command.only_truncates:
+                timer_removals.setdefault(command.stream, record)
+            if not (is_superseded or state.is_barrier):
                 streams.add(command.stream)
                 if command.operation == "erase" and (last := state.first_version - 1):
                     late.setdefault(command.stream, []).extend(
@@ -62,13 +73,9 @@ async def read_records(client: Client, partition: int, partitions: int, first: i
                         for low, high in command.versions or [(1, last)]
                         if low <= last
                     )
-                records.append(
-                    DeletionRecord(
-                        event.version, event.timestamp_us, command.stream, state, event.position, may_cancel
-                    )
-                )
+                records.append(record)
     records = [each._replace(erased_deleted=merged(late.pop(each.stream, ()))) for each in records]
-    return DeletionRecords(_with_archives(records[::-1]), newest)
+    return DeletionRecords(_with_archives(records[::-1]), newest, list(timer_removals.values()))
 
 
 def _with_archives(records: list[DeletionRecord]) -> list[DeletionRecord]:

@@ -27,7 +27,7 @@ _OTHERS = frozenset((".gz", ".bz2", ".xz", ".lzma", ".lz4", ".br", ".z", ".zip",
 _BLOCK = 1 << 20
 _PACKED_BLOCK = 1 << 14
 """The compressed bytes per decompression step. As few as 4 can expand to 128 KiB."""
-_LAST_LINE_MAX = 1 << 17
+_LAST_LINE_MAX = 1 << 18
 """An upper bound for the length of a cursor line."""
 
 

@@ -37,6 +37,7 @@ from allsource.cli.transfer.completeness import LinesMissing
 from allsource.cli.transfer.destination import CALL_S, Destination, at_line
 from allsource.cli.transfer.erased_timers import erasing_ended
 from allsource.cli.transfer.lines import (
+    Barrier,
     Cancellation,
     EndedTimers,
     EndedTimersLine,
@@ -110,6 +111,8 @@ class ExportedTimers(NamedTuple):
     """Those that the export lacks."""
     indexes: dict[int, int]
     """By partition of the `ended` ones, the log index up to which they are complete."""
+    changed: dict[int, set[str]]
+    """By partition, the streams of the `ended` ones."""
 
 
 async def pending_at(
@@ -118,7 +121,7 @@ async def pending_at(
     """The timers that belong to the events before the cursor. A timer that has fired since is included, and
     one that a later append has set is not. `ended_after` asks for the ended timers too, and has the
     `indexes` of earlier runs."""
-    found = ExportedTimers([], {}, [], [], {})
+    found = ExportedTimers([], {}, [], [], {}, {})
     reaches: dict[str, tuple[int, bytes]] = {}
 
     async def read(source: EventSource) -> None:
@@ -135,6 +138,7 @@ async def pending_at(
             index = page.index if index is None else min(index, page.index)
             if ended := _ended_of(page, selection):
                 found.ended.extend(ended)
+                found.changed.setdefault(source.partition, set()).update(each.stream for each in ended)
                 found.indexes[source.partition] = index
                 reaches.update(
                     {row.stream: (source.partition, row.reaches) for row in page.fired if row.reaches}
@@ -144,14 +148,14 @@ async def pending_at(
         await for_each(cursor, read)
     except UpgradeRequired:
         if ended_after is None:  # a cluster has no timers until every member runs 0.4
-            return ExportedTimers([], {}, [], [], {})
+            return ExportedTimers([], {}, [], [], {}, {})
         if (await client.cluster()).get("has_format_4"):
             note(_ENDED_LEFT_OUT.format("export"))
         return await pending_at(client, selection, cursor)
     found.timers.sort(key=lambda timer: timer.stream)
     found.ended.sort(key=lambda ended: ended.stream)
     if not found.unfinished:
-        events = ExportedEvents(client, selection, partial(_has_stream, selection), found.positions)
+        events = ExportedEvents(client, selection, partial(has_stream, selection), found.positions)
         await _add_cancellations(found, reaches, events)
     return found
 
@@ -192,7 +196,7 @@ def _ended_of(page: TimersPage, selection: Selection) -> list[EndedTimers]:
             omitted=b"".join(map(b"".join, omitted[row.stream].items())),
         )
         for row in page.fired
-        if _has_stream(selection, row.stream)
+        if has_stream(selection, row.stream)
     ]
 
 
@@ -205,13 +209,14 @@ async def _position_before(client: Client, source: EventSource, number: int) -> 
     return following[0].position - 1 if following else newest.last_position
 
 
-def _has_stream(selection: Selection, stream: str) -> bool:
+def has_stream(selection: Selection, stream: str) -> bool:
+    """Whether the export selects the stream."""
     return stream.startswith(selection.prefix) and selection.tag in ("", tag_of(stream))
 
 
 def _is_selected(timer: PendingTimer, selection: Selection) -> bool:
     return (
-        _has_stream(selection, timer.stream)
+        has_stream(selection, timer.stream)
         and (not selection.types or timer.event.type in selection.types)
         and timer.event.type not in selection.not_types
     )
@@ -333,6 +338,8 @@ class InputTimers:
         self._cancellations: dict[str, tuple[Cancellation, ...]] = {}
         """By stream."""
         self._partitions = header.partitions if header else 0
+        self._header = header
+        self._barriers: dict[int, Barrier] = {}
         self._ended_lines = 0
         self._is_too_old = False
         """Whether the cluster cannot take the ended timers."""
@@ -370,6 +377,7 @@ class InputTimers:
                     f"this section of the export had {pluralize(expected, *what)}, but the input has"
                     f" {actual:,}. If you removed or added lines on purpose, pass --partial"
                 )
+        self._barriers = end.timer_barriers
         if not lines:
             self._supersede()
         if lines == end.timers and not end.continues:
@@ -394,14 +402,15 @@ class InputTimers:
             self._supersede()
         return sum(map(len, self._newest.values()))
 
-    async def store(
-        self, client: Client, removed: set[str], *, keep_times: bool = False, is_unordered: bool = False
-    ) -> None:
+    async def store(self, client: Client, *, keep_times: bool = False, is_unordered: bool = False) -> None:
         """Cancel the timers that an import of an earlier run has set, store the ended ones, and set the
         pending ones. With `keep_times`, the ended ones do not advance the time of their partition.
-        `is_unordered` says that the events' times are not in their original order. `removed` are the
-        streams that have a deletion line."""
-        partitions = len((await client.cluster())["partitions"]) if self._ended or self._gone else 0
+        `is_unordered` says that the events' times are not in their original order."""
+        partitions = (
+            len((await client.cluster())["partitions"])
+            if self._ended or self._gone or self._barriers
+            else 0
+        )
         destination = Destination(client, partitions)
         events = await self._events_of_cancellations(destination, is_unordered=is_unordered)
         unlisted = await self._unlisted(client)
@@ -418,7 +427,9 @@ class InputTimers:
                 await self._store_ended(destination, ended, place, keep_times=keep_times)
             await self._set_pending(destination, stream)
 
-        async with erasing_ended(destination, removed & {*self._gone, *self._ended}, keep_times=keep_times):
+        async with erasing_ended(
+            destination, self._header, self._barriers, keep_times=keep_times, partial=self._partial
+        ):
             await for_each(sorted({*self._newest, *self._gone, *self._ended}), store_stream)
         if self._is_too_old:
             note(_ENDED_LEFT_OUT.format("import"))
@@ -548,7 +559,7 @@ class InputTimers:
         streams = {*self._newest, *self._gone}
         for partition in {partition_of(stream, partitions) for stream in streams}:
             with suppress(AccessDenied):
-                records, _ = await destination.retrying(read_records, client, partition, partitions)
+                records, _, _ = await destination.retrying(read_records, client, partition, partitions)
                 deleted.update(
                     each.stream for each in records if each.state.deleted_at or each.state == INTACT
                 )

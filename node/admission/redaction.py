@@ -98,10 +98,12 @@ def redact(outcome: Result | AllsourceError) -> Result | AllsourceError:
 
 
 def _readable_records(rights: Rights, outcome: Result | AllsourceError) -> Result | AllsourceError:
-    """A page of a deletion stream without the records of streams that the user may not read."""
+    """A page of a deletion stream without the records of streams that the user may not read. A timer
+    barrier names no such stream, and an export needs it."""
     if not isinstance(outcome, StreamPage):
         return outcome
-    slices = [piece for piece in outcome.slices if _may_read(rights, record_in(piece.chunk)[0].stream)]
+    commands = [(piece, record_in(piece.chunk)[0]) for piece in outcome.slices]
+    slices = [piece for piece, each in commands if each.is_timer_barrier or _may_read(rights, each.stream)]
     return outcome._replace(slices=tuple(slices))
 
 

@@ -340,7 +340,7 @@ def _decide_barrier(
     change, last = log.mark(COUNT_MARK), log.mark(mark_name(command.stream)) or MarkAt(0, 0, 0, 0)
     if change is None or (change.index, change.ordinal) <= (last.index, last.ordinal):
         return ExpectationFailed(nothing_to_remove(command.stream), last.index)
-    return deletion_record(command.stream, chunks, command, DeletionState(errors_only=True), log)
+    return deletion_record(command.stream, chunks, command, DeletionState(is_barrier=True), log)
 
 
 def deletion_record(

@@ -139,11 +139,17 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
     archived_before: int = 0
     """How many versions earlier records have archived. It counts a version again if it is erased again."""
     errors_only: bool = False
-    """Whether an erased event loses only its error (`stored_errors`), as in the streams of a group.
-    Notices and exports skip a record with this flag, so a timer barrier has it too."""
+    """Whether an erased event loses only its error (`stored_errors`), as in the streams of a group."""
     remembered_from_us: int = 0
     """The deduplication window begins no earlier than this. An import with the original times dates a
     record by the events around it (`deleted_parts.Remembered`)."""
+    is_barrier: bool = False
+    """Whether the record is a `timer_barrier`."""
+
+    @property
+    def is_notice(self) -> bool:
+        """Whether the record concerns a user's stream."""
+        return not (self.errors_only or self.is_barrier)
 
     @property
     def removals(self) -> Removals:

@@ -55,7 +55,7 @@ def only_notices(events: list[Event]) -> list[Event]:
     return [
         event
         for event in events
-        if not (is_record(event) and record_of(event.data, event.metadata)[1].errors_only)
+        if not is_record(event) or record_of(event.data, event.metadata)[1].is_notice
     ]
 
 

@@ -100,9 +100,9 @@ class LaterDeletions:
             part = located.part
             if part.stream == self._records and part.chunks:
                 command, state = record_in(entry.chunks(located)[0])
-                if command.is_timer_barrier:
+                if state.is_barrier:
                     self.barrier = max(self.barrier or (0, 0), (entry.timestamp_us, entry.index))
-                if state.errors_only:  # the restored cluster removes them again if their events are gone
+                if not state.is_notice:  # the restored cluster removes stored errors again
                     continue
                 self.states[command.stream] = state
                 self._archived.setdefault(command.stream, []).extend(state.archived)

@@ -7,6 +7,8 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+from allsource.cli.transfer import export
+from allsource.cli.transfer.timers import InputTimers
 from allsource.storage.model.partition import DELETIONS
 from tests.node.users import grant
 from tests.releases.builds import FORMAT_4, build_of
@@ -40,7 +42,7 @@ def test_a_barrier_needs_the_role_delete(start):
         assert records(cluster) == count
 
 
-def test_an_erasure_over_http_stores_a_barrier_that_no_export_has(start):
+def test_an_erasure_over_http_stores_a_barrier_that_a_first_import_omits(start):
     source, target = with_replaced_timer(start()), start()
     for dry_run, count in ((True, 0), (False, 1), (False, 1)):
         body = json.dumps({"labels": ["ada"], "dry_run": dry_run}).encode()
@@ -82,3 +84,65 @@ def test_an_import_stores_a_barrier_when_it_ends_an_erased_timer(start, how, is_
     for cluster, count in [(target, int(how != "cancel")), (empty, 0)] * 2:
         cluster.load(*options)
         assert (records(cluster), cluster.db.timers("a")) == (count, [])
+
+
+def copy(source, target, *options):
+    source.export(*options)
+    target.load()
+    return records(target)
+
+
+def with_copied_timer(source, target):
+    source.db.append("a", [event(), event()], timers=[timer("t", labels=["ada"])])
+    copy(source, target)
+    return source, target
+
+
+@pytest.mark.parametrize(("partitions", "user"), [(2, ""), (3, "reader")])
+def test_the_erasure_of_an_ended_timer_is_imported_once(start, partitions, user):
+    source, target = with_copied_timer(start(reader=[grant("read")]), start(partitions))
+    source.user = user
+    source.db.append("a", [], cancel_timers=["t"])
+    assert copy(source, target) == 0
+    source.db.erase_by_label(["ada"])
+    assert copy(source, target) == 1
+    for name in "uv":
+        source.db.append("a", [], timers=[timer(name)])
+        assert copy(source, target) == 1
+        source.file.unlink()
+
+
+def test_an_imported_truncation_stores_no_barrier(start):
+    source, target = with_copied_timer(start(), start())
+    source.db.truncate("a", 2)
+    source.db.append("a", [], cancel_timers=["t"])
+    assert copy(source, target) == 1
+
+
+def test_a_repeated_import_stores_the_barrier_of_an_interrupted_one(start, monkeypatch):
+    async def interrupt(*_):
+        raise OSError("interrupted")
+
+    source, target = with_copied_timer(start(), start())
+    source.db.erase_by_label(["ada"])
+    source.export()
+    with monkeypatch.context() as patch:
+        patch.setattr(InputTimers, "_set_pending", interrupt)
+        assert target.run("import", source.file)[0]
+    assert (records(target), target.db.timers("a")) == (0, [])
+    assert copy(source, target) == 1
+
+
+def test_an_erasure_during_an_export_also_applies_after_the_next_run(start, monkeypatch):
+    async def then_erase(*arguments, read=export.pending_at):
+        found = await read(*arguments)
+        await arguments[0].append("a", [], cancel_timers=["t"])
+        await arguments[0].erase_by_label(["ada"])
+        return found
+
+    source, target = with_copied_timer(start(), start())
+    with monkeypatch.context() as patch:
+        patch.setattr(export, "pending_at", then_erase)
+        before = copy(source, target)
+    assert target.db.timers("a")
+    assert (copy(source, target), target.db.timers("a")) == (before + 1, [])
