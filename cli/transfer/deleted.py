@@ -70,6 +70,9 @@ class DeletedEvents:
         """The last line that an earlier import has stored."""
         self.ends: dict[str, int] = {}
         """The newest version of each stream whose remaining events belong at its end."""
+        self.emptied: set[str] = set()
+        """The streams that the cluster has deleted as a whole, or whose timers it has erased."""
+        self._erased: dict[str, DeletionState] = {}
         self._destination = destination
         self._by_version = by_version
         self._undelete = undelete
@@ -86,6 +89,10 @@ class DeletedEvents:
     def state_of(self, stream: str) -> DeletionState:
         """`INTACT` unless the stream had lost events when its partition was last refreshed."""
         return self._states.get(stream, INTACT)
+
+    def erased_in(self, stream: str) -> DeletionState:
+        """The state that has only the stream's erasures, including those of deleted versions."""
+        return self._erased.get(stream, INTACT)
 
     async def load(self, partition: int) -> bool:
         """Read a partition's deletion records, once. Returns False if the user may not."""
@@ -114,9 +121,16 @@ class DeletedEvents:
                 )
             self._is_denied = True
             return
-        self._states |= {
-            record.stream: record.state for record in records if record.state.first_version > 1
-        }
+        erased: dict[str, list[tuple[int, int]]] = {}
+        for record in records:
+            stream, state = record.stream, record.state
+            if state.first_version > 1:
+                self._states[stream] = state
+            if state.deleted_at or state == INTACT:
+                self.emptied.add(stream)
+            if ranges := state.erased + record.erased_deleted:
+                erased.setdefault(stream, []).extend(ranges)
+        self._erased |= {stream: self.erased_in(stream).with_erased(own) for stream, own in erased.items()}
 
     def removed(self, removal: Removal) -> None:
         """The input itself deletes events, so their absence is expected."""
@@ -218,9 +232,16 @@ class DeletedEvents:
             raise at_line(incoming.place, StreamMismatch(_DELETED_ID))
         return _copy(incoming, self.state_of(stream))
 
+    def _is_erased(self, incoming: Stored, state: DeletionState) -> bool:
+        """Whether the cluster has erased this deleted event's version, or all that it has deleted."""
+        erased, version = self.erased_in(incoming.stream), incoming.version
+        if 0 < version < state.first_version:
+            return erased.blanks(version, version)
+        return erased.blanks_all(1, state.first_version - 1)
+
     def _copy_or_skip(self, incoming: Stored, state: DeletionState) -> Stored | None:
         if self._undelete and not state.forever:
-            return _copy(incoming, state)
+            return _copy(incoming.erased() if self._is_erased(incoming, state) else incoming, state)
         self.skipped += 1
         is_truncated = state.first_version > state.deleted_at + 1
         if not (is_truncated and incoming.place.line <= self.imported_lines):  # as by a retention policy

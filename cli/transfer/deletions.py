@@ -23,10 +23,9 @@ from allsource.cli.records import Place
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES, DeletedCopies
 from allsource.cli.transfer.destination import Destination, Head, StreamMismatch, at_line
 from allsource.cli.transfer.lines import Stored
-from allsource.cli.transfer.records import read_records
 from allsource.client import AccessDenied, Event, InvalidRequest, Mark, NewEvent, WrongExpectedVersion
 from allsource.storage.model.deleted_parts import PARTS_MAX, DeletedPart, Remembered
-from allsource.storage.model.deletions import Deletion, DeletionState, Ranges, erasures, merged
+from allsource.storage.model.deletions import INTACT, Deletion, DeletionState, Ranges, erasures, merged
 from allsource.storage.model.errors import TimerFired, UpgradeRequired
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
@@ -224,8 +223,6 @@ class Removing:
         self._whole = whole
         self._renumbers = renumbers
         self._undelete = undelete
-        self.streams: set[str] = set()
-        """The streams that have a deletion line."""
         self.spared: set[str] = set()
         """The streams that the input deletes as a whole, and `undelete` keeps."""
         self._left_out: dict[str, str] = {}
@@ -235,8 +232,8 @@ class Removing:
         self._may_keep_erased: set[str] = set()
         """The same for erased events, according to the stream's last removal."""
         self._not_recorded: set[str] = set()
-        self._erased: dict[int, dict[str, list[tuple[int, int]]]] = {}
-        """By partition and stream, the versions that the cluster's records erase. It is read on demand."""
+        self._erased: dict[str, DeletionState] = {}
+        """By stream, all erasures of the input so far."""
 
     def warnings(self) -> Iterator[str]:
         """Say which deleted events may remain, and which of their ids are left out."""
@@ -252,8 +249,6 @@ class Removing:
         """Returns whether the cluster changed. `is_repeated`: an earlier import has applied it. Raises
         `StreamMismatch` or the cluster's error, with the line."""
         has_changed = False
-        if not removal.is_inferred:
-            self.streams.add(removal.stream)
         if removal.state.deleted_at and self._spares(removal.state):
             self.spared.add(removal.stream)
         while (head := await self._destination.head(removal.stream)) is not None:
@@ -395,7 +390,6 @@ class Removing:
         first, deleted_at = state.first_version, state.deleted_at
         clipped = ((max(low, head.first_version), min(high, known)) for low, high in state.erased)
         commands = await self._erasure(stream, head, tuple(span for span in clipped if span[0] <= span[1]))
-        commands += await self._erasure_of_deleted(removal, head)
         if self._spares(state) and head.has_events and head.first_version < first:
             return commands
         skip_to = first - 1 if first - 1 > head.version else 0
@@ -410,26 +404,27 @@ class Removing:
             )
         return commands
 
-    async def _erasure_of_deleted(self, removal: Removal, head: Head) -> list[Deletion]:
-        """The commands for the input's erased events that the cluster has only deleted. Its own exports may
-        have their data, which `--undelete` would bring back."""
-        passed = max([removal.since - 1, *(version for version, _ in removal.earlier_events())])
-        last = min(head.first_version - 1, passed)
-        wanted = [(low, min(high, last)) for low, high in removal.state.erased if low <= last]
-        if not wanted:
-            return []
-        known = DeletionState(erased=await self._erased_in(removal.stream))
-        return list(erasures(removal.stream, tuple(span for span in wanted if not known.blanks_all(*span))))
-
-    async def _erased_in(self, stream: str) -> Ranges:
-        client, count = self._destination.client, self._destination.partitions
-        if (partition := partition_of(stream, count)) not in self._erased:
-            found: dict[str, list[tuple[int, int]]] = {}
-            records, _, _ = await self._destination.retrying(read_records, client, partition, count)
-            for record in records:
-                found.setdefault(record.stream, []).extend(record.state.erased + record.erased_deleted)
-            self._erased[partition] = found
-        return merged(self._erased[partition].get(stream, ()))
+    async def erase_deleted(self, removal: Removal, state: DeletionState, erased: DeletionState) -> bool:
+        """After `apply`, erase the input's erased versions that the cluster has only deleted, or else
+        `--undelete` could bring their data back from an older file. `state` and `erased` are the cluster's.
+        Returns whether it changed."""
+        stream, last = removal.stream, state.first_version - 1
+        if removal.state.erased:
+            self._erased[stream] = self._erased.get(stream, INTACT).with_erased(removal.state.erased)
+        wanted = [
+            (low, min(high, last)) for low, high in self._erased.get(stream, INTACT).erased if low <= last
+        ]
+        lacking = tuple(span for span in wanted if not erased.blanks_all(*span))
+        while lacking and (head := await self._destination.head(stream)) is not None:
+            try:
+                for command in erasures(stream, lacking):
+                    await self._destination.remove(command, head, removal.timestamp_us)
+            except WrongExpectedVersion:  # somebody has appended
+                continue
+            except (InvalidRequest, AccessDenied, UpgradeRequired) as error:
+                raise at_line(removal.place, error) from None
+            return True
+        return False
 
     async def _by_ids(self, removal: Removal, head: Head, *, is_repeated: bool) -> list[Deletion]:
         """The commands for a stream in which the input's events may be anywhere."""

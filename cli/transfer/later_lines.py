@@ -17,8 +17,6 @@ from allsource.cli.transfer.lines import Stored, deletion_in_line, header_in
 from allsource.cli.transfer.timers import timer_in
 from allsource.storage.model.deletions import INTACT, DeletionState
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.events import JSON, NewEvent
-from allsource.storage.model.packing import new_tuple
 
 _KEY_WITHIN = 128
 """The key of a line that is no event is among its first bytes, also if `jq` has indented it."""
@@ -78,6 +76,5 @@ class LaterLines:
             return item._replace(later_timers=frozenset(id_ for id_ in timers if timers[id_] > item.place))
         last, state = self._erased.get(key, (item.place, INTACT))
         if item.version and item.place < last and state.blanks(item.version, item.version):
-            blank = new_tuple(NewEvent, (item.event.id, item.event.type, b"", b"", JSON))
-            return item._replace(event=blank, labels=())
+            return item.erased()
         return item

@@ -47,8 +47,8 @@ from allsource.client import EventBatch, InvalidRequest, NewEvent, PendingTimer,
 from allsource.storage.kernels import all_json
 from allsource.storage.model.deleted_parts import PART_EVENTS_MAX, DeletedPart
 from allsource.storage.model.deletions import SKIP_MAX, DeletionState, merged
-from allsource.storage.model.events import BINARY, check_event_type
-from allsource.storage.model.packing import Natural
+from allsource.storage.model.events import BINARY, JSON, check_event_type
+from allsource.storage.model.packing import Natural, new_tuple
 from allsource.storage.model.partition import check_stream_id, tag_of
 from allsource.storage.model.timers import (
     GROUP_KEY_BYTES,
@@ -282,6 +282,11 @@ class Stored(NamedTuple):
     copy_id: bytes = b""
     """The id to store it with, if `--undelete` brings it back."""
     labels: tuple[str, ...] = ()
+
+    def erased(self) -> Stored:
+        """The event without data, metadata and labels."""
+        blank = new_tuple(NewEvent, (self.event.id, self.event.type, b"", b"", JSON))
+        return self._replace(event=blank, labels=())
 
 
 class _Line(msgspec.Struct, forbid_unknown_fields=True, gc=False):

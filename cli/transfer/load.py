@@ -536,9 +536,9 @@ class Import:
             self._timers.append(timers)
             is_unordered = not (self._orders or self._keep_times)
             await timers.store(client, keep_times=self._keep_times, is_unordered=is_unordered)
-        if self._undelete and not self._skip_timers:
+        if self._undelete and self._storings and not self._skip_timers:
             spared = {stream for storing in self._storings for stream in storing.removing.spared}
-            ended = await timers.left_ended(await _destination(client), spared)
+            ended = await timers.left_ended(await _destination(client), self._storings[-1].deleted, spared)
             for stream, names in sorted(ended.items()):
                 count_of = pluralize(len(names), "timer stays", "timers stay")
                 say(f"{stream}: {count_of} cancelled or fired: {', '.join(map(repr, sorted(names)))}")

@@ -217,10 +217,16 @@ class Storing:
             events = []
             self.deleted.removed(item)
             if await self.removing.apply(item, is_repeated=item.place.line <= self.deleted.imported_lines):
-                self.removed_from.add(item.stream)
-                self._places.pop(item.stream, None)
-                await self.deleted.refresh(partition, [item.stream])
+                await self._after_removal(partition, item.stream)
+            known = self.deleted.state_of(item.stream), self.deleted.erased_in(item.stream)
+            if self._whole and not self._behind and await self.removing.erase_deleted(item, *known):
+                await self._after_removal(partition, item.stream)
         await self._store_events(events)
+
+    async def _after_removal(self, partition: int, stream: str) -> None:
+        self.removed_from.add(stream)
+        self._places.pop(stream, None)
+        await self.deleted.refresh(partition, [stream])
 
     async def _store_events(self, events: Sequence[Stored]) -> None:
         for some in appends_of(events, whole=self._whole, unindexed=self.unindexed):

@@ -34,6 +34,7 @@ from allsource.cli.output import note
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.cancellations import ExportedEvents, ImportedEvents
 from allsource.cli.transfer.completeness import LinesMissing
+from allsource.cli.transfer.deleted import DeletedEvents
 from allsource.cli.transfer.destination import CALL_S, Destination, at_line
 from allsource.cli.transfer.erased_timers import erasing_ended
 from allsource.cli.transfer.lines import (
@@ -47,12 +48,10 @@ from allsource.cli.transfer.lines import (
     founding_digest,
 )
 from allsource.cli.transfer.old_copies import Original, cancel_copies, end_fired, possible_copies
-from allsource.cli.transfer.records import read_records
 from allsource.client import AppendResult, Client, NotFound, PendingTimer, Timer
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import AppendRequest, ReadTimers, TimersPage
 from allsource.storage.concurrency.tasks import for_each
-from allsource.storage.model.deletions import INTACT
 from allsource.storage.model.errors import (
     AccessDenied,
     InvalidRequest,
@@ -552,17 +551,14 @@ class InputTimers:
             return [] if result.duplicate else timers
         return []
 
-    async def left_ended(self, destination: Destination, spared: set[str]) -> dict[str, set[str]]:
+    async def left_ended(
+        self, destination: Destination, deleted: DeletedEvents, spared: set[str]
+    ) -> dict[str, set[str]]:
         """For `--undelete`: by stream, the names of the input's timers that are not pending. It has the
         streams that the cluster has deleted, and those whose deletion the import has `spared`."""
-        client, partitions, deleted = destination.client, destination.partitions, set(spared)
         streams = {*self._newest, *self._gone}
-        for partition in {partition_of(stream, partitions) for stream in streams}:
-            with suppress(AccessDenied):
-                records, _, _ = await destination.retrying(read_records, client, partition, partitions)
-                deleted.update(
-                    each.stream for each in records if each.state.deleted_at or each.state == INTACT
-                )
+        for partition in {partition_of(stream, destination.partitions) for stream in streams}:
+            await deleted.load(partition)
         found: dict[str, set[str]] = {}
 
         async def examine(stream: str) -> None:
@@ -570,7 +566,7 @@ class InputTimers:
             if ended := names - (await destination.timers(stream)).keys():
                 found[stream] = ended
 
-        await for_each(streams & deleted, examine)
+        await for_each(streams & (deleted.emptied | spared), examine)
         return found
 
 

@@ -534,3 +534,37 @@ def test_an_imported_erasure_of_deleted_events_reaches_the_next_export(source, t
     assert list(target.db.list_streams(prefix="$")) == records
     assert target.run("import", own, "--undelete")[0] == 0
     assert [event.data for event in target.db.stream("s")] == [b""]
+
+
+@pytest.mark.parametrize("is_deleted_first", [False, True])
+def test_undelete_respects_an_erasure_that_only_the_cluster_has(source, target, is_deleted_first):
+    source.add("s", 1, 2)
+    source.export()
+    target.load()
+    if is_deleted_first:
+        target.db.delete("s")
+    target.db.erase("s", [1])
+    target.db.delete("s")
+    for _ in range(2):
+        target.load("--undelete")
+        assert [(event.erased, event.data) for event in target.db.stream("s")] == [
+            (True, b""),
+            (False, b"2"),
+        ]
+
+
+@pytest.mark.parametrize("earlier_imports", [0, 1, 2])
+def test_a_new_export_passes_on_the_erasure_of_deleted_events(source, target, tmp_path, earlier_imports):
+    source.add("s", 1, 2)
+    assert source.run("export", tmp_path / "old")[0] == 0
+    for number, change in enumerate((source.db.delete, lambda stream: source.db.erase(stream, [1]))):
+        source.export()
+        if number < earlier_imports:
+            target.load()
+        change("s")
+    source.file.unlink()
+    source.export()
+    target.load()
+    assert "deletions applied" not in target.load("--again")
+    assert target.run("import", tmp_path / "old", "--undelete")[0] == 0
+    assert [event.data for event in target.db.stream("s")] == [b"", b"2"]
