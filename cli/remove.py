@@ -30,7 +30,7 @@ from allsource.cli.options import (
 from allsource.cli.output import echo_json, note, say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.progress import ProgressLine
-from allsource.cli.transfer.records import read_records
+from allsource.cli.transfer.records import read_records, read_timer_record
 from allsource.client import Client
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import ReadTimers
@@ -49,7 +49,6 @@ from allsource.storage.model.expected import NEVER_MET, Expectation
 from allsource.storage.model.partition import (
     check_beginning,
     check_tag,
-    partition_of,
     partition_of_tag,
     tag_of,
 )
@@ -492,8 +491,7 @@ async def _pending_timers(client: Client, selection: StreamSelection) -> Counter
 
 async def _has_ended_timers(client: Client, stream: str) -> bool:
     """Whether the stream's timers have changed since a deletion last removed them all."""
-    partition = partition_of(stream, len((await client.cluster())["partitions"]))
-    page = await anext(timer_pages(client, ReadTimers(partition, stream, fired_after=0)))
+    page = await read_timer_record(client, stream, len((await client.cluster())["partitions"]))
     return any(row.cleared != row.edition.revision for row in page.fired)
 
 

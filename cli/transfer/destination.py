@@ -13,6 +13,7 @@ import msgspec
 from allsource.cli.output import note
 from allsource.cli.records import Place
 from allsource.cli.transfer.lines import Stored
+from allsource.cli.transfer.records import read_timer_record
 from allsource.client import (
     AccessDenied,
     Client,
@@ -29,8 +30,6 @@ from allsource.client import (
     Unavailable,
     WrongExpectedVersion,
 )
-from allsource.client.client import timer_pages
-from allsource.cluster.protocol.requests import ReadTimers
 from allsource.storage.model.answers import removals_of
 from allsource.storage.model.append import AppendRequest, deletion_request
 from allsource.storage.model.append_fields import UNDATED_US
@@ -133,9 +132,10 @@ class Destination:
         """Whether a timer can have stored the stream's event with this id."""
         if not may_be_timer_id(event_id):
             return False
-        request = ReadTimers(partition_of(stream, self.partitions), stream, fired_after=0)
         with suppress(AccessDenied, UpgradeRequired):
-            return bool((await self.retrying(lambda: anext(timer_pages(self.client, request)))).fired)
+            return bool(
+                (await self.retrying(read_timer_record, self.client, stream, self.partitions)).fired
+            )
         return False
 
     async def part_from(self, item: Stored) -> StoredPart | None:

@@ -11,11 +11,9 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from allsource.cli.transfer.records import read_timer_record
 from allsource.client import Client, NewEvent, NotFound, PendingTimer, StreamDeleted, Timer, TimerFired
-from allsource.client.client import timer_pages
-from allsource.cluster.protocol.requests import ReadTimers
 from allsource.storage.model.errors import UpgradeRequired
-from allsource.storage.model.partition import partition_of
 from allsource.storage.model.timer_records import (
     StoredTimer,
     fingerprint_of,
@@ -80,8 +78,7 @@ async def possible_copies(client: Client, partitions: int, timers: Sequence[Pend
     have set. A page's history omits both."""
     stream = timers[0].stream
     with suppress(UpgradeRequired):
-        request = ReadTimers(partition_of(stream, partitions), stream, fired_after=0)
-        page = await anext(timer_pages(client, request))
+        page = await read_timer_record(client, stream, partitions)
         own = {setting[:KEY_BYTES] for row in page.fired for setting in row.ended}
         ids = {timer.event.id for timer in timers}
         return [

@@ -1,12 +1,14 @@
-"""Reads a cluster's deletion records, for `export` and `import`."""
+"""Reads a cluster's deletion records and timer records, for `export`, `import` and `erase`."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
 from allsource.client import Client, NotFound
+from allsource.client.client import timer_pages
+from allsource.cluster.protocol.requests import ReadTimers, TimersPage
 from allsource.storage.model.deletions import DeletionState, Ranges, merged, record_of
-from allsource.storage.model.partition import deletions_stream
+from allsource.storage.model.partition import deletions_stream, partition_of
 
 _PAGE = 1000
 
@@ -94,3 +96,10 @@ def _with_archives(records: list[DeletionRecord]) -> list[DeletionRecord]:
         elif last is None or not last.may_cancel or record.state.first_version < last.state.first_version:
             kept.append(record)
     return kept
+
+
+async def read_timer_record(client: Client, stream: str, partitions: int) -> TimersPage:
+    """A stream's pending and ended timers. Raises `UpgradeRequired` at a node of release 0.4."""
+    return await anext(
+        timer_pages(client, ReadTimers(partition_of(stream, partitions), stream, fired_after=0))
+    )

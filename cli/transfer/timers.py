@@ -48,6 +48,7 @@ from allsource.cli.transfer.lines import (
     founding_digest,
 )
 from allsource.cli.transfer.old_copies import Original, cancel_copies, end_fired, possible_copies
+from allsource.cli.transfer.records import read_timer_record
 from allsource.client import AppendResult, Client, NotFound, PendingTimer, Timer
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import AppendRequest, ReadTimers, TimersPage
@@ -227,8 +228,7 @@ async def without_removed(
     """The timers, except what a later deletion from one of these streams has cancelled or forgotten."""
 
     async def remaining(ended: EndedTimers) -> EndedTimers:
-        request = ReadTimers(partition_of(ended.stream, partitions), ended.stream, fired_after=0)
-        page: TimersPage = await anext(timer_pages(client, request))
+        page = await read_timer_record(client, ended.stream, partitions)
         now = {key for row in page.fired for key in row.keys}
         cleared = max([ended.cleared, *(row.cleared for row in page.fired)])
         fired = tuple(filter(now.__contains__, ended.fired))
