@@ -1,6 +1,7 @@
 """`allsource tail`, `export` and `import`: move events between a running cluster and lines of text.
 
 - `tail`, `export` and `load` (import) are the commands.
+- `importing` runs an import, `input_part` holds what it has read, and `report` says what it has done.
 - `selection` selects events and finds their current end; `newest` reads the latest ones.
 - `lines` encodes an event as a lossless line (pure).
 - `sections` reads and writes export files, plain or zstd.

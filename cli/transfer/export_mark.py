@@ -1,4 +1,4 @@
-"""The mark in which a cluster records how far an export is imported (`load`)."""
+"""The mark in which a cluster records how far an export is imported (`importing`)."""
 
 from __future__ import annotations
 

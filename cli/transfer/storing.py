@@ -156,6 +156,11 @@ class Storing:
         """How many events the cluster had already."""
         return self._known + self.deleted.present
 
+    @property
+    def undeleted_count(self) -> int:
+        """How many events came back."""
+        return sum(run.events for runs in self.undeleted.values() for run in runs)
+
     async def store(self, items: Iterable[Stored | Removal]) -> None:
         """Store the events and deletions durably. Raises `StreamMismatch`, or the cluster's error for one,
         with its line. Of several errors, it raises the one on the earliest line."""

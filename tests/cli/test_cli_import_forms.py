@@ -8,7 +8,7 @@ import shlex
 
 import pytest
 
-from allsource.cli.transfer import load
+from allsource.cli.transfer import importing
 from allsource.cli.transfer.wrapped import arrays_under
 from allsource.client import InvalidRequest
 from tests.support.imports import cli, event, lines
@@ -91,7 +91,7 @@ def test_an_object_with_an_array_stays_one_event_without_the_option(cli):
 @pytest.mark.parametrize("options", [(), ("--sort",)])
 @pytest.mark.parametrize("limit", [200, 10_000])
 def test_the_error_suggests_the_key_also_for_a_large_document(cli, monkeypatch, limit, options):
-    monkeypatch.setattr(load, "text_bytes_max", lambda _: limit)
+    monkeypatch.setattr(importing, "text_bytes_max", lambda _: limit)
     items = [{"orderId": "s", "eventType": "T", "n": n, "at": "2021-03-04"} for n in range(9)]
     text = lines({"links": [{"href": "x"}], "the result": {"events": items}})
     for run in (cli.pipe, cli.load):

@@ -15,8 +15,8 @@ import structlog
 from allsource.cli.app import run
 from allsource.cli.targets import DEFAULT_CONFIG, Target
 from allsource.cli.transfer.export import Export
+from allsource.cli.transfer.importing import Import
 from allsource.cli.transfer.lines import new_export_id
-from allsource.cli.transfer.load import Import
 from allsource.cli.transfer.selection import start_of
 from allsource.cli.transfer.tail import Begin, Tail, shown_as
 from allsource.client import Event, InvalidRequest, NewEvent, NotFound
@@ -123,7 +123,7 @@ async def imported(target: Target, path: Path, *, behind: bool = False, again: b
     command = Import(behind=behind, again=again)
     with closing(command), path.open("rb") as file:
         await command.run(target, file)
-    return command.summary()
+    return command.report.summary()
 
 
 @pytest.mark.parametrize("name", ["all.jsonl", "all.jsonl.zst"])

@@ -10,7 +10,7 @@ import pytest
 
 from allsource import AccessDenied, BlockingClient, NewEvent, RetentionPolicy
 from allsource.cli import records
-from allsource.cli.transfer import load
+from allsource.cli.transfer import importing
 from allsource.cli.transfer.destination import Destination
 from allsource.storage.model.partition import deletions_stream
 from tests.node.users import grant, token_of
@@ -455,7 +455,7 @@ def test_a_deletion_line_can_be_larger_than_an_append(source, target, monkeypatc
     source.add("s", *range(600))
     source.db.erase("s", range(1, 600, 2))
     source.export()
-    monkeypatch.setattr(load, "text_bytes_max", lambda limits: 1000)
+    monkeypatch.setattr(importing, "text_bytes_max", lambda limits: 1000)
     with monkeypatch.context() as patch:
         patch.setattr(records, "DELETION_BYTES_MAX", 2000)
         assert "a deletion can have at most 2,000 bytes" in target.load(*options, status=1)
