@@ -12,17 +12,18 @@ from __future__ import annotations
 
 import struct
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import blake2b
 from itertools import chain
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from allsource.cli.output import note, to_type
 from allsource.cli.records import Place
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES, DeletedCopies
 from allsource.cli.transfer.destination import Destination, Head, StreamMismatch, at_line
 from allsource.cli.transfer.lines import Stored
+from allsource.cli.transfer.old_copies import possible_copies
 from allsource.client import AccessDenied, Event, InvalidRequest, Mark, NewEvent, WrongExpectedVersion
 from allsource.storage.model.deleted_parts import PARTS_MAX, DeletedPart, Remembered
 from allsource.storage.model.deletions import INTACT, Deletion, DeletionState, Ranges, erasures, merged
@@ -223,8 +224,8 @@ class Removing:
         self._whole = whole
         self._renumbers = renumbers
         self._undelete = undelete
-        self.spared: set[str] = set()
-        """The streams that the input deletes as a whole, and `undelete` keeps."""
+        self.spared: dict[str, Removal] = {}
+        """By stream, the input's deletion of the whole stream that `undelete` has left out."""
         self._left_out: dict[str, str] = {}
         """By stream, why the cluster does not know the ids of its deleted events."""
         self._may_remain: set[str] = set()
@@ -250,7 +251,7 @@ class Removing:
         `StreamMismatch` or the cluster's error, with the line."""
         has_changed = False
         if removal.state.deleted_at and self._spares(removal.state):
-            self.spared.add(removal.stream)
+            self.spared[removal.stream] = removal
         while (head := await self._destination.head(removal.stream)) is not None:
             try:
                 lacking = removal.parts
@@ -270,8 +271,8 @@ class Removing:
 
     async def _run(self, command: Deletion, head: Head, removal: Removal) -> None:
         """Run a command. If it skips too many parts for one request, truncations skip the first ones."""
-        if command.operation == "delete" and removal.later_timers and not command.forever:
-            command = await self._sparing_timers(command, head, removal.later_timers)
+        if command.operation == "delete" and not command.forever:
+            command = await self._sparing_timers(command, head, removal)
         skipped = [part for part in removal.parts if head.version < part.first_version <= command.skip_to]
         *first, last = _portions(skipped)
         for parts in first:
@@ -281,12 +282,17 @@ class Removing:
             head = Head(end, end + 1)
         await self._send(command, head, removal, last)
 
-    async def _sparing_timers(self, command: Deletion, head: Head, ids: frozenset[bytes]) -> Deletion:
+    async def _sparing_timers(self, command: Deletion, head: Head, removal: Removal) -> Deletion:
         """If an earlier import has set timers that follow this deletion in the source, cancel the others,
         and return the truncation that leaves the stream deleted."""
         stream, destination = command.stream, self._destination
         pending = await destination.timers(stream)
-        others = [name for name, timer in pending.items() if timer.event.id not in ids]
+        others = {name for name, timer in pending.items() if timer.event.id not in removal.later_timers}
+        if others and (await self._mark("spared", stream)).position >= removal.state.deleted_at:
+            copies = await destination.retrying(
+                possible_copies, destination.client, destination.partitions, list(pending.values())
+            )
+            others.difference_update(copies)
         if len(others) == len(pending):
             return command
         for name in others:
@@ -336,7 +342,7 @@ class Removing:
         # `--behind` can store an event at its original version after the stream's own ones.
         was_kept = head.first_version <= last_deleted and is_repeated
         if head.first_version <= last_deleted and (removal.is_inferred or not removal.earlier):
-            was_kept |= head.first_version <= (await self._kept(removal.stream)).position
+            was_kept |= head.first_version <= (await self._mark("kept", removal.stream)).position
         if was_kept or not await self._has_in_place(removal, head, uncut, last_deleted):
             raise _other_events(removal.stream, head, last_deleted)
         if spans_gap:
@@ -435,8 +441,9 @@ class Removing:
             self._whole
             and not self._undelete
             and (last := next((at for at in deleted if at not in originals), 0))
+            and not await self._record("kept", removal, last)
         ):
-            await self._keep(removal, last)
+            self._not_recorded.add(stream)
         if not originals:
             return []
         in_place = len(originals) == head.version + 1 - head.first_version
@@ -482,25 +489,31 @@ class Removing:
             self._may_keep_erased.add(removal.stream)
         return copies.originals
 
-    async def _kept(self, stream: str) -> Mark:
-        """Its position is the last version that `--behind` has kept, although its input deletes that."""
-        name = f"import:kept/{blake2b(stream.encode(), digest_size=12).hexdigest()}"
+    async def record_spared(self, streams: Iterable[str]) -> None:
+        """Record that the imported timers of these streams follow their `spared` deletions. An older file
+        can have such a deletion without the timers."""
+        for stream in self.spared.keys() & streams:
+            await self._record("spared", self.spared[stream], self.spared[stream].state.deleted_at)
+
+    async def _mark(self, kind: Literal["kept", "spared"], stream: str) -> Mark:
+        """Its position is the last version that `--behind` has kept or `--undelete` has spared, although
+        the input deletes it. A kept event is no copy, which an import without `--behind` must know."""
+        name = f"import:{kind}/{blake2b(stream.encode(), digest_size=12).hexdigest()}"
         with suppress(AccessDenied):
             return await self._destination.mark(partition_of(stream, self._destination.partitions), name)
         return Mark(name, 0, 0)
 
-    async def _keep(self, removal: Removal, version: int) -> None:
-        """Record that the stream's event at this version is no copy, for an import without `--behind`."""
-        mark, destination = await self._kept(removal.stream), self._destination
+    async def _record(self, kind: Literal["kept", "spared"], removal: Removal, version: int) -> bool:
+        """Advance the stream's `_mark` to this version. Returns False if the cluster rejects that."""
+        mark, destination = await self._mark(kind, removal.stream), self._destination
         if mark.position < version:
-            partition, moved = (
-                partition_of(removal.stream, destination.partitions),
-                Mark(mark.name, version, mark.generation + 1),
-            )
+            partition = partition_of(removal.stream, destination.partitions)
+            moved = Mark(mark.name, version, mark.generation + 1)
             try:
                 await destination.move_marks(partition, (moved,), keep_times=bool(removal.timestamp_us))
             except (AccessDenied, InvalidRequest):
-                self._not_recorded.add(removal.stream)
+                return False
+        return True
 
     def _spares(self, state: DeletionState) -> bool:
         return self._undelete and not state.forever

@@ -318,6 +318,8 @@ class Import:
             self.report.timers.append(timers)
             is_unordered = not (self._orders or self._keep_times)
             await timers.store(client, keep_times=self._keep_times, is_unordered=is_unordered)
+            for storing in self._storings:
+                await storing.removing.record_spared(timers.streams())
         if self._undelete and self._storings and not self._skip_timers:
             spared = {stream for storing in self._storings for stream in storing.removing.spared}
             ended = await timers.left_ended(await _destination(client), self._storings[-1].deleted, spared)

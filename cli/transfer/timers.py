@@ -395,6 +395,10 @@ class InputTimers:
                 self._listed.setdefault(stream, set()).update(self._originals(stream))
             self._newest = {}
 
+    def streams(self) -> list[str]:
+        """The streams in which the input leaves timers pending."""
+        return list(self._newest)
+
     def end(self, events: int) -> int:
         """The input has ended after this many events. Returns how many timers it leaves pending."""
         if events != self._events:

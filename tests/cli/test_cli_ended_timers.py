@@ -146,3 +146,19 @@ def test_an_erasure_during_an_export_also_applies_after_the_next_run(start, monk
         before = copy(source, target)
     assert target.db.timers("a")
     assert (copy(source, target), target.db.timers("a")) == (before + 1, [])
+
+
+def test_an_older_file_does_not_cancel_a_timer_that_undelete_has_set(start):
+    source, target = start(), start()
+    source.add("a", 1)
+    source.export()
+    source.db.delete("a")
+    source.export()
+    older = source.lines()
+    source.db.append("a", [], timers=[timer("t")])
+    source.export()
+    target.load("--undelete")
+    target.db.append("a", [], timers=[timer("own")])
+    source.write(older)
+    target.load()
+    assert (target.state("a"), [each.name for each in target.db.timers("a")]) == (1, ["t"])
