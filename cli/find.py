@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from contextlib import aclosing
 from datetime import datetime
+from typing import Any
 from uuid import UUID
 
 import click
@@ -18,6 +19,10 @@ from allsource.client import Event, LabelErasure, NotFound
 from allsource.client.client import search_id, store_timer_barriers
 from allsource.storage.model.printable import pluralize, printable
 
+_ENDED_TIMERS_SKIPPED = (
+    "warning: `scavenge --wait` and `backup prune` will not report copies of cancelled and replaced timers."
+    " Repeat this command with the role delete, when all nodes run release 0.5 or later"
+)
 PREVIEW_STREAMS = 20
 """How many streams the preview of a removal lists, except with `--dry-run`."""
 
@@ -138,11 +143,7 @@ def erase_by_label(
     if is_needed:
         if not yes:
             confirm("This cannot be undone. Proceed?")
-        try:
-            result = run_loop(erase(dry_run=False))
-        except KeyboardInterrupt:
-            note("allsource: some of the events may have been erased; run the command again for the rest")
-            raise
+        result = _carry_out(erase(dry_run=False))
     elif not dry_run:
         run_loop(erase_ended_timers(target))
     if as_json:
@@ -160,10 +161,22 @@ def erase_by_label(
     return 0
 
 
+def _carry_out(erasure: Coroutine[Any, Any, LabelErasure]) -> LabelErasure:
+    try:
+        result = run_loop(erasure)
+    except KeyboardInterrupt:
+        note("allsource: some of the events may have been erased; run the command again for the rest")
+        raise
+    if result.skips_ended_timers:
+        note(_ENDED_TIMERS_SKIPPED)
+    return result
+
+
 async def erase_ended_timers(target: Target, tag: str | None = None) -> None:
     """Cover the data that no search finds, in the tag's partition or else in all."""
     async with target.connect() as client:
-        await store_timer_barriers(client, tag)
+        if not await store_timer_barriers(client, tag):
+            note(_ENDED_TIMERS_SKIPPED)
 
 
 def _preview(planned: LabelErasure, streams_max: int) -> list[str]:

@@ -88,6 +88,7 @@ async def test_an_erasure_by_label_with_ended_timers_works_beside_release_04(clu
         for stream in STREAMS:
             await client.append(stream, event(), labels=["ada"], timers=[timer("t", labels=["ada"])])
             await client.append(stream, [], cancel_timers=["t"])
-        assert (await client.erase_by_label(["ada"])).events == len(STREAMS)
+        erased = await client.erase_by_label(["ada"])
+        assert (erased.events, erased.skips_ended_timers) == (len(STREAMS), True)
     words = ("-m", "allsource.node.cli", "scavenge", "--wait", "--config", str(cluster.config))
     assert await (await asyncio.create_subprocess_exec(sys.executable, *words)).wait() == 0

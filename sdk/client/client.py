@@ -1047,9 +1047,9 @@ async def limits_of(client: Client) -> WireLimits:
 compat.install(__name__)
 
 
-async def store_timer_barriers(client: Client, tag: str | None) -> None:
+async def store_timer_barriers(client: Client, tag: str | None) -> bool:
     """`erase_ended_timers`, for the commands `delete` and `erase`."""
-    await searches.erase_ended_timers(
+    return await searches.erase_ended_timers(
         partial(client._remove, timeout_s=None), client._partition_count(), tag
     )
 

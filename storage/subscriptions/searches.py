@@ -10,7 +10,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from allsource.storage.concurrency.tasks import for_each
@@ -92,12 +92,15 @@ class LabelErasure:
 
     `streams` has the number of events for each stream. `is_restricted` means that the user may not read
     all streams. The other streams were not searched, and may still have such events. `timers` is the
-    number of pending timers with the labels, which are cancelled.
+    number of pending timers with the labels, which are cancelled. `skips_ended_timers` means that the data
+    of ended timers does not count as erased, because the user lacks the role `delete` or a node runs 0.4.
+    Repeat the erasure when that has changed.
     """
 
     streams: dict[str, int]
     is_restricted: bool = False
     timers: int = 0
+    skips_ended_timers: bool = field(default=False, compare=False)
 
     @property
     def events(self) -> int:
@@ -155,22 +158,26 @@ async def erase_by_label(
             raise refusals[0]
     except AllsourceError as error:
         raise _incomplete(sum(erased.values()), sum(planned.values()), error) from error
-    await erase_ended_timers(remove, partition_count)
-    return LabelErasure(dict(sorted(erased.items())), is_restricted, pending.total())
+    is_covered = await erase_ended_timers(remove, partition_count)
+    return LabelErasure(dict(sorted(erased.items())), is_restricted, pending.total(), not is_covered)
 
 
-async def erase_ended_timers(remove: Remove, partition_count: int, tag: str | None = None) -> None:
-    """Store a *timer barrier* in the tag's partition, or else in all. Raises `OutcomeUnknown`.
+async def erase_ended_timers(remove: Remove, partition_count: int, tag: str | None = None) -> bool:
+    """Store a *timer barrier* in the tag's partition, or else in all. Returns False if the user may delete
+    nothing, or a node before 0.5 has rejected it. Raises `OutcomeUnknown`.
 
     The data of ended timers stays in superseded timer records, where no search finds it. A barrier is a
     deletion record that removes nothing. It counts as cleared only when scavenging has pruned the timer
     records before it, so purges and the checks of checkpoints and backups cover them.
     """
+    rejected: list[int] = []
 
     async def store(partition: int) -> None:
-        # The partition needs none, the user may delete nothing, or a node before 0.5 has refused it.
-        with suppress(NotFound, AccessDenied, InvalidRequest, UpgradeRequired):
-            await remove(timer_barrier(partition, partition_count))
+        try:
+            with suppress(NotFound):  # the partition needs none
+                await remove(timer_barrier(partition, partition_count))
+        except (AccessDenied, InvalidRequest, UpgradeRequired):
+            rejected.append(partition)
 
     partitions = range(partition_count) if tag is None else [partition_of_tag(tag, partition_count)]
     try:
@@ -181,6 +188,7 @@ async def erase_ended_timers(remove: Remove, partition_count: int, tag: str | No
             f" it: {error.message}",
             cause=error.code,
         ) from error
+    return not rejected
 
 
 async def _versions_found(

@@ -38,8 +38,8 @@ def test_a_barrier_needs_the_role_delete(start):
     users = {"reader": [grant("read")], "eraser": [grant("read"), grant("delete", streams="a")]}
     cluster = with_replaced_timer(start(**users))
     for cluster.user, count in (("reader", 0), ("eraser", 1)):
-        assert cluster.run("erase", "--label", "ada", "--yes")[0] == 0
-        assert records(cluster) == count
+        status, printed = cluster.run("erase", "--label", "ada", "--yes")
+        assert (status, records(cluster), "Repeat" in printed) == (0, count, not count)
 
 
 def test_an_erasure_over_http_stores_a_barrier_that_a_first_import_omits(start):
