@@ -281,7 +281,8 @@ class Import:
 
     async def _store_held(self, client: Client, held: HeldPipe, splitter: Splitter) -> None:
         destination = await _destination(client)
-        if await is_unused(destination):
+        is_used = not await is_unused(destination)
+        if self._orders and not is_used:
             return
         check = InputCheck(
             self._reading.reader,
@@ -292,13 +293,14 @@ class Import:
             is_partial=True,
             is_sorted=False,
         )
-        await held.fill()
-        await held.check(check, destination)
+        await held.fill(holds_rows=is_used, holds_export=not self._orders)
+        if is_used:
+            await held.check(check, destination)
         await self._look_ahead(held.batches())
         for text in held.texts:
             await self._receive(client, self._records(splitter, text))
             self.progress.passed(0, None)
-        self._is_unchecked = not held.has_ended
+        self._is_unchecked = is_used and not held.has_ended
 
     async def _wait_for(self, readable: asyncio.Event) -> None:
         if self._part is not None and self._part.is_finished:

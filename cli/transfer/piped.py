@@ -1,4 +1,4 @@
-"""Holds the beginning of a pipe in memory, so that `import` can check its derived ids.
+"""Holds the beginning of a pipe in memory, so that `import` can check its derived ids and see its erasures.
 
 A pipe may never end, so the wait is bounded. Its text may exist nowhere else, so only an event that would
 be stored twice rejects it: any other fault stops the import at its line, as if nothing had been held.
@@ -38,9 +38,10 @@ class HeldPipe:
         self._is_stopped = True
         self._readable.set()
 
-    async def fill(self) -> None:
-        """Hold the text until the pipe ends or pauses, or a limit is reached. An export needs no check."""
-        ends, size = 0.0, 0
+    async def fill(self, *, holds_rows: bool, holds_export: bool) -> None:
+        """Hold the text until the pipe ends or pauses, or a limit is reached. Input of a kind that is not
+        to be held ends the wait at once."""
+        ends, size, holds = 0.0, 0, holds_rows
         with suppress(TimeoutError, InvalidRequest):  # the source raises its error again after the text
             while not ends or (time.monotonic() < ends and size < HELD_BYTES_MAX):
                 self._readable.clear()
@@ -50,7 +51,8 @@ class HeldPipe:
                 if text:
                     self.texts.append(text)
                     ends, size = ends or time.monotonic() + HOLD_S, size + len(text)
-                if self._is_stopped or text.startswith(_EXPORT):
+                    holds = holds_export if text.startswith(_EXPORT) else holds
+                if self._is_stopped or (text and not holds):
                     return
                 if not text:
                     await asyncio.wait_for(self._readable.wait(), PAUSE_S if ends else None)

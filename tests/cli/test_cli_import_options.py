@@ -335,7 +335,7 @@ def test_a_pipe_with_other_options_must_be_checked_to_its_end(cli, monkeypatch, 
     assert cli.load(text, *read_as(DAY_FIRST, "--new-times"))[0] == 0
     monkeypatch.setattr(piped, "HELD_BYTES_MAX", 1)
     if not is_held:
-        monkeypatch.setattr(piped.HeldPipe, "fill", lambda _: asyncio.sleep(0))
+        monkeypatch.setattr(piped.HeldPipe, "fill", lambda _, **holds: asyncio.sleep(0))
     status, printed = cli.pipe(text.splitlines(True)[0], *read_as(MONTH_FIRST, "--new-times"))
     assert (status, "from a file" in printed, len(cli.events())) == (1, True, 2)
 

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import json
+import os
 import random
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from itertools import product
 
 import pytest
 
 from allsource import AccessDenied, BlockingClient, NewEvent, RetentionPolicy
 from allsource.cli import records
-from allsource.cli.transfer import importing
+from allsource.cli.transfer import importing, piped
 from allsource.cli.transfer.destination import Destination
 from allsource.storage.model.partition import deletions_stream
 from tests.node.users import grant, token_of
 from tests.support.transfers import starting
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.long
 
@@ -463,16 +467,24 @@ def test_a_deletion_line_can_be_larger_than_an_append(source, target, monkeypatc
     assert target.state("s") == source.state("s")
 
 
-@pytest.mark.parametrize("has_header", [True, False])
-@pytest.mark.parametrize("option", ["--again", "--undelete", "--unordered", "--keep-times", "--sort"])
-def test_data_that_a_later_line_erases_is_never_stored(source, target, monkeypatch, option, has_header):
+@pytest.mark.parametrize(
+    ("option", "form"),
+    [
+        *product(["--again", "--undelete", "--unordered", "--keep-times", "--sort"], ["file", "no header"]),
+        ("--unordered", "pipe"),
+        ("--keep-times", "pipe"),
+    ],
+)
+def test_data_that_a_later_line_erases_is_never_stored(source, target, monkeypatch, option, form):
     source.db.append("s", [NewEvent.json("T", "secret"), NewEvent.json("T", 2)], labels=["ada"])
     source.export()
     for _ in range(12):  # the erasure is not read together with its event
         source.add("other", "x" * 500_000)
     source.db.erase("s", [1])
     source.export()
-    source.write([line for line in source.lines() if has_header or line.keys() & {"stream", "deletion"}])
+    source.write(
+        [line for line in source.lines() if form != "no header" or line.keys() & {"stream", "deletion"}]
+    )
     seen, remove = [], Destination.remove
 
     async def read_first(*arguments):
@@ -480,7 +492,14 @@ def test_data_that_a_later_line_erases_is_never_stored(source, target, monkeypat
         await remove(*arguments)
 
     monkeypatch.setattr(Destination, "remove", read_first)
-    target.load(option)
+    monkeypatch.setattr(piped, "PAUSE_S", DEADLINE_S)
+    monkeypatch.setattr(piped, "HOLD_S", DEADLINE_S)
+    with ThreadPoolExecutor(1) as writer:
+        if form == "pipe":
+            target.file = source.file.with_name("pipe")
+            os.mkfifo(target.file)
+            writer.submit(target.file.write_bytes, source.file.read_bytes())
+        target.load(option)
     assert seen == [(b"", ()), (b"2", ("ada",))]
     assert target.state("s") == source.state("s")
 
