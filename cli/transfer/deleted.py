@@ -55,10 +55,17 @@ class DeletedEvents:
     """Sorts the input's events for the streams that have lost their beginning.
 
     `by_version`: the input has whole streams, and the cluster no other events in them.
+    `unverified`: an event comes back even if it may be erased.
     """
 
     def __init__(
-        self, destination: Destination, *, by_version: bool, undelete: bool, skip_deleted: bool
+        self,
+        destination: Destination,
+        *,
+        by_version: bool,
+        undelete: bool,
+        skip_deleted: bool,
+        unverified: bool,
     ) -> None:
         self.present = 0
         """How many events `without_stored` has found in their streams."""
@@ -73,6 +80,9 @@ class DeletedEvents:
         self.emptied: set[str] = set()
         """The streams that the cluster has deleted as a whole, or whose timers it has erased."""
         self._erased: dict[str, DeletionState] = {}
+        self._maybe_erased: dict[str, int] = {}
+        """By stream, the lowest erased version whose event can have another version in the input."""
+        self._unverified = unverified
         self._destination = destination
         self._by_version = by_version
         self._undelete = undelete
@@ -130,6 +140,10 @@ class DeletedEvents:
                 self.emptied.add(stream)
             if ranges := state.erased + record.erased_deleted:
                 erased.setdefault(stream, []).extend(ranges)
+            # Copies follow a deletion.
+            if ranges and (not self._by_version or (state.first_version > 1 and state.erased)):
+                lowest = min(state.erased if self._by_version else ranges)[0]
+                self._maybe_erased[stream] = min(lowest, self._maybe_erased.get(stream, lowest))
         self._erased |= {stream: self.erased_in(stream).with_erased(own) for stream, own in erased.items()}
 
     def removed(self, removal: Removal) -> None:
@@ -232,6 +246,15 @@ class DeletedEvents:
             raise at_line(incoming.place, StreamMismatch(_DELETED_ID))
         return _copy(incoming, self.state_of(stream))
 
+    def _verified(self, incoming: Stored, state: DeletionState) -> Stored:
+        """What may come back of a deleted event. Raises `StreamMismatch` if that is unknown."""
+        if self._is_erased(incoming, state):
+            return incoming.erased()
+        is_unsure = self._maybe_erased.get(incoming.stream, NUMBER_MAX) < state.first_version
+        if is_unsure and not self._unverified and incoming != incoming.erased():
+            raise at_line(incoming.place, _may_be_erased(incoming.stream))
+        return incoming
+
     def _is_erased(self, incoming: Stored, state: DeletionState) -> bool:
         """Whether the cluster has erased this deleted event's version, or all that it has deleted."""
         erased, version = self.erased_in(incoming.stream), incoming.version
@@ -241,7 +264,7 @@ class DeletedEvents:
 
     def _copy_or_skip(self, incoming: Stored, state: DeletionState) -> Stored | None:
         if self._undelete and not state.forever:
-            return _copy(incoming.erased() if self._is_erased(incoming, state) else incoming, state)
+            return _copy(self._verified(incoming, state), state)
         self.skipped += 1
         is_truncated = state.first_version > state.deleted_at + 1
         if not (is_truncated and incoming.place.line <= self.imported_lines):  # as by a retention policy
@@ -263,6 +286,13 @@ def is_copy(event: Event, incoming: Stored) -> bool:
 def _digest(event: Event | NewEvent) -> int | None:
     """None if the event may be erased, so that its content cannot be compared."""
     return hash((event.type, event.data)) if event.data else None
+
+
+def _may_be_erased(stream: str) -> StreamMismatch:
+    return StreamMismatch(
+        f"stream {stream!r} has erased versions, one of which may have held this deleted event. Pass"
+        " --undelete-unverified to bring back all such events, and then repeat the erasure"
+    )
 
 
 def _would_reopen(stream: str) -> StreamMismatch:

@@ -91,9 +91,10 @@ _PIPE_UNCHECKED = (
 
 
 class _StoringOptions(TypedDict):
-    """The options that only `Storing` needs."""
+    """The options that are passed on to `Storing`."""
 
     behind: bool
+    unverified: NotRequired[bool]
     index: NotRequired[Index]
 
 

@@ -45,6 +45,12 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
     "--undelete", is_flag=True, help="Append deleted events again, with new versions and new ids."
 )
 @click.option(
+    "--undelete-unverified",
+    "unverified",
+    is_flag=True,
+    help="Like --undelete, also for events that an erasure may cover.",
+)
+@click.option(
     "--skip-deleted", is_flag=True, help="Accept that the cluster has deleted events of the file."
 )
 @click.option("--skip-timers", is_flag=True, help="Do not set the file's pending timers.")
@@ -115,6 +121,7 @@ def load(
     """
     given = FieldOptions(*map(options.pop, FieldOptions._fields))
     given.check()
+    options["undelete"] |= options["unverified"]
     keep_times = keep_times or sort or given.time is not None
     command = Import(
         skip_deleted=skip_deleted,

@@ -112,6 +112,7 @@ class Storing:
         whole: bool,
         behind: bool,
         undelete: bool = False,
+        unverified: bool = False,
         skip_deleted: bool = False,
         index: Index = "auto",
     ) -> None:
@@ -133,7 +134,11 @@ class Storing:
         """Whether events may be stored at other versions than in the input."""
         self._destination = destination = Destination(client, partitions)
         self.deleted = DeletedEvents(
-            destination, by_version=whole and not behind, undelete=undelete, skip_deleted=skip_deleted
+            destination,
+            by_version=whole and not behind,
+            undelete=undelete,
+            skip_deleted=skip_deleted,
+            unverified=unverified,
         )
         self.removing = Removing(destination, whole=whole, renumbers=self.renumbers, undelete=undelete)
         self._known = 0

@@ -587,3 +587,20 @@ def test_a_new_export_passes_on_the_erasure_of_deleted_events(source, target, tm
     assert "deletions applied" not in target.load("--again")
     assert target.run("import", tmp_path / "old", "--undelete")[0] == 0
     assert [event.data for event in target.db.stream("s")] == [b"", b"2"]
+
+
+@pytest.mark.parametrize("case", ["copy", "behind"])
+def test_undelete_stops_at_an_event_that_may_be_erased(source, target, case):
+    source.db.append("s", NewEvent.json("T", "secret"))
+    source.export()
+    source.db.delete("s")
+    cluster, options = source if case == "copy" else target, ["--behind"] * (case == "behind")
+    target.add("s", "own")
+    cluster.load("--undelete", *options)
+    cluster.db.erase("s", [2])
+    cluster.db.delete("s")
+    before = cluster.state("s")
+    assert "--undelete-unverified" in cluster.load("--undelete", *options, status=1)
+    assert cluster.state("s") == before
+    cluster.load("--undelete-unverified", *options)
+    assert list(cluster.data("s").values()) == ["secret"]

@@ -837,7 +837,9 @@ async def import_undelete(world: World) -> None:
     only_if(lost and (model.suspended or not model.policies))
     await export(world)
     for count in (len(lost), 0):
-        text = (await world.run("import", world.cluster.export, "--undelete", "--skip-deleted")).text
+        text = (
+            await world.run("import", world.cluster.export, "--undelete-unverified", "--skip-deleted")
+        ).text
         require(number_before("undeleted(?! as)", text) == count, f"{count} events are deleted: {text}")
     copies = {(event.stream, event.version): event async for event in world.client.scan()}
     for event in lost:
