@@ -130,7 +130,7 @@ def steps_of(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) ->
 
 def _simultaneous(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) -> Iterator[Step]:
     """The items of each time. If those of one source go to several partitions, the partition of its last
-    event follows on its own: `cancellations` relies on that event being stored after the others."""
+    event follows on its own: `reaches` relies on that event being stored after the others."""
     for _, same_time in groupby(runs, lambda run: run[0]):
         items = [item for _, run in same_time for item in run]
         if sources == partitions or len(items) == 1:

@@ -182,9 +182,9 @@ class TimerLine(msgspec.Struct, forbid_unknown_fields=True):
         return cls(TimerFields(timer.stream, timer.name, due, Raw(_encode(event)), timer.labels))
 
 
-class Cancellation(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """A group has made its cancellations of one name up to this event, in the event's partition or in all.
-    `key` is a digest of the group and the name."""
+class ExportedReach(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """A `timer_causes.Reach`: up to this event, a group has made its cancellations of one name, or has
+    replaced its timers. That holds in the event's partition, or in all."""
 
     key: Annotated[bytes, msgspec.Meta(min_length=GROUP_KEY_BYTES, max_length=GROUP_KEY_BYTES)]
     stream: str
@@ -201,7 +201,7 @@ class EndedTimers(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     history: SettingKeys
     earlier: FormerKeys = b""
     cleared: Natural = 0
-    cancellations: Annotated[tuple[Cancellation, ...], msgspec.Meta(max_length=HISTORY_MAX)] = ()
+    reaches: Annotated[tuple[ExportedReach, ...], msgspec.Meta(max_length=HISTORY_MAX)] = ()
     edition: Edition | None = None
     omitted: OmittedKeys = b""
     retired: FormerKeys = b""

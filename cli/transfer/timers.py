@@ -13,7 +13,7 @@ it, the new cluster rejects a late cancellation, and a consumer group that handl
 set those timers again, whether they had ended or were pending. The line also ends the copy of a timer that
 was pending in an earlier export. After a deletion of the stream, the line has no names, so it says when
 that happened (`cleared`), and each copy is set with the value of its own export. The line also says up
-to which events groups have cancelled the stream's timers (`cancellations`). By its `edition`, the cluster
+to which events groups have cancelled the stream's timers (`reaches`). By its `edition`, the cluster
 recognizes an export that is older than one that it has imported.
 """
 
@@ -32,22 +32,22 @@ import msgspec
 from allsource.cli.event_fields import EVENT_KEYS, check_keys, event_of, fields_of, id_in
 from allsource.cli.output import note
 from allsource.cli.records import Place, Record
-from allsource.cli.transfer.cancellations import ExportedEvents, ImportedEvents
 from allsource.cli.transfer.completeness import LinesMissing
 from allsource.cli.transfer.deleted import DeletedEvents
 from allsource.cli.transfer.destination import CALL_S, Destination, at_line
 from allsource.cli.transfer.erased_timers import erasing_ended
 from allsource.cli.transfer.lines import (
     Barrier,
-    Cancellation,
     EndedTimers,
     EndedTimersLine,
+    ExportedReach,
     Header,
     SectionEnd,
     TimerLine,
     founding_digest,
 )
 from allsource.cli.transfer.old_copies import Original, cancel_copies, end_fired, possible_copies
+from allsource.cli.transfer.reaches import ExportedEvents, ImportedEvents
 from allsource.cli.transfer.records import read_timer_record
 from allsource.client import AppendResult, Client, NotFound, PendingTimer, Timer
 from allsource.client.client import timer_pages
@@ -156,11 +156,11 @@ async def pending_at(
     found.ended.sort(key=lambda ended: ended.stream)
     if not found.unfinished:
         events = ExportedEvents(client, selection, partial(has_stream, selection), found.positions)
-        await _add_cancellations(found, reaches, events)
+        await _add_reaches(found, reaches, events)
     return found
 
 
-async def _add_cancellations(
+async def _add_reaches(
     found: ExportedTimers, reaches: Mapping[str, tuple[int, bytes]], events: ExportedEvents
 ) -> None:
     """`reaches` has the partition of each stream, and its `FiredTimers.reaches`."""
@@ -168,7 +168,7 @@ async def _add_cancellations(
     async def add(at: int) -> None:
         ended = found.ended[at]
         partition, own = reaches[ended.stream]
-        found.ended[at] = msgspec.structs.replace(ended, cancellations=await events.cancellations(own))
+        found.ended[at] = msgspec.structs.replace(ended, reaches=await events.exported(own))
         if events.lacks_event_of(own):  # the next run has the event, and must write the line again
             found.indexes.pop(partition, None)
 
@@ -264,8 +264,8 @@ def _ended_in(record: Record) -> EndedTimers:
         raise InvalidRequest(f"the ended timers cannot be read: {error}") from None
     check_stream_id(ended.stream)
     check_may_have_timers(ended.stream)
-    for cancellation in ended.cancellations:
-        check_stream_id(cancellation.stream)
+    for reach in ended.reaches:
+        check_stream_id(reach.stream)
     return ended
 
 
@@ -334,7 +334,7 @@ class InputTimers:
         """The number of timer lines in the current section."""
         self._ended: dict[str, tuple[FiredTimers, Place]] = {}
         """By stream."""
-        self._cancellations: dict[str, tuple[Cancellation, ...]] = {}
+        self._reaches: dict[str, tuple[ExportedReach, ...]] = {}
         """By stream."""
         self._partitions = header.partitions if header else 0
         self._header = header
@@ -349,7 +349,7 @@ class InputTimers:
             ended = _ended_in(record)
             earlier = self._ended[ended.stream][0] if ended.stream in self._ended else None
             self._ended[ended.stream] = _replacing(earlier, ended), record.place
-            self._cancellations[ended.stream] = ended.cancellations
+            self._reaches[ended.stream] = ended.reaches
             self._ended_lines += 1
             return
         timer = timer_in(record)
@@ -415,7 +415,7 @@ class InputTimers:
             else 0
         )
         destination = Destination(client, partitions)
-        events = await self._events_of_cancellations(destination, is_unordered=is_unordered)
+        events = await self._events_of_reaches(destination, is_unordered=is_unordered)
         unlisted = await self._unlisted(client)
 
         async def store_stream(stream: str) -> None:
@@ -426,7 +426,7 @@ class InputTimers:
                 ended, place = self._ended[stream]
                 ended = self._with_cancelled(ended)._replace(source=self._source)
                 ended = await end_fired(client, ended, unlisted.get(stream, ()))
-                ended = ended._replace(reaches=events.reaches(self._cancellations[stream]))
+                ended = ended._replace(reaches=events.reaches(self._reaches[stream]))
                 await self._store_ended(destination, ended, place, keep_times=keep_times)
             await self._set_pending(destination, stream)
 
@@ -488,11 +488,9 @@ class InputTimers:
         if found:
             note(_UNKNOWN_ORIGIN.format(pluralize(len(found), "pending timer"), *min(found)))
 
-    async def _events_of_cancellations(
-        self, destination: Destination, *, is_unordered: bool
-    ) -> ImportedEvents:
+    async def _events_of_reaches(self, destination: Destination, *, is_unordered: bool) -> ImportedEvents:
         """Look them up, and warn of the cancellations that a group may repeat."""
-        every, is_same = self._cancellations, destination.partitions == self._partitions
+        every, is_same = self._reaches, destination.partitions == self._partitions
         events = ImportedEvents(destination, has_same_partitions=is_same)
         await events.find(each for own in every.values() for each in own)
         missing = [stream for stream, own in every.items() if not events.has(own)]

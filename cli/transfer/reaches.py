@@ -1,4 +1,4 @@
-"""Tells the new cluster up to which event each consumer group has cancelled a timer.
+"""Tells the new cluster up to which event each consumer group has cancelled or replaced a timer.
 
 A stream's record knows that event by its time and position (`storage.model.timer_causes`), and an import
 changes both. So the export names the event, and the import looks it up. A group gets the events of a
@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from uuid import UUID
 
 from allsource.cli.transfer.destination import Destination
-from allsource.cli.transfer.lines import Cancellation
+from allsource.cli.transfer.lines import ExportedReach
 from allsource.client import AccessDenied, Client, Event
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.partition import SYSTEM_PREFIX
@@ -61,7 +61,7 @@ class ExportedEvents:
             for each in reaches_in(reaches)
         )
 
-    async def cancellations(self, reaches: bytes) -> tuple[Cancellation, ...]:
+    async def exported(self, reaches: bytes) -> tuple[ExportedReach, ...]:
         """The lines' form of a stream's `reaches`. Those that reach no exported event are left out."""
         found = []
         for reach in reaches_in(reaches):
@@ -71,7 +71,7 @@ class ExportedEvents:
                 every = [await self._last_until(each, reach.timestamp_us) for each in self._positions]
                 last = max(filter(None, every), key=_point_of, default=None)
             if last is not None:
-                found.append(Cancellation(reach.key, last.stream, last.version, last.uuid, is_for_all))
+                found.append(ExportedReach(reach.key, last.stream, last.version, last.uuid, is_for_all))
         return tuple(found)
 
     async def _last_until(self, partition: int, timestamp_us: int) -> Event | None:
@@ -113,16 +113,16 @@ def _point_of(event: Event) -> bytes:
 
 
 class ImportedEvents:
-    """Where the cluster has the events that cancellations name."""
+    """Where the cluster has the events that exported reaches name."""
 
     def __init__(self, destination: Destination, *, has_same_partitions: bool) -> None:
         self._destination, self._has_same_partitions = destination, has_same_partitions
         self._found: dict[tuple[str, UUID], tuple[int, bytes]] = {}
 
-    async def find(self, cancellations: Iterable[Cancellation]) -> None:
+    async def find(self, exported: Iterable[ExportedReach]) -> None:
         """Look up their events. A stream whose versions differ from the source's is read once."""
         wanted: dict[str, dict[UUID, int]] = {}
-        for each in cancellations:
+        for each in exported:
             wanted.setdefault(each.stream, {})[each.id] = each.version
 
         async def find_in(stream: str) -> None:
@@ -149,14 +149,14 @@ class ImportedEvents:
                 if not versions:
                     return
 
-    def has(self, cancellations: Collection[Cancellation]) -> bool:
+    def has(self, exported: Collection[ExportedReach]) -> bool:
         """Whether all their events were found."""
-        return all((each.stream, each.id) in self._found for each in cancellations)
+        return all((each.stream, each.id) in self._found for each in exported)
 
-    def reaches(self, cancellations: Iterable[Cancellation]) -> bytes:
+    def reaches(self, exported: Iterable[ExportedReach]) -> bytes:
         """The `FiredTimers.reaches` for those whose events were found."""
         reaches = []
-        for each in cancellations:
+        for each in exported:
             if found := self._found.get((each.stream, each.id)):
                 is_for_one = self._has_same_partitions and not each.all_partitions
                 reaches.append(Reach(each.key, found[0] if is_for_one else ALL_PARTITIONS, found[1]))

@@ -4,7 +4,7 @@ import asyncio
 from random import Random
 
 from allsource import NewEvent
-from allsource.cli.transfer.cancellations import ExportedEvents
+from allsource.cli.transfer.reaches import ExportedEvents
 from allsource.storage.model.subscriptions import Selection
 from allsource.storage.model.timer_causes import (
     Reach,
@@ -39,7 +39,7 @@ async def test_a_filtered_export_searches_no_event_twice(monkeypatch):
 
             async def versions_for(event):
                 reach = Reach(bytes(6), 0, point_of(event.timestamp_us, 0, event.position))
-                return [each.version for each in await events.cancellations(packed_reaches([reach]))]
+                return [each.version for each in await events.exported(packed_reaches([reach]))]
 
             asked = stored.events[:30] + Random(0).sample(stored.events[30:], 30)
             found = await asyncio.gather(*map(versions_for, asked))
