@@ -78,6 +78,13 @@ _Restricted = Annotated[
         extra_json_schema=schemas.ONLY_TRUE,
     ),
 ]
+_SkipsEndedTimers = Annotated[
+    bool,
+    Meta(
+        description="Ended timers are not covered: the caller may delete nothing, or a node runs 0.4.",
+        extra_json_schema=schemas.ONLY_TRUE,
+    ),
+]
 
 
 class FoundEvents(TypedDict):
@@ -105,6 +112,7 @@ class ErasedByLabel(TypedDict):
     streams: Annotated[dict[str, int], Meta(description="The number of events for each stream.")]
     timers: NotRequired[Annotated[int, Meta(ge=1, description="The number of cancelled timers.")]]
     restricted: NotRequired[_Restricted]
+    skips_ended_timers: NotRequired[_SkipsEndedTimers]
 
 
 async def _store_receipt(slot: ReceiptSlot, erased: LabelErasure) -> None:
@@ -227,6 +235,8 @@ class LabelRoutes(ServiceRoutes):
             result["timers"] = erased.timers
         if erased.is_restricted:
             result["restricted"] = True
+        if erased.skips_ended_timers:
+            result["skips_ended_timers"] = True
         return responses.respond(request, result)
 
     async def _erase(

@@ -700,6 +700,8 @@ export interface components {
             events: number;
             /** @description The caller may not read all streams, and the others were not searched. */
             restricted?: boolean;
+            /** @description Ended timers are not covered: the caller may delete nothing, or a node runs 0.4. */
+            skips_ended_timers?: boolean;
             /** @description The number of events for each stream. */
             streams: {
                 [key: string]: number;

@@ -19,6 +19,8 @@ export interface LabelErasure {
   timers: number;
   /** Whether the user may not read all streams. The others were not searched. */
   restricted: boolean;
+  /** Present if ended timers are not covered: the user may delete nothing, or a node runs 0.4. */
+  skipsEndedTimers?: true;
 }
 
 export async function eraseByLabel(transport: Transport, labels: string[], options: EraseByLabelOptions) {
@@ -32,6 +34,8 @@ export async function eraseByLabel(transport: Transport, labels: string[], optio
   return transport.write("POST /v1/erasures", params, write, terms, erasureOf);
 }
 
-function erasureOf({ events, streams, timers = 0, restricted }: Schemas["ErasedByLabel"]): LabelErasure {
-  return { events, streams, timers, restricted: restricted ?? false };
+function erasureOf(erased: Schemas["ErasedByLabel"]): LabelErasure {
+  const { events, streams, timers = 0, restricted = false } = erased;
+  const erasure = { events, streams, timers, restricted };
+  return erased.skips_ended_timers ? { ...erasure, skipsEndedTimers: true } : erasure;
 }

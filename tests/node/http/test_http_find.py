@@ -158,6 +158,12 @@ async def test_the_copy_of_a_restricted_erasure_is_restricted(shop: Shop, monkey
         assert (result["events"], result["restricted"]) == (events, True)
 
 
+async def test_an_erasure_says_if_it_leaves_ended_timers(shop: Shop) -> None:
+    body = {"labels": ["unused"]}
+    assert (await shop.ask("/v1/erasures", body, "tagged"))[1]["skips_ended_timers"] is True
+    assert "skips_ended_timers" not in (await shop.ask("/v1/erasures", body))[1]
+
+
 async def test_an_erasure_follows_the_grants_and_is_audited_without_the_label(shop: Shop) -> None:
     body = {"labels": [LABEL]}
     assert (await shop.ask("/v1/erasures", body, "careful"))[0] == 403
