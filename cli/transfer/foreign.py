@@ -7,7 +7,7 @@ import re
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal, InvalidOperation
 from functools import lru_cache
 from itertools import accumulate, pairwise, product
@@ -33,8 +33,9 @@ _DIGIT_FORMATS = {
     18: ("%Y%m%d%H%M%S%f", "%y%m%d%H%M%S%f"),
 }
 """By their length, the dates without separators that resemble a Unix time."""
-_SECOND_TIME = re.compile(r":\d\d[\d.Z]*(\s+\d\d?|\s*[-+](1[5-9]|2\d)):\d\d")
+_SECOND_TIME = re.compile(r":\d\d[\d.,Z]*(\s+\d|\s*[-+](1[5-9]|2\d))")
 """A time that follows another one would be read as its offset."""
+_OFFSET_MAX = timedelta(hours=14)
 _ZONE_NAME = re.compile(r"\b(?:[A-Z]{2,4}T|[ECMP]T|MSK|MES?Z)\b")
 _HALF_OF_DAY = re.compile(r"(?<![a-z])([ap])\.?m(?![a-z])", re.IGNORECASE)
 _MISREADING_FORMATS = (
@@ -292,9 +293,15 @@ def time_in(fields: Fields, key: str) -> int:
         time_us = next((int(number * unit) for low, unit in _UNITS if low <= number < 1000 * low), 0)
     except InvalidOperation:
         try:
-            time_us = as_microseconds(read_time(text))
+            time_us = as_microseconds(moment := read_time(text))
         except ValueError:
             time_us = 0
+        if time_us and abs(moment.utcoffset() or timedelta()) > _OFFSET_MAX:
+            raise InvalidRequest(
+                f"{shown_json(raw)} has two times of day, or an offset that no zone has. Remove one, or"
+                " pass --time with a --time-format such as '%Y-%m-%d 00:00:00 %H%M'."
+                f" {_ONLY_NEW_ROWS}"
+            ) from None
     if time_us <= 0:
         raise InvalidRequest(
             f"the time must be after 1970, as a Unix time or {TIME_FORMS}, not {shown_json(raw)}. For"

@@ -35,6 +35,8 @@ def read(text, time_format):
         ("2023111", "%Y%m%d"),
         ("2023-05-06 07-08", None),
         ("2023-05-06 07.08Z", None),
+        ("2023-05-06 00:00:00 2230", None),
+        ("2023-05-06 1430-1545", None),
         ("2023-05-06 07:08 PT", "%Y-%m-%d %H:%M PT"),
     ],
 )
@@ -65,3 +67,12 @@ def test_a_time_that_would_be_misread_is_rejected(text, time_format):
 )
 def test_similar_times_are_read(text, time_format, expected):
     assert read(text, time_format).startswith(expected)
+
+
+@pytest.mark.parametrize("midnight", ["T00:00:00.000", " 00:00:00,0", " 00:00"])
+@pytest.mark.parametrize(("clock", "clock_format"), [("0900", "%H%M"), ("09", "%H"), ("09:00", "%H:%M")])
+def test_a_clock_is_not_the_offset_of_its_date(midnight, clock, clock_format):
+    named = {"date": f'"2023-05-06{midnight}"'.encode(), "timestamp": f'"{clock}"'.encode()}
+    with pytest.raises(InvalidRequest):
+        time_at(named, None)
+    assert time_at(named, f"%Y-%m-%d{midnight} {clock_format}") == b'"2023-05-06T09:00:00+00:00"'
