@@ -571,11 +571,11 @@ async def _search(destination: Destination, stream: str, head: Head, doubtful: l
     contents = {None, *(each.content for each in doubtful)}
     async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
         async for event in events:
-            content = None if event.erased else content_of(event)
             if (index := wanted.get(event.id, copied.get(event.id[:COPY_KEY_BYTES]))) is not None:
                 found.add(index)
-            elif is_derived(event.id) and content in contents:
-                others.append(Other(event.id, previous, content, event.timestamp_us, len(ids)))
+            elif is_derived(event.id):
+                if (content := None if event.erased else content_of(event)) in contents:
+                    others.append(Other(event.id, previous, content, event.timestamp_us, len(ids)))
             if is_derived(event.id):
                 ids.append(previous := event.id)
             if len(found) == len(wanted):

@@ -347,9 +347,15 @@ def _version(fields: Fields) -> int:
 
 def is_same_value(one: bytes, other: bytes) -> bool:
     """Whether they are equal, or are two ways to write one JSON value."""
-    with suppress(ValueError):
-        return one == other or _canonical(one) == _canonical(other)
-    return False
+    return one == other or comparable(one) == comparable(other)
+
+
+def comparable(raw: bytes) -> bytes:
+    """A JSON value as a derived id covers it. Other data stays as it is."""
+    try:
+        return raw and _canonical(raw)
+    except ValueError:
+        return raw
 
 
 def _canonical(raw: bytes) -> bytes:

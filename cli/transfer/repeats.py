@@ -20,7 +20,7 @@ from allsource.cli.records import Record
 from allsource.cli.schema_versions import before_version, version_in
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import copy_key
-from allsource.cli.transfer.events import NO_ID, Derivation, derived_id, text_for_id
+from allsource.cli.transfer.events import NO_ID, Derivation, comparable, derived_id, text_for_id
 from allsource.cli.transfer.foreign import CLOCK, KEYS, joined_time, scalars, text_of_value, time_in
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.loose_times import possible_times
@@ -43,7 +43,8 @@ def is_derived(event_id: bytes) -> bool:
 
 
 def content_of(event: Event | NewEvent) -> int:
-    return hash((event.type, event.data, event.metadata))
+    """A hash that, like a derived id, does not depend on how the JSON is written."""
+    return hash((event.type, comparable(event.data), comparable(event.metadata)))
 
 
 class Row(NamedTuple):
@@ -205,7 +206,9 @@ class OtherReading:
         self, item: Stored, record: Record, given: Fields, derivation: Derivation | None, has_format: bool
     ) -> None:
         self.item = item
-        self._whole = record.text
+        self._whole = comparable(record.text)
+        self._data = {comparable(raw) for raw in (given.get("data", item.event.data), item.event.data)}
+        self._is_wrapped = item.event.data == record.text
         self._given = given
         self._text = derivation.text if derivation else b""
         self._has_format = has_format
@@ -229,21 +232,18 @@ class OtherReading:
     def add(self, event: Event, *, has_lost: bool) -> None:
         """Take the stream's next event. With `has_lost`, deleted events precede the first."""
         may_lack_previous = has_lost and self._ids == NO_ID
-        if event.data != self._whole:
-            self._is_unwrapped = self._is_unwrapped or self._has_data_of_row(event)
+        if (data := comparable(event.data)) != self._whole:
+            self._is_unwrapped = self._is_unwrapped or (data in self._data and self._is_from_row(event))
         elif is_derived(event.id) and (not may_lack_previous or event.type != self.item.event.type):
             self._wrapped.add(event.id)
         if is_derived(event.id):
             self._ids += event.id
 
-    def _has_data_of_row(self, event: Event) -> bool:
-        """Whether other options gave this event the row's `data`, and its `id` if it has one."""
-        given = self._given
-        if event.data not in (given.get("data"), self.item.event.data):
-            return False
+    def _is_from_row(self, event: Event) -> bool:
+        """Whether other options gave the row the id of this event, which has the row's `data`."""
         if not is_derived(event.id):
             with suppress(InvalidRequest):
-                return event.id == id_in(given)
+                return event.id == id_in(self._given)
             return False
         if json.dumps(event.type, ensure_ascii=False).encode() not in self._values:
             return False
@@ -258,10 +258,6 @@ class OtherReading:
     @cached_property
     def _values(self) -> list[bytes]:
         return list(scalars(self._given).values())
-
-    @property
-    def _is_wrapped(self) -> bool:
-        return self.item.event.data == self._whole
 
     def _texts_with(self, event: Event, times: Iterable[bytes]) -> set[bytes]:
         """What other options derive the event's id from, if it is the row with one of these times."""

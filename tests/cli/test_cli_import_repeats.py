@@ -1,5 +1,6 @@
 """`allsource import` stores no row twice when the order of the rows or the options have changed its id."""
 
+import json
 import signal
 from uuid import UUID
 
@@ -272,3 +273,16 @@ def test_an_edited_event_with_its_own_id_is_reported(cli, change):
     assert cli.load(lines(*rows).replace(b": ", b":")) == (0, "0 events imported, 2 were there already\n")
     status, printed = cli.load(lines(rows[0], rows[1] | change))
     assert (status, "line 2" in printed, "other content" in printed) == (0, True, True), printed
+
+
+def test_rows_are_recognized_however_their_json_is_written(cli):
+    def rewritten(text):
+        rows = map(json.loads, text.splitlines())
+        return "\n".join(json.dumps(row, sort_keys=True, separators=(",", ":")) for row in rows).encode()
+
+    assert cli.load(orders(1, 2, 3), *WRAPPED)[0] == 0
+    refused(cli, rewritten(orders(2, 3, 4)), *WRAPPED, "--new-times")
+    refused(cli, rewritten(orders(1)), *NAMED)
+    assert cli.load(objects("abcd"), *NAMED)[0] == 0
+    refused(cli, rewritten(objects("bcde")), *NAMED)
+    assert (cli.load(rewritten(objects("abcde")), *NAMED)[0], len(cli.events())) == (0, 8)
