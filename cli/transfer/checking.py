@@ -15,7 +15,7 @@ import pickle
 import struct
 import tempfile
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import filterfalse
@@ -31,6 +31,7 @@ from allsource.cli.transfer.events import NO_ID, Derivation, EventReader
 from allsource.cli.transfer.input_mark import InputMark, RereadRows
 from allsource.cli.transfer.lines import Stored, header_in, section_end_in
 from allsource.cli.transfer.repeats import (
+    EditedRows,
     Other,
     OtherReading,
     Row,
@@ -38,6 +39,7 @@ from allsource.cli.transfer.repeats import (
     content_of,
     first_stored,
     is_derived,
+    keys_of,
     shifted_ids,
 )
 from allsource.cli.transfer.reused_ids import ReusedIds
@@ -57,22 +59,37 @@ OUT_OF_ORDER = "time_out_of_order"
 _OTHER_OPTIONS = (
     "But if you imported this input with other options before, repeat those: ids depend on them"
 )
+_SAME_OPTIONS = (
+    "with the same options. That import may also need --new-times, and --new-events if its events resemble"
+    " imported ones"
+)
 _LATE_EVENT = (
     "stream {stream!r} lacks this event, but has later ones of this input, which would now get other ids"
-    " and be stored twice. Move this event into a file of its own, repeat the import, and then import that"
-    f" file with --new-times and without --sort. {_OTHER_OPTIONS}"
+    " and be stored twice. If you have edited this event since its import, undo that. Otherwise move it"
+    f" into a file of its own, repeat the import, and then import that file {_SAME_OPTIONS}."
+    f" {_OTHER_OPTIONS}"
 )
 _CHANGED_IDS = (
     "stream {stream!r} has or had this event under another id, so the import would store it again. If you"
     " have added or dropped --sort or another option since the earlier import, repeat the earlier options."
     " Otherwise the input has gained, lost or changed an earlier event of the stream: remove the imported"
-    " events of the stream from the input, and import the rest with --new-times and without --sort. If this"
-    " is another event that only looks the same, give it an id, or other data"
+    f" events of the stream from the input, and import the rest {_SAME_OPTIONS}. If this is another event"
+    " that only looks the same, give it other data, and add --new-events"
 )
 _MAY_BE_DELETED = (
     "stream {stream!r} has lost events of this input, and this can be one of them if the input has gained"
     " an earlier event since. Remove the stream's events from the input, and import those that are new from"
-    " a file of their own, with --new-times and without --sort"
+    f" a file of their own, {_SAME_OPTIONS}"
+)
+_SAME_TIME = "stream {stream!r} has an imported event with the type and the time of this one"
+_EDITED = (
+    f"{_SAME_TIME}. If the input was edited since that import, as by a new column, the event would be stored"
+    " twice: remove the imported events from the input, and repeat the command. If these are different"
+    " events, add --new-events"
+)
+_CONTINUES = (
+    f"{_SAME_TIME}. The input begins at that time, so the import takes them for different events. That is"
+    " correct unless you have edited this event since its import"
 )
 _OTHER_READING = (
     "stream {stream!r} has this event from an import with another --stream, --stream-name, --type, --time,"
@@ -140,11 +157,17 @@ class _Search(NamedTuple):
     """The stream's derived ids."""
     has_lost: bool = False
     """Whether the stream's first events are deleted."""
+    unmatched: Collection[bytes] = ()
+    """Those of the `ids` that the input lacks."""
+    has_rows: bool = False
+    """Whether the stream has one of the doubtful events."""
 
     @property
     def is_suspect(self) -> bool:
         """Whether the stream may have or have had a missing event under another id."""
-        return any(is_derived(each.id) for each in self.missing) and bool(self.may_be_lost or self.others)
+        return any(is_derived(each.id) for each in self.missing) and bool(
+            self.may_be_lost or self.unmatched
+        )
 
 
 class TimeDecreases(InvalidRequest):
@@ -202,7 +225,7 @@ async def is_unused(destination: Destination) -> bool:
 class InputCheck:
     """Takes all records with `add`, and then gives its verdict in `end`. Both raise `InvalidRequest`.
     `newest` are the cluster's `newest_times`, or empty if the events get new times. `new_reader` returns a
-    reader for each pass."""
+    reader for each pass. With `new_events`, an event counts as imported only if that is certain."""
 
     def __init__(
         self,
@@ -214,6 +237,7 @@ class InputCheck:
         is_unused: bool,
         is_partial: bool,
         is_sorted: bool,
+        new_events: bool,
     ) -> None:
         self.is_done = False
         """Whether the rest needs no check. An export with new times is checked while it is put in order."""
@@ -232,6 +256,12 @@ class InputCheck:
         self._latest_us = time.time_ns() // 1000 + CLOCK_TOLERANCE_US
         self._is_partial = is_partial
         self._is_sorted = is_sorted
+        self._new_events = new_events
+        self._has_stored_rows = False
+        self._earliest_us = self._latest_us
+        """After `_collect`, the time of the oldest row."""
+        self._continuing: Stored | None = None
+        """A row of that time which resembles a stored event."""
         self._completeness = Completeness()
         self._in_export = False
         self._last_line = 0
@@ -377,6 +407,8 @@ class InputCheck:
                 await for_each(self._suspects, partial(self._check_ids, destination, file))
         if self._overtaken is not None:
             raise self._overtaken
+        if self._continuing is not None:
+            self._mark.warn(_refusal(self._continuing, _CONTINUES).message)
 
     async def _search(self, destination: Destination, stream: str) -> _Search:
         """If the stream is deleted forever, or the user cannot read it, the cluster decides later."""
@@ -389,6 +421,7 @@ class InputCheck:
     async def _check_stream(self, destination: Destination, stream: str) -> None:
         """Check the time of the first doubtful event that the stream lacks, unless it may have lost it."""
         search = await self._search(destination, stream)
+        self._has_stored_rows |= search.has_rows
         if search.is_suspect and not self._in_export:
             self._suspects[stream] = []
         if self._newest and search.missing and not search.may_be_lost:
@@ -421,6 +454,8 @@ class InputCheck:
     async def _collect(self, again: _Batches, file: IO[bytes]) -> None:
         """Write the rows of the suspect streams to the file."""
         async for item, derivation, _, _ in self._rows(again):
+            if time_us := item.timestamp_us or (derivation and derivation.time_us):
+                self._earliest_us = min(self._earliest_us, time_us)
             if derivation is not None and item.stream in self._suspects:
                 self._suspects[item.stream].append(file.tell())
                 pickle.dump(Row(item, derivation), file)
@@ -472,9 +507,8 @@ class InputCheck:
             file.seek(offset)
             if (row := pickle.load(file)).item.event.id in missing:
                 rows.append(row)
-        again = first_stored(
-            rows, search.others, search.ids, is_sorted=self._is_sorted, has_lost=search.has_lost
-        )
+        may_guess = self._is_sorted and not self._new_events
+        again = first_stored(rows, search.others, search.ids, may_guess=may_guess, has_lost=search.has_lost)
         if again is not None and (search.may_be_lost or again is rows[0] or not self._is_sorted):
             raise _refusal(again.item, _CHANGED_IDS)
         if again is not None:
@@ -482,6 +516,26 @@ class InputCheck:
         if search.may_be_lost:
             with suppress(AccessDenied):  # the append reports that with its line
                 await _check_deleted(destination, rows, is_sorted=self._is_sorted)
+        if search.unmatched and not self._new_events:
+            await self._check_edits(destination, stream, EditedRows(rows), search.unmatched)
+
+    async def _check_edits(
+        self, destination: Destination, stream: str, rows: EditedRows, unmatched: Collection[bytes]
+    ) -> None:
+        """Raise `InvalidRequest` if one of these events may be a row that was edited since. A new file with
+        the same fields may begin at the time of a stored event, as is usual if times are dates."""
+        if (head := await destination.head(stream)) is None:
+            return
+        previous = NO_ID
+        async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
+            async for event in events:
+                if event.id in unmatched and (row := rows.row_of(event, previous)) is not None:
+                    begins_file = not self._has_stored_rows and row.derivation.time_us == self._earliest_us
+                    if event.erased or not begins_file or keys_of(event) != keys_of(row.item.event):
+                        raise _refusal(row.item, _EDITED)
+                    self._continuing = self._continuing or row.item
+                if is_derived(event.id):
+                    previous = event.id
 
 
 async def _is_one_new(destination: Destination, streams: Sequence[str]) -> bool:
@@ -565,6 +619,7 @@ async def _search(destination: Destination, stream: str, head: Head, doubtful: l
     wanted = {each.id: index for index, each in enumerate(doubtful)}
     found: set[int] = set()
     others: list[Other] = []
+    unmatched: set[bytes] = set()
     has_lost = head.first_version > 1
     previous, ids = None if has_lost else NO_ID, list[bytes]()
     copied = {copy_key(stream, each): index for each, index in wanted.items()} if has_lost else {}
@@ -574,6 +629,7 @@ async def _search(destination: Destination, stream: str, head: Head, doubtful: l
             if (index := wanted.get(event.id, copied.get(event.id[:COPY_KEY_BYTES]))) is not None:
                 found.add(index)
             elif is_derived(event.id):
+                unmatched.add(event.id)
                 if (content := None if event.erased else content_of(event)) in contents:
                     others.append(Other(event.id, previous, content, event.timestamp_us, len(ids)))
             if is_derived(event.id):
@@ -584,4 +640,4 @@ async def _search(destination: Destination, stream: str, head: Head, doubtful: l
     missing = [each for each in doubtful[start:] if wanted[each.id] not in found]  # an id may recur
     contents = {None, *(each.content for each in missing)}
     others = [each for each in others if each.content in contents]
-    return _Search(missing, others, has_lost and not found, ids, has_lost)
+    return _Search(missing, others, has_lost and not found, ids, has_lost, unmatched, bool(found))

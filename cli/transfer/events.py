@@ -80,6 +80,13 @@ class Derivation(NamedTuple):
         """Whether the text has a time, so that an equal row of another input is the same event."""
         return self.time != b"null"
 
+    @property
+    def time_us(self) -> int:
+        """0 if the row has no readable time, which is valid with new times."""
+        with suppress(InvalidRequest):
+            return time_in({"timestamp": self.time}, "timestamp")
+        return 0
+
 
 def text_for_id(fields: Fields) -> bytes:
     """What an event contributes to its derived id."""

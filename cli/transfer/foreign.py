@@ -55,8 +55,8 @@ _ODD_CLOCK = re.compile(r"\d{4}-?\d\d-?\d\d\D\d\d(-\d+$|(:?\d\d)?[.,]\d*[1-9])")
 _ADJACENT = re.compile(r"(?:%[YymdjHIMS]){2,}")
 _WIDTHS = {"%Y": (4,), "%y": (2,), "%j": (1, 2, 3)}
 """The numbers of digits that `strptime` accepts for a directive, unless they are one and two."""
-_ONLY_NEW_ROWS = "If release 0.4 has imported this file, first remove the rows that it has stored"
-"""That release took such times, and an edited row gets another id."""
+_ONLY_NEW_ROWS = "If you have imported this file before, first remove the rows that are stored"
+"""An edited row gets another id."""
 _USE_OFFSET = (
     "replace the name with the offset, such as +0200, and read that with %z in --time-format."
     f" {_ONLY_NEW_ROWS}"

@@ -111,6 +111,7 @@ class Import:
         skip_timers: bool = False,
         keep_times: bool = False,
         new_times: bool = False,
+        new_events: bool = False,
         unordered: bool = False,
         sort: bool = False,
         reading: Reading | None = None,
@@ -120,6 +121,7 @@ class Import:
         self._storing_options = storing
         self._is_unchecked = False
         self._again = again
+        self._new_events = new_events
         self._partial = partial
         self._undelete = undelete
         self._skip_deleted = skip_deleted
@@ -190,6 +192,7 @@ class Import:
             is_unused=await is_unused(destination),
             is_partial=self._partial,
             is_sorted=is_sorted,
+            new_events=self._new_events,
         )
         progress = ProgressLine("checked", "records")
         try:
@@ -293,6 +296,7 @@ class Import:
             is_unused=False,
             is_partial=True,
             is_sorted=False,
+            new_events=self._new_events,
         )
         await held.fill(holds_rows=is_used, holds_export=not self._orders)
         if is_used:

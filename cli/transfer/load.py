@@ -53,6 +53,9 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
 @click.option(
     "--skip-deleted", is_flag=True, help="Accept that the cluster has deleted events of the file."
 )
+@click.option(
+    "--new-events", is_flag=True, help="Store events that only resemble imported or deleted ones."
+)
 @click.option("--skip-timers", is_flag=True, help="Do not set the file's pending timers.")
 @click.option("--keep-times", is_flag=True, help="Keep the events' original times. Needs the role admin.")
 @click.option("--events", "under", metavar="KEY", help="The key that has the array of events.")

@@ -21,7 +21,7 @@ from allsource.cli.schema_versions import before_version, version_in
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import copy_key
 from allsource.cli.transfer.events import NO_ID, Derivation, comparable, derived_id, text_for_id
-from allsource.cli.transfer.foreign import CLOCK, KEYS, joined_time, scalars, text_of_value, time_in
+from allsource.cli.transfer.foreign import CLOCK, KEYS, joined_time, scalars, text_of_value
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.loose_times import possible_times
 from allsource.client import Event, InvalidRequest, NewEvent
@@ -68,7 +68,7 @@ class Other(NamedTuple):
 
 
 def first_stored(
-    rows: Sequence[Row], others: Sequence[Other], ids: Sequence[bytes], *, is_sorted: bool, has_lost: bool
+    rows: Sequence[Row], others: Sequence[Other], ids: Sequence[bytes], *, may_guess: bool, has_lost: bool
 ) -> Row | None:
     """The first of a stream's missing rows that is among its other events, perhaps as an undeleted copy.
     `ids` are the stream's derived ids. With `has_lost`, deleted events precede them."""
@@ -88,7 +88,7 @@ def first_stored(
     for content in stored.keys() & alike.keys():
         some, events = alike[content], stored[content]
         for number, other in chain(product(_ends(some), events), product(some, _ends(events))):
-            if _is_row(other, rows[number], may_guess=is_sorted, is_alone=len(others) == 1):
+            if _is_row(other, rows[number], may_guess=may_guess, is_alone=len(others) == 1):
                 numbers.add(number)
             elif content is not None and len(pairs) < _LOOKED_BACK:
                 pairs[number, other] = None
@@ -130,12 +130,46 @@ def _has_time_of(other: Other, row: Row, *, has_lost: bool) -> bool:
     """Whether an event with the row's content also has the row's time, in its data or as its own. The
     latter counts only if the id cannot tell, because the rows may differ in their versions or labels."""
     derivation = row.derivation
-    with suppress(InvalidRequest):  # with new times, the row's time may be unreadable
-        return derivation.is_dated and (
-            derivation.is_wrapped
-            or (has_lost and time_in({"timestamp": derivation.time}, "timestamp") == other.time_us)
-        )
-    return False
+    return derivation.is_dated and (
+        derivation.is_wrapped or (has_lost and derivation.time_us == other.time_us)
+    )
+
+
+class EditedRows:
+    """Finds the events that have the type and the time of one of a stream's missing rows. If an event got
+    a new time, its id shows whether its row had a given time."""
+
+    def __init__(self, rows: Sequence[Row]) -> None:
+        self._by_time: dict[tuple[str, int], Row] = {}
+        endings: dict[str, dict[bytes, Row]] = {}
+        for row in rows:
+            if not row.item.version:  # versions tell the events of one time apart
+                self._by_time.setdefault((row.item.event.type, row.derivation.time_us), row)
+            ending = row.derivation.text.split(b"\n", 4)[-1]
+            endings.setdefault(row.item.event.type, {}).setdefault(ending, row)
+        self._endings = {kind: _ends(list(own.items())) for kind, own in endings.items()}
+        """By type, what follows the metadata in `text_for_id`, for the first and last times."""
+
+    def row_of(self, event: Event, previous: bytes) -> Row | None:
+        """The row that can be this event after an edit. `previous` is the derived id before the event."""
+        row = self._by_time.get((event.type, event.timestamp_us))
+        if row is not None or event.type not in self._endings:
+            return row
+        names = [json.dumps(name).encode() for name in (event.stream, event.type)]
+        for metadata in before_version(event.metadata):
+            start = b"".join(comparable(raw) + b"\n" for raw in (*names, event.data, metadata))
+            for before, (ending, row) in product({NO_ID, previous}, self._endings[event.type]):
+                if derived_id(before, start + ending) == event.id:
+                    return row
+        return None
+
+
+def keys_of(event: Event | NewEvent) -> set[str]:
+    """The keys of the event's data, if that is a JSON object."""
+    with suppress(ValueError, RecursionError):
+        if isinstance(data := json.loads(event.data), dict):
+            return set(data)
+    return set()
 
 
 class UndatedRows:

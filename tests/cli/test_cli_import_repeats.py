@@ -39,8 +39,8 @@ def test_a_late_row_brings_no_removed_event_back(cli, first, removal, late):
     assert cli.load(days(2, 4, 6), *first)[0] == 0
     remove(cli, *removal)
     for text in (days(2, 4, 6, late), days(*sorted((2, 4, 6, late)))):
-        assert "without --sort" in refused(cli, text, *SORTED, "--skip-deleted")
-    assert cli.load(days(late), "--new-times") == (0, "1 event imported\n")
+        assert "--new-events" in refused(cli, text, *SORTED, "--skip-deleted")
+    assert cli.load(days(late), *SORTED, "--new-events") == (0, "1 event imported\n")
 
 
 @pytest.mark.parametrize("alike", [False, True])
@@ -286,3 +286,32 @@ def test_rows_are_recognized_however_their_json_is_written(cli):
     assert cli.load(objects("abcd"), *NAMED)[0] == 0
     refused(cli, rewritten(objects("bcde")), *NAMED)
     assert (cli.load(rewritten(objects("abcde")), *NAMED)[0], len(cli.events())) == (0, 8)
+
+
+@pytest.mark.parametrize("first", [(), ("--new-times",)], ids=["kept times", "new times"])
+def test_edited_rows_are_refused(cli, first):
+    assert cli.load(orders(1, 2), *WRAPPED, *first)[0] == 0
+    for text in (
+        orders(1, 2, 3).replace(b"}", b', "note": ""}'),
+        orders(2).replace(b"}", b', "note": ""}'),
+        orders(1, 2, 3).replace(b'"n": ', b'"n": 1'),
+        orders(1, 2, 3).replace(b'"n": 2', b'"n": 7'),
+    ):
+        for options in ((), ("--new-times",), SORTED):
+            assert "--new-events" in refused(cli, text, *WRAPPED, *options)
+    assert cli.load(orders(3), *WRAPPED, *first) == (0, "1 event imported\n")
+
+
+def test_different_events_may_share_their_type_and_time(cli):
+    assert cli.load(orders(1, 2), *WRAPPED)[0] == 0
+    status, printed = cli.load(orders(2, 3).replace(b'"n": ', b'"n": 1'), *WRAPPED)
+    assert (status, "line 1" in printed) == (0, True)
+    options = (*WRAPPED, "--new-times", "--new-events")
+    assert cli.load(orders(1, 2).replace(b'"n": ', b'"n": 2'), *options) == (0, "2 events imported\n")
+    refused(cli, orders(2, 4), *options)
+
+
+def test_the_advice_for_overlapping_files_keeps_them_sorted(cli):
+    assert cli.load(days(3, 2, 1), "--sort")[0] == 0
+    assert "the same options" in refused(cli, days(5, 4, 3, 2), "--sort")
+    assert (cli.load(days(5, 4), "--sort")[0], cli.data()) == (0, [1, 2, 3, 4, 5])
