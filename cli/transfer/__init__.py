@@ -12,6 +12,7 @@
 - `repeats` recognizes the rows that an earlier import has stored under other ids (pure).
   `input_mark` records the options that have read them, and `loose_times` guesses a time without that.
   `text_encodings` finds the stream names that another `--encoding` has read (pure).
+- `forgotten` finds the deleted rows whose ids the cluster no longer knows.
 - `export_mark` records how far an export is imported.
 - `reused_ids` finds the ids that an export has twice.
 - `causes` stores an export in the order of causes and effects.

@@ -28,6 +28,7 @@ from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import copy_key
 from allsource.cli.transfer.destination import CALL_S, Destination, Head, at_line
 from allsource.cli.transfer.events import NO_ID, Derivation, EventReader
+from allsource.cli.transfer.forgotten import ForgottenRows
 from allsource.cli.transfer.input_mark import InputMark, RereadRows
 from allsource.cli.transfer.lines import Stored, header_in, section_end_in
 from allsource.cli.transfer.repeats import (
@@ -83,13 +84,17 @@ _MAY_BE_DELETED = (
 )
 _SAME_TIME = "stream {stream!r} has an imported event with the type and the time of this one"
 _EDITED = (
-    f"{_SAME_TIME}. If the input was edited since that import, as by a new column, the event would be stored"
-    " twice: remove the imported events from the input, and repeat the command. If these are different"
-    " events, add --new-events"
+    f"{_SAME_TIME}. If the input was edited since that import, as by a new column, the event would be"
+    " stored twice: remove the imported events from the input, and repeat the command. If these are"
+    " different events, add --new-events"
 )
 _CONTINUES = (
     f"{_SAME_TIME}. The input begins at that time, so the import takes them for different events. That is"
     " correct unless you have edited this event since its import"
+)
+_MAY_BE_EDITED = (
+    "stream {stream!r} has an erased event of this type from another input. The import takes this event for"
+    " a new one. If it is that event after an edit, repeat the erasure"
 )
 _OTHER_READING = (
     "stream {stream!r} has this event from an import with another --stream, --stream-name, --type, --time,"
@@ -233,6 +238,7 @@ class InputCheck:
         newest: list[int],
         event_bytes_max: int,
         mark: InputMark,
+        forgotten: ForgottenRows,
         *,
         is_unused: bool,
         is_partial: bool,
@@ -248,6 +254,7 @@ class InputCheck:
         self._reader = new_reader()
         self._newest = newest
         self._mark = mark
+        self._forgotten = forgotten
         self._marked_rows = 0
         self._streams: set[str] = set()
         """Those of the rows, unless the cluster is unused."""
@@ -260,8 +267,8 @@ class InputCheck:
         self._has_stored_rows = False
         self._earliest_us = self._latest_us
         """After `_collect`, the time of the oldest row."""
-        self._continuing: Stored | None = None
-        """A row of that time which resembles a stored event."""
+        self._warnings: dict[str, Stored] = {}
+        """By message, a row that counts as new although it resembles a stored event."""
         self._completeness = Completeness()
         self._in_export = False
         self._last_line = 0
@@ -405,10 +412,22 @@ class InputCheck:
             with tempfile.TemporaryFile() as file:
                 await self._collect(again, file)
                 await for_each(self._suspects, partial(self._check_ids, destination, file))
+        if await self._forgotten.load(destination, self._streams):
+            await self._check_forgotten(destination, again)
         if self._overtaken is not None:
             raise self._overtaken
-        if self._continuing is not None:
-            self._mark.warn(_refusal(self._continuing, _CONTINUES).message)
+        self._forgotten.warn()
+        for warning, item in self._warnings.items():
+            self._mark.warn(_refusal(item, warning).message)
+
+    async def _check_forgotten(self, destination: Destination, again: _Batches) -> None:
+        reader = self._new_reader()
+        async for item, derivation, record, fields in self._rows(again):
+            time_us = item.timestamp_us
+            with suppress(InvalidRequest):  # with new times, a row needs none
+                time_us = time_us or reader.time_of(record, fields, in_export=False)
+            self._forgotten.add(item, time_us, is_derived=derivation is not None)
+        await self._forgotten.check(destination)
 
     async def _search(self, destination: Destination, stream: str) -> _Search:
         """If the stream is deleted forever, or the user cannot read it, the cluster decides later."""
@@ -533,7 +552,9 @@ class InputCheck:
                     begins_file = not self._has_stored_rows and row.derivation.time_us == self._earliest_us
                     if event.erased or not begins_file or keys_of(event) != keys_of(row.item.event):
                         raise _refusal(row.item, _EDITED)
-                    self._continuing = self._continuing or row.item
+                    self._warnings.setdefault(_CONTINUES, row.item)
+                elif event.id in unmatched and event.erased and (row := rows.older_than(event)):
+                    self._warnings.setdefault(_MAY_BE_EDITED, row.item)
                 if is_derived(event.id):
                     previous = event.id
 

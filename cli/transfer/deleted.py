@@ -2,7 +2,8 @@
 
 A deleted event cannot be read, so other evidence must tell it from a new one. In an export of whole
 streams, that is its version. In other input, it is an earlier import of its line, a later event of the
-input that the stream still has, or its id, which the cluster knows for the deduplication window.
+input that the stream still has, or its id, which the cluster knows for the deduplication window. After
+that window, `forgotten` decides.
 
 Versions are never reused, and the id would count as a retry. An event therefore comes back as a *copy*: at
 the end of its stream, with an id that is derived from the original one.
@@ -75,6 +76,8 @@ class DeletedEvents:
         """By stream, the last skipped version whose absence the user does not expect."""
         self.imported_lines = 0
         """The last line that an earlier import has stored."""
+        self.forgotten: set[tuple[str, bytes]] = set()
+        """The streams and ids of the rows that count as deleted, even if the cluster has forgotten them."""
         self.ends: dict[str, int] = {}
         """The newest version of each stream whose remaining events belong at its end."""
         self.emptied: set[str] = set()
@@ -226,6 +229,8 @@ class DeletedEvents:
         if state is INTACT or (self._by_version and incoming.stream not in self._renumbered):
             return False
         if incoming.place.line <= self.imported_lines or precedes_present:
+            return True
+        if (incoming.stream, incoming.event.id) in self.forgotten:
             return True
         count = self._deleted_next.get(incoming.stream) or await self._deleted_from(incoming, state)
         self._deleted_next[incoming.stream] = count - 1 if count > 0 else -1

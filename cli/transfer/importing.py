@@ -47,6 +47,7 @@ from allsource.cli.transfer.completeness import Completeness, LinesMissing
 from allsource.cli.transfer.deletions import InputStreams, Removal
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.export_mark import ExportMark, Section
+from allsource.cli.transfer.forgotten import ForgottenRows
 from allsource.cli.transfer.input_mark import InputMark
 from allsource.cli.transfer.input_part import InputPart
 from allsource.cli.transfer.later_lines import LaterLines
@@ -135,6 +136,9 @@ class Import:
         )
         self._keep_times = keep_times
         self._input_mark = InputMark(self._reading, warn, keep_times=keep_times)
+        self._forgotten = ForgottenRows(
+            self._input_mark, accepts_deleted=undelete or skip_deleted, new_events=new_events
+        )
         self._check: InputCheck | None = None
         self._sorted = SortedInput(self._reader, partial=partial) if sort else None
         self._uses_marks = not (partial or keep_times or sort or undelete)
@@ -189,6 +193,7 @@ class Import:
             await newest_times(destination) if self._keep_times else [],
             (await limits_of(client)).event_bytes_max,
             self._input_mark,
+            self._forgotten,
             is_unused=await is_unused(destination),
             is_partial=self._partial,
             is_sorted=is_sorted,
@@ -293,6 +298,7 @@ class Import:
             [],
             (await limits_of(client)).event_bytes_max,
             self._input_mark,
+            self._forgotten,
             is_unused=False,
             is_partial=True,
             is_sorted=False,
@@ -432,6 +438,7 @@ class Import:
             **self._storing_options,
         )
         self._storings.append(storing)
+        storing.deleted.forgotten = self._forgotten.deleted
         if self._check is not None:
             storing.unindexed |= self._check.unindexed
         self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))

@@ -100,6 +100,14 @@ class InputMark:
                 return options.position not in (0, self._options)
         return False
 
+    async def imported_rows(self, destination: Destination) -> int:
+        """At most how many rows the input had in an earlier import with these options; 0 without one."""
+        with suppress(AccessDenied):  # `record` reports that
+            if self._first is not None:
+                _, (options, rows) = await self._read(destination)
+                return rows.position if options.position in (self._options, _SEVERAL) else 0
+        return 0
+
     async def record(self, destination: Destination) -> None:
         """Raises `InvalidRequest` if other options may have stored rows that the check has not seen."""
         self._is_recorded = True

@@ -150,6 +150,11 @@ class EditedRows:
         self._endings = {kind: _ends(list(own.items())) for kind, own in endings.items()}
         """By type, what follows the metadata in `text_for_id`, for the first and last times."""
 
+    def older_than(self, event: Event) -> Row | None:
+        """A row of the event's type that an import with new times can have stored at the event's time."""
+        rows = (row for _, row in self._endings.get(event.type, ()))
+        return next((row for row in rows if row.derivation.time_us <= event.timestamp_us), None)
+
     def row_of(self, event: Event, previous: bytes) -> Row | None:
         """The row that can be this event after an edit. `previous` is the derived id before the event."""
         row = self._by_time.get((event.type, event.timestamp_us))

@@ -56,11 +56,11 @@ def test_a_second_file_may_have_rows_with_the_content_of_the_first(cli, removal)
     assert cli.load(days(1, 2, 3, alike=True), *SORTED)[0] == 0
     if removal:
         remove(cli, *removal)
-    assert cli.load(days(12, 11, alike=True), *SORTED) == (0, "2 events imported\n")
-    assert cli.load(days(12, 11, 13, alike=True), *SORTED) == (
-        0,
-        "1 event imported, 2 were there already\n",
-    )
+    before = len(cli.events())
+    for numbers in ((12, 11), (12, 11, 13)):
+        status, printed = cli.load(days(*numbers, alike=True), *SORTED)
+        assert (status, len(cli.events())) == (0, before + len(numbers))
+        assert ("line 2" in printed or "line 3" in printed) == bool(removal), "they may be edited rows"
 
 
 @pytest.mark.parametrize("alike", [False, True])
@@ -112,7 +112,8 @@ def test_other_options_are_refused_until_the_stream_is_deleted(cli, row, one, ot
     assert cli.load(lines(row), *NAMED, *first) == (0, "0 events imported, 1 was there already\n")
     remove(cli, "delete")
     if "id" not in row:
-        assert cli.load(lines(row), *NAMED, *second, "--new-times") == (0, "1 event imported\n")
+        assert cli.load(lines(row), *NAMED, *second, "--new-times")[0] == 0
+        assert len(cli.events()) == 1
 
 
 def test_a_row_without_a_time_may_recur_in_another_file(cli):

@@ -1,0 +1,86 @@
+"""`import` brings no deleted row back unnoticed after the cluster has forgotten its id."""
+
+from datetime import timedelta
+from uuid import UUID
+
+import pytest
+
+from allsource.cli.transfer import forgotten
+from tests.support.imports import Commands, event, lines, refused, remove
+from tests.support.transfers import Node
+
+
+@pytest.fixture
+def cli(tmp_path, capsys):
+    node = Node(partitions=1)
+    node.window_ms = 0
+    with node:
+        yield Commands(node, tmp_path, capsys)
+
+
+def forget(cli, *removal):
+    remove(cli, *removal)
+    cli.node.advance(timedelta(seconds=1))
+    assert cli("scavenge", "--wait")[0] == 0
+
+
+def time_of(number):
+    """From 7 on, a row is newer than the deletion."""
+    return f"{2024 if number < 7 else 2224}-03-0{number}"
+
+
+def dated(*numbers):
+    return lines(*[event(n, timestamp=time_of(n)) for n in numbers])
+
+
+def with_ids(*numbers):
+    return lines(*[event(n, timestamp=time_of(n), id=str(UUID(int=n))) for n in numbers])
+
+
+def undated(*numbers):
+    return lines(*map(event, numbers))
+
+
+@pytest.mark.parametrize("rows", [dated, undated])
+@pytest.mark.parametrize("removal", [("delete",), ("truncate", 3)], ids=str)
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("--skip-deleted", [7]),
+        ("--skip-deleted --new-events", [7]),
+        ("--undelete", [1, 2, 7]),
+        ("--new-events", [1, 2, 7]),
+    ],
+)
+def test_the_user_decides_about_the_deleted_rows_of_a_grown_file(cli, rows, removal, options, expected):
+    assert cli.load(rows(1, 2), "--new-times")[0] == 0
+    forget(cli, *removal)
+    assert options.split()[0] in refused(cli, rows(1, 2, 7), "--new-times")
+    status, printed = cli.load(rows(1, 2, 7), "--new-times", *options.split())
+    assert (status, "line 1" in printed, cli.data()) == (0, True, expected)
+    assert cli.load(rows(1, 2, 7, 8), "--new-times", *options.split())[0] == 0
+    assert cli.data() == [*expected, 8]
+
+
+def test_a_stored_row_shows_that_those_of_earlier_appends_are_deleted(cli):
+    text = undated(*range(1002))
+    assert cli.load(text)[0] == 0
+    forget(cli, "truncate", 1002)
+    assert "--skip-deleted" in refused(cli, text)
+
+
+@pytest.mark.parametrize("rows", [dated, with_ids])
+def test_an_old_deletion_stops_a_file_without_a_mark(cli, monkeypatch, rows):
+    monkeypatch.setattr(forgotten, "DEFAULT_WINDOW_US", -60_000_000)
+    assert cli.load(rows(2, 1), "--sort")[0] == 0
+    forget(cli, "delete")
+    refused(cli, rows(3, 2, 1), "--sort", "--new-times")
+    assert cli.load(rows(7), "--new-times") == (0, "1 event imported\n")
+
+
+def test_the_next_file_follows_a_truncation(cli):
+    assert cli.load(dated(1, 2), "--sort")[0] == 0
+    forget(cli, "truncate", 2)
+    assert cli.load(dated(3), "--new-times") == (0, "1 event imported\n")
+    status, printed = cli.load(undated(4))
+    assert (status, "line 1" in printed, cli.data()) == (0, True, [2, 3, 4])
