@@ -407,7 +407,9 @@ class InputCheck:
         if self._decrease is not None:
             raise self._decrease
         await for_each(self._doubtful, partial(self._check_stream, destination))
-        await for_each(self._undated.items(), partial(_check_undated, destination))
+        await for_each(
+            self._undated.items(), partial(_check_undated, destination, may_guess=not self._new_events)
+        )
         if self._suspects:
             with tempfile.TemporaryFile() as file:
                 await self._collect(again, file)
@@ -580,7 +582,9 @@ def _unpacked(packed: bytearray) -> list[_Doubtful]:
     return list(map(_Doubtful._make, _DOUBTFUL.iter_unpack(packed)))
 
 
-async def _check_undated(destination: Destination, of_stream: tuple[str, bytearray]) -> None:
+async def _check_undated(
+    destination: Destination, of_stream: tuple[str, bytearray], *, may_guess: bool
+) -> None:
     """Raise `InvalidRequest` if the stream's rows without a time are those of a changed input."""
     stream, rows = of_stream[0], _unpacked(of_stream[1])
     undated = UndatedRows(stream, [row.id for row in rows], [row.content for row in rows])
@@ -592,7 +596,7 @@ async def _check_undated(destination: Destination, of_stream: tuple[str, bytearr
                 undated.add(event)
                 if undated.are_stored:
                     return
-    if (number := undated.first_in_doubt()) is not None:
+    if (number := undated.first_in_doubt(may_guess=may_guess)) is not None:
         raise at_line(rows[number].place, InvalidRequest(_UNDATED.format(stream=stream)))
 
 

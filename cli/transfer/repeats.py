@@ -206,11 +206,15 @@ class UndatedRows:
             if self._next and not self._is_continued:
                 self._is_continued = _follows(event, self._ids[self._next - 1])
 
-    def first_in_doubt(self) -> int | None:
+    def first_in_doubt(self, *, may_guess: bool) -> int | None:
         """The index of the first missing row at which the input differs from an earlier one with the same
-        beginning, or repeats the events of an earlier one."""
+        beginning, or, with `may_guess`, repeats the events of an earlier one."""
         if self._is_continued and not self.are_stored:
             return self._next
+        if not may_guess:
+            return None
+        if not self._next and len(set(last := self._others[-2:])) == 2 and [*self._contents[:2]] == last:
+            return 0  # the input overlaps the end of an earlier one
         size = min(_RUN, max(2, len(self._others)))
         stored = {run for run in _runs(self._others, size) if len(set(run)) == size}
         runs = enumerate(_runs(self._contents[self._next :], size), self._next)

@@ -316,3 +316,9 @@ def test_the_advice_for_overlapping_files_keeps_them_sorted(cli):
     assert cli.load(days(3, 2, 1), "--sort")[0] == 0
     assert "the same options" in refused(cli, days(5, 4, 3, 2), "--sort")
     assert (cli.load(days(5, 4), "--sort")[0], cli.data()) == (0, [1, 2, 3, 4, 5])
+
+
+def test_a_file_without_times_cannot_begin_with_the_last_two_events(cli):
+    assert cli.load(undated("abc"))[0] == 0
+    refused(cli, undated("bcd"))
+    assert cli.load(undated("bcd"), "--new-events") == (0, "3 events imported\n")
