@@ -212,6 +212,7 @@ class NodeStatus:
             has_deletions=self._storage.has_deletions,
             has_format_4=self._storage.has_format_4,
             has_format_5=self._storage.has_format_5,
+            deduplication_window_ms=self._settings.scavenge.deduplication_window_ms,
             stored_bytes=self._stored_bytes(),
             nodes=tuple(map(self._node, newest.members)),
             partitions=tuple(self._partition(newest, p) for p in range(newest.partitions)),

@@ -18,9 +18,11 @@ from allsource.cli.output import note
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import Removal, copy_key
 from allsource.cli.transfer.destination import Destination, StreamMismatch, at_line
+from allsource.cli.transfer.forgotten import ForgottenEvents
 from allsource.cli.transfer.lines import Stored
-from allsource.cli.transfer.records import read_records
+from allsource.cli.transfer.records import DeletionRecord, read_records
 from allsource.client import AccessDenied, Event, NewEvent
+from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletions import INTACT, DeletionState
 from allsource.storage.model.recent import Recent
@@ -78,6 +80,7 @@ class DeletedEvents:
         """The last line that an earlier import has stored."""
         self.forgotten: set[tuple[str, bytes]] = set()
         """The streams and ids of the rows that count as deleted, even if the cluster has forgotten them."""
+        self.doubts: ForgottenEvents | None = None
         self.ends: dict[str, int] = {}
         """The newest version of each stream whose remaining events belong at its end."""
         self.emptied: set[str] = set()
@@ -90,7 +93,7 @@ class DeletedEvents:
         self._by_version = by_version
         self._undelete = undelete
         self._skip_deleted = skip_deleted
-        self._states: dict[str, DeletionState] = {}
+        self._records: dict[str, DeletionRecord] = {}
         self._record_versions: dict[int, int] = {}
         self._is_denied = False
         self._renumbered: set[str] = set()
@@ -101,7 +104,7 @@ class DeletedEvents:
 
     def state_of(self, stream: str) -> DeletionState:
         """`INTACT` unless the stream had lost events when its partition was last refreshed."""
-        return self._states.get(stream, INTACT)
+        return self._records[stream].state if stream in self._records else INTACT
 
     def erased_in(self, stream: str) -> DeletionState:
         """The state that has only the stream's erasures, including those of deleted versions."""
@@ -112,6 +115,13 @@ class DeletedEvents:
         if partition not in self._record_versions:
             await self.refresh(partition, ())
         return not self._is_denied
+
+    async def look_for_forgotten(self, doubts: ForgottenEvents) -> None:
+        """Set `doubts`, if versions do not identify the export's events and the cluster has lost any."""
+        if not self._by_version:
+            await for_each(range(self._destination.partitions), lambda each: self.refresh(each, ()))
+            doubts.records.update(self._records)
+            self.doubts = doubts if self._records else None
 
     async def refresh(self, partition: int, streams: Sequence[str]) -> None:
         """Read the partition's new deletion records, and forget what was read of these streams."""
@@ -138,7 +148,7 @@ class DeletedEvents:
         for record in records:
             stream, state = record.stream, record.state
             if state.first_version > 1:
-                self._states[stream] = state
+                self._records[stream] = record
             if state.deleted_at or state == INTACT:
                 self.emptied.add(stream)
             if ranges := state.erased + record.erased_deleted:
@@ -159,11 +169,11 @@ class DeletedEvents:
     async def without_stored(self, events: Sequence[Stored]) -> Sequence[Stored]:
         """The events without those that such a stream has or had. For `--undelete`, copies replace the
         latter. Raises `StreamMismatch`."""
-        if not (self._states or self._renumbered):
+        if not (self._records or self._renumbered):
             return events
         numbers: dict[str, list[int]] = {}
         for number, incoming in enumerate(events):
-            if incoming.stream in self._states or incoming.stream in self._renumbered:
+            if incoming.stream in self._records or incoming.stream in self._renumbered:
                 numbers.setdefault(incoming.stream, []).append(number)
         left: list[Stored | None] = list(events)
         for own in numbers.values():
@@ -199,6 +209,7 @@ class DeletedEvents:
             outcome: Stored | None = incoming
             if are_present[at] and (stream in self.ends or incoming.version < state.first_version):
                 self.present += 1
+                self._found(stream)
                 outcome = None
             elif not incoming.copy_id and await self._is_deleted(
                 incoming, state, precedes_present=at < last_present
@@ -233,8 +244,16 @@ class DeletedEvents:
         if (incoming.stream, incoming.event.id) in self.forgotten:
             return True
         count = self._deleted_next.get(incoming.stream) or await self._deleted_from(incoming, state)
+        if count > 0:
+            self._found(incoming.stream)
+        elif self.doubts and self.doubts.is_deleted(incoming, (await self._content(incoming.stream)).ids):
+            return True
         self._deleted_next[incoming.stream] = count - 1 if count > 0 else -1
         return count > 0
+
+    def _found(self, stream: str) -> None:
+        if self.doubts is not None:
+            self.doubts.found(stream)
 
     async def _deleted_from(self, incoming: Stored, state: DeletionState) -> int:
         """If this event began a deleted append, how many events of the stream that append has lost."""

@@ -2,33 +2,34 @@
 
 A derived id proves that the rows before it were imported, so those that a stream lacks are deleted. Without
 such an id, a row that is older than its stream's deletion can be deleted or new. The user must
-decide if the input was imported before, or if the deletion is old. Otherwise the import warns. Nodes do not
-announce their deduplication window, so old means older than the default one.
+decide if the input was imported before, or if the deletion is older than the deduplication window.
+Otherwise the import warns. `ForgottenEvents` does the same for an export whose versions prove nothing.
 """
 
 from __future__ import annotations
 
 import struct
 import time
-from collections.abc import Collection
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from allsource.cli.records import Place
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import copy_key
-from allsource.cli.transfer.destination import Destination, at_line
+from allsource.cli.transfer.destination import Destination, StreamMismatch, at_line
 from allsource.cli.transfer.input_mark import InputMark
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.records import DeletionRecord, read_records
 from allsource.client import AccessDenied, InvalidRequest
+from allsource.config.schema import ScavengeSettings
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
 
-DEFAULT_WINDOW_US = 86_400_000_000
 _ROW = struct.Struct("<16s?4q")
 _DOUBT = "this may be an event that stream {stream!r} has deleted, but no id shows that ({count})"
 _DECIDE = (
@@ -72,7 +73,7 @@ class ForgottenRows:
         self._mark, self._accepts_deleted, self._new_events = mark, accepts_deleted, new_events
         self._records: dict[str, DeletionRecord] = {}
         self._rows: dict[str, bytearray] = {}
-        self._count = 0
+        self._count = self._window_start_us = 0
         self._likely: list[_Doubt] = []
         self._possible: list[_Doubt] = []
 
@@ -99,6 +100,7 @@ class ForgottenRows:
     async def check(self, destination: Destination) -> None:
         """Raises `InvalidRequest` if the user must decide."""
         imported = await self._mark.imported_rows(destination)
+        self._window_start_us = _window_start_us(await destination.client.cluster())
         await for_each(self._rows, partial(self._check_stream, destination, imported))
         if self._likely and not self._accepts_deleted:
             raise at_line(min(self._likely).place, InvalidRequest(f"{_described(self._likely)}. {_DECIDE}"))
@@ -122,7 +124,7 @@ class ForgottenRows:
             return
         if await destination.append_with(stream, doubtful[0].id) is not None:
             return  # the cluster forgets the later ids no sooner
-        is_old = record.timestamp_us < time.time_ns() // 1000 - DEFAULT_WINDOW_US
+        is_old = record.timestamp_us < self._window_start_us
         likely, possible = list[_Row](), list[_Row]()
         for row in doubtful:
             if row.time_us:  # late rows can precede the deleted ones, and exceed their number
@@ -137,6 +139,69 @@ class ForgottenRows:
         for doubts, some in ((self._likely, likely), (self._possible, possible)):
             if some:
                 doubts.append(_Doubt(Place(some[0].line, some[0].item), stream, len(some)))
+
+
+class ForgottenEvents:
+    """The events in doubt of an export that is filtered, or stored `--behind`. It is read only once, so
+    each is decided when it is to be stored. `view` is the cluster's status."""
+
+    def __init__(
+        self,
+        view: Mapping[str, Any],
+        warn: Callable[[str], None],
+        *,
+        accepts_deleted: bool,
+        new_events: bool,
+    ) -> None:
+        self.records: dict[str, DeletionRecord] = {}
+        """The last deletion before this import, for each stream that can have events in doubt."""
+        self._window_start_us = _window_start_us(view)
+        self._warn, self._accepts_deleted, self._new_events = warn, accepts_deleted, new_events
+        self._doubtful: defaultdict[str, set[bytes]] = defaultdict(set)
+        self._unchecked: defaultdict[str, bytearray] = defaultdict(bytearray)
+        """By stream, the ids of the input that were not compared with the stored ones yet."""
+        self._imported: set[str] = set()
+        """The streams that have a later event of the input."""
+        self._warned: set[str] = set()
+
+    def add(self, item: Stored, time_us: int) -> None:
+        """Take the next event of a stream in `records`, with its original time."""
+        record, ids = self.records[item.stream], self._doubtful[item.stream]
+        if time_us <= record.timestamp_us and len(ids) < record.state.first_version - 1:
+            ids.add(item.event.id)
+        if ids:
+            self._unchecked[item.stream] += item.event.id
+
+    def found(self, stream: str) -> None:
+        """The cluster knows one of the stream's events, so it would know the later ones too."""
+        self.records.pop(stream, None)
+
+    def is_deleted(self, item: Stored, stored: Collection[bytes]) -> bool:
+        """Whether an event with an unknown id counts as deleted. `stored` are the ids that its stream has.
+        Raises `StreamMismatch` if the user must decide."""
+        record = self.records.get(item.stream)
+        if record is None or item.event.id not in self._doubtful[item.stream]:
+            return False
+        if any(
+            each in stored for (each,) in struct.iter_unpack("16s", self._unchecked.pop(item.stream, b""))
+        ):
+            self._imported.add(item.stream)
+        if item.stream in self._imported and not self._new_events:
+            return True
+        doubt = _DOUBT.format(stream=item.stream, count="others may follow")
+        is_likely = record.timestamp_us < self._window_start_us and not self._new_events
+        if is_likely and not self._accepts_deleted:
+            raise at_line(item.place, StreamMismatch(f"{doubt}. {_DECIDE}"))
+        if (outcome := _AS_DELETED if is_likely else _AS_NEW) not in self._warned:
+            self._warned.add(outcome)
+            self._warn(f"{item.place}: {doubt}. {outcome}")
+        return is_likely
+
+
+def _window_start_us(view: Mapping[str, Any]) -> int:
+    """Nodes of release 0.4 do not report their window."""
+    window_ms: int = view.get("deduplication_window_ms", ScavengeSettings().deduplication_window_ms)
+    return time.time_ns() // 1000 - 1000 * window_ms
 
 
 async def _compare(

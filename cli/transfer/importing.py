@@ -47,7 +47,8 @@ from allsource.cli.transfer.completeness import Completeness, LinesMissing
 from allsource.cli.transfer.deletions import InputStreams, Removal
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.export_mark import ExportMark, Section
-from allsource.cli.transfer.forgotten import ForgottenRows
+from allsource.cli.transfer.foreign import time_in
+from allsource.cli.transfer.forgotten import ForgottenEvents, ForgottenRows
 from allsource.cli.transfer.input_mark import InputMark
 from allsource.cli.transfer.input_part import InputPart
 from allsource.cli.transfer.later_lines import LaterLines
@@ -367,6 +368,10 @@ class Import:
             return False
         if (events := self._reader.read_exported(lines, splitter.line)) is None:
             return False
+        if (doubts := part.storing.deleted.doubts) and any(
+            each.stream in doubts.records for each in events
+        ):
+            return False
         splitter.skip(len(events))
         self._completeness.event(len(events))
         self._last_line = events[-1].place.line
@@ -454,6 +459,10 @@ class Import:
                 await asyncio.gather(*map(storing.deleted.load, range(partitions)))
             ):
                 part.mark = part.imported = None  # any stream may have lost events
+        if header is not None and part.imported is None:  # the lines after a mark are new
+            accepts = self._undelete or self._skip_deleted
+            doubts = ForgottenEvents(view, warn, accepts_deleted=accepts, new_events=self._new_events)
+            await storing.deleted.look_for_forgotten(doubts)
         if header is not None and self._orders:
             part.order = CausalOrder(header.partitions, partitions)
         return part
@@ -487,6 +496,8 @@ class Import:
             part.add(event)
             if part.header is None:
                 self._note_row(record, event.stream)
+            elif (doubts := part.storing.deleted.doubts) and event.stream in doubts.records:
+                doubts.add(event, _original_time_us(fields))
 
     def _note_row(self, record: Record, stream: str) -> None:
         """Note a row, and warn at the first with a derived id after the checked part of a pipe."""
@@ -579,6 +590,12 @@ class Import:
 
 async def _destination(client: Client) -> Destination:
     return Destination(client, len((await client.cluster())["partitions"]))
+
+
+def _original_time_us(fields: Fields) -> int:
+    with suppress(InvalidRequest):
+        return time_in(fields, "timestamp")
+    return 0
 
 
 def _handled(storing: Storing) -> int:

@@ -168,6 +168,9 @@ class ClusterView(Status, frozen=True, kw_only=True):
     has_format_5: Annotated[bool, Meta(description="Whether this node's store has had log format 5.")] = (
         False
     )
+    deduplication_window_ms: Annotated[
+        int | None, Meta(description="How long this node knows the ids of deleted events.")
+    ] = None
     stored_bytes: _Count = 0
     nodes: tuple[NodeView, ...]
     partitions: tuple[PartitionView, ...]

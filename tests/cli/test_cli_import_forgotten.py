@@ -5,9 +5,8 @@ from uuid import UUID
 
 import pytest
 
-from allsource.cli.transfer import forgotten
 from tests.support.imports import Commands, event, lines, refused, remove
-from tests.support.transfers import Node
+from tests.support.transfers import Node, starting
 
 
 @pytest.fixture
@@ -70,8 +69,7 @@ def test_a_stored_row_shows_that_those_of_earlier_appends_are_deleted(cli):
 
 
 @pytest.mark.parametrize("rows", [dated, with_ids])
-def test_an_old_deletion_stops_a_file_without_a_mark(cli, monkeypatch, rows):
-    monkeypatch.setattr(forgotten, "DEFAULT_WINDOW_US", -60_000_000)
+def test_an_old_deletion_stops_a_file_without_a_mark(cli, rows):
     assert cli.load(rows(2, 1), "--sort")[0] == 0
     forget(cli, "delete")
     refused(cli, rows(3, 2, 1), "--sort", "--new-times")
@@ -84,3 +82,46 @@ def test_the_next_file_follows_a_truncation(cli):
     assert cli.load(dated(3), "--new-times") == (0, "1 event imported\n")
     status, printed = cli.load(undated(4))
     assert (status, "line 1" in printed, cli.data()) == (0, True, [2, 3, 4])
+
+
+@pytest.mark.parametrize(
+    ("selection", "options"), [(["--type", "T"], []), ([], ["--behind", "--unordered"])]
+)
+@pytest.mark.parametrize(
+    ("choice", "count"), [("--skip-deleted", 1), ("--undelete", 11), ("--new-events", 11)]
+)
+def test_the_user_decides_about_the_deleted_events_of_a_new_export(
+    tmp_path, capsys, selection, options, choice, count
+):
+    with starting(tmp_path, capsys) as start:
+        source, target = start(1), start(1, window_ms=0)
+        source.add("s", *range(10))
+        source.export(*selection)
+        target.load(*options)
+        target.db.delete("s")
+        assert target.run("scavenge", "--wait")[0] == 0
+        source.add("s", 10)
+        source.file.unlink()
+        source.export(*selection)
+        assert choice in target.load(*options, status=1)
+        assert target.state("s") == 10
+        for _ in range(2):
+            target.load(*options, choice)
+            assert list(target.data("s").values()) == list(range(11))[-count:]
+
+
+def test_a_later_event_of_a_new_export_shows_that_earlier_ones_are_deleted(tmp_path, capsys):
+    with starting(tmp_path, capsys) as start:
+        source, target = start(2), start(2, window_ms=0)
+        for number in range(3):
+            for stream in "stuv":
+                source.add(stream, number)
+        source.export("--type", "T")
+        target.load()
+        target.db.truncate("s", 3)
+        assert target.run("scavenge", "--wait")[0] == 0
+        source.add("s", 3)
+        source.file.unlink()
+        source.export("--type", "T")
+        assert "2 skipped" in target.load(status=1)
+        assert target.data("s") == {3: 2, 4: 3}
