@@ -28,7 +28,7 @@ from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import copy_key
 from allsource.cli.transfer.destination import CALL_S, Destination, Head, at_line
 from allsource.cli.transfer.events import NO_ID, Derivation, EventReader
-from allsource.cli.transfer.forgotten import ForgottenRows
+from allsource.cli.transfer.forgotten import Forgotten
 from allsource.cli.transfer.input_mark import InputMark, RereadRows
 from allsource.cli.transfer.lines import Stored, header_in, section_end_in
 from allsource.cli.transfer.repeats import (
@@ -128,7 +128,7 @@ _UNDATED = (
     "stream {stream!r} has events of an earlier import, and this input begins it in the same way and then"
     " differs, or repeats its events here. Without ids or times, the import would store events twice or"
     " skip them. Import only the new events, from a file of their own. If they may equal imported ones,"
-    " give them ids, or add metadata or a field that tells the files apart"
+    " pass --new-events, or else give them ids, or add metadata or a field that tells the files apart"
 )
 _SAMPLES = 100
 """Options apply to all rows, so the first rows of this many streams show whether they have changed."""
@@ -238,7 +238,7 @@ class InputCheck:
         newest: list[int],
         event_bytes_max: int,
         mark: InputMark,
-        forgotten: ForgottenRows,
+        forgotten: Forgotten,
         *,
         is_unused: bool,
         is_partial: bool,
@@ -414,22 +414,28 @@ class InputCheck:
             with tempfile.TemporaryFile() as file:
                 await self._collect(again, file)
                 await for_each(self._suspects, partial(self._check_ids, destination, file))
-        if await self._forgotten.load(destination, self._streams):
-            await self._check_forgotten(destination, again)
         if self._overtaken is not None:
             raise self._overtaken
-        self._forgotten.warn()
+        await self._note_forgotten(destination, again)
         for warning, item in self._warnings.items():
             self._mark.warn(_refusal(item, warning).message)
 
-    async def _check_forgotten(self, destination: Destination, again: _Batches) -> None:
-        reader = self._new_reader()
+    async def _note_forgotten(self, destination: Destination, again: _Batches) -> None:
+        """Read the input once more if one of its streams has lost events."""
+        forgotten, reader, number = self._forgotten, self._new_reader(), 0
+        await forgotten.load(
+            destination, {partition_of(each, destination.partitions) for each in self._streams}
+        )
+        if self._streams.isdisjoint(forgotten.streams):
+            return
+        marked = await self._mark.imported_rows(destination)
         async for item, derivation, record, fields in self._rows(again):
-            time_us = item.timestamp_us
-            with suppress(InvalidRequest):  # with new times, a row needs none
-                time_us = time_us or reader.time_of(record, fields, in_export=False)
-            self._forgotten.add(item, time_us, is_derived=derivation is not None)
-        await self._forgotten.check(destination)
+            number += 1
+            if item.stream in forgotten.streams:
+                time_us = item.timestamp_us
+                with suppress(InvalidRequest):  # with new times, a row needs none
+                    time_us = time_us or reader.time_of(record, fields, in_export=False)
+                forgotten.add(item, time_us, is_derived=derivation is not None, is_marked=number <= marked)
 
     async def _search(self, destination: Destination, stream: str) -> _Search:
         """If the stream is deleted forever, or the user cannot read it, the cluster decides later."""

@@ -18,11 +18,10 @@ from allsource.cli.output import note
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import Removal, copy_key
 from allsource.cli.transfer.destination import Destination, StreamMismatch, at_line
-from allsource.cli.transfer.forgotten import ForgottenEvents
+from allsource.cli.transfer.forgotten import Forgotten, Verdict
 from allsource.cli.transfer.lines import Stored
-from allsource.cli.transfer.records import DeletionRecord, read_records
+from allsource.cli.transfer.records import read_records
 from allsource.client import AccessDenied, Event, NewEvent
-from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletions import INTACT, DeletionState
 from allsource.storage.model.recent import Recent
@@ -42,6 +41,8 @@ class _Content(NamedTuple):
     version: int
     ids: dict[bytes, int | None]
     """The ids of its events, each with the event's digest, and their possible copy keys."""
+    first_us: int
+    """The time of its first event."""
 
     def has_original(self, incoming: Stored, *, may_be_reused: bool) -> bool:
         """Whether it has this event under its own id. A deleted event's id may belong to another one."""
@@ -78,9 +79,7 @@ class DeletedEvents:
         """By stream, the last skipped version whose absence the user does not expect."""
         self.imported_lines = 0
         """The last line that an earlier import has stored."""
-        self.forgotten: set[tuple[str, bytes]] = set()
-        """The streams and ids of the rows that count as deleted, even if the cluster has forgotten them."""
-        self.doubts: ForgottenEvents | None = None
+        self.forgotten: Forgotten | None = None
         self.ends: dict[str, int] = {}
         """The newest version of each stream whose remaining events belong at its end."""
         self.emptied: set[str] = set()
@@ -93,7 +92,7 @@ class DeletedEvents:
         self._by_version = by_version
         self._undelete = undelete
         self._skip_deleted = skip_deleted
-        self._records: dict[str, DeletionRecord] = {}
+        self._states: dict[str, DeletionState] = {}
         self._record_versions: dict[int, int] = {}
         self._is_denied = False
         self._renumbered: set[str] = set()
@@ -104,7 +103,7 @@ class DeletedEvents:
 
     def state_of(self, stream: str) -> DeletionState:
         """`INTACT` unless the stream had lost events when its partition was last refreshed."""
-        return self._records[stream].state if stream in self._records else INTACT
+        return self._states.get(stream, INTACT)
 
     def erased_in(self, stream: str) -> DeletionState:
         """The state that has only the stream's erasures, including those of deleted versions."""
@@ -115,13 +114,6 @@ class DeletedEvents:
         if partition not in self._record_versions:
             await self.refresh(partition, ())
         return not self._is_denied
-
-    async def look_for_forgotten(self, doubts: ForgottenEvents) -> None:
-        """Set `doubts`, if versions do not identify the export's events and the cluster has lost any."""
-        if not self._by_version:
-            await for_each(range(self._destination.partitions), lambda each: self.refresh(each, ()))
-            doubts.records.update(self._records)
-            self.doubts = doubts if self._records else None
 
     async def refresh(self, partition: int, streams: Sequence[str]) -> None:
         """Read the partition's new deletion records, and forget what was read of these streams."""
@@ -148,7 +140,7 @@ class DeletedEvents:
         for record in records:
             stream, state = record.stream, record.state
             if state.first_version > 1:
-                self._records[stream] = record
+                self._states[stream] = state
             if state.deleted_at or state == INTACT:
                 self.emptied.add(stream)
             if ranges := state.erased + record.erased_deleted:
@@ -169,11 +161,11 @@ class DeletedEvents:
     async def without_stored(self, events: Sequence[Stored]) -> Sequence[Stored]:
         """The events without those that such a stream has or had. For `--undelete`, copies replace the
         latter. Raises `StreamMismatch`."""
-        if not (self._records or self._renumbered):
+        if not (self._states or self._renumbered):
             return events
         numbers: dict[str, list[int]] = {}
         for number, incoming in enumerate(events):
-            if incoming.stream in self._records or incoming.stream in self._renumbered:
+            if incoming.stream in self._states or incoming.stream in self._renumbered:
                 numbers.setdefault(incoming.stream, []).append(number)
         left: list[Stored | None] = list(events)
         for own in numbers.values():
@@ -209,10 +201,9 @@ class DeletedEvents:
             outcome: Stored | None = incoming
             if are_present[at] and (stream in self.ends or incoming.version < state.first_version):
                 self.present += 1
-                self._found(stream)
                 outcome = None
             elif not incoming.copy_id and await self._is_deleted(
-                incoming, state, precedes_present=at < last_present
+                incoming, state, content, precedes_present=at < last_present
             ):
                 outcome = self._copy_or_skip(incoming, state)
             elif stream in self.missing and content.version == state.deleted_at and not self._skip_deleted:
@@ -224,14 +215,18 @@ class DeletedEvents:
         content = self._contents[stream]
         if content is None:
             head, ids = await self._destination.head(stream), dict[bytes, int | None]()
+            first_us = NUMBER_MAX
             if head is not None:
                 async for event in self._destination.events(stream, head.first_version, head.version):
                     ids[event.id], ids[event.id[:COPY_KEY_BYTES]] = _digest(event), None
-            content = _Content(0 if head is None else head.version, ids)
+                    first_us = min(first_us, event.timestamp_us)
+            content = _Content(0 if head is None else head.version, ids, first_us)
             self._contents.put(stream, content)
         return content
 
-    async def _is_deleted(self, incoming: Stored, state: DeletionState, *, precedes_present: bool) -> bool:
+    async def _is_deleted(
+        self, incoming: Stored, state: DeletionState, content: _Content, *, precedes_present: bool
+    ) -> bool:
         """Whether the stream had this event, which it does not have now."""
         if self._by_version and incoming.version < state.first_version:
             return True
@@ -239,21 +234,16 @@ class DeletedEvents:
             return True  # whatever its version was here
         if state is INTACT or (self._by_version and incoming.stream not in self._renumbered):
             return False
-        if incoming.place.line <= self.imported_lines or precedes_present:
-            return True
-        if (incoming.stream, incoming.event.id) in self.forgotten:
+        forgotten = self.forgotten
+        verdict = forgotten.verdict(incoming, content.ids, content.first_us) if forgotten else None
+        is_proven = verdict is Verdict.DELETED if verdict else precedes_present
+        if incoming.place.line <= self.imported_lines or is_proven:
             return True
         count = self._deleted_next.get(incoming.stream) or await self._deleted_from(incoming, state)
-        if count > 0:
-            self._found(incoming.stream)
-        elif self.doubts and self.doubts.is_deleted(incoming, (await self._content(incoming.stream)).ids):
+        if count <= 0 and forgotten and forgotten.counts_as_deleted(incoming, verdict):
             return True
         self._deleted_next[incoming.stream] = count - 1 if count > 0 else -1
         return count > 0
-
-    def _found(self, stream: str) -> None:
-        if self.doubts is not None:
-            self.doubts.found(stream)
 
     async def _deleted_from(self, incoming: Stored, state: DeletionState) -> int:
         """If this event began a deleted append, how many events of the stream that append has lost."""

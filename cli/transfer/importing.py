@@ -48,7 +48,7 @@ from allsource.cli.transfer.deletions import InputStreams, Removal
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.export_mark import ExportMark, Section
 from allsource.cli.transfer.foreign import time_in
-from allsource.cli.transfer.forgotten import ForgottenEvents, ForgottenRows
+from allsource.cli.transfer.forgotten import NO_ASSUMPTIONS, Assumptions, Forgotten
 from allsource.cli.transfer.input_mark import InputMark
 from allsource.cli.transfer.input_part import InputPart
 from allsource.cli.transfer.later_lines import LaterLines
@@ -113,7 +113,7 @@ class Import:
         skip_timers: bool = False,
         keep_times: bool = False,
         new_times: bool = False,
-        new_events: bool = False,
+        assumptions: Assumptions = NO_ASSUMPTIONS,
         unordered: bool = False,
         sort: bool = False,
         reading: Reading | None = None,
@@ -123,7 +123,7 @@ class Import:
         self._storing_options = storing
         self._is_unchecked = False
         self._again = again
-        self._new_events = new_events
+        self._new_events = assumptions.new_events
         self._partial = partial
         self._undelete = undelete
         self._skip_deleted = skip_deleted
@@ -137,9 +137,11 @@ class Import:
         )
         self._keep_times = keep_times
         self._input_mark = InputMark(self._reading, warn, keep_times=keep_times)
-        self._forgotten = ForgottenRows(
-            self._input_mark, accepts_deleted=undelete or skip_deleted, new_events=new_events
+        self._new_forgotten: Callable[[], Forgotten] = lambda: Forgotten(
+            assumptions, warn, undelete=undelete
         )
+        self._forgotten = self._new_forgotten()
+        """For the rows before the first export, and then for the current export."""
         self._check: InputCheck | None = None
         self._sorted = SortedInput(self._reader, partial=partial) if sort else None
         self._uses_marks = not (partial or keep_times or sort or undelete)
@@ -368,9 +370,7 @@ class Import:
             return False
         if (events := self._reader.read_exported(lines, splitter.line)) is None:
             return False
-        if (doubts := part.storing.deleted.doubts) and any(
-            each.stream in doubts.records for each in events
-        ):
+        if (streams := self._forgotten.streams) and any(each.stream in streams for each in events):
             return False
         splitter.skip(len(events))
         self._completeness.event(len(events))
@@ -443,7 +443,11 @@ class Import:
             **self._storing_options,
         )
         self._storings.append(storing)
-        storing.deleted.forgotten = self._forgotten.deleted
+        if header is not None:
+            self._forgotten = self._new_forgotten()
+            if not whole or self._storing_options["behind"]:
+                await self._forgotten.load(Destination(client, partitions), range(partitions))
+        storing.deleted.forgotten = self._forgotten
         if self._check is not None:
             storing.unindexed |= self._check.unindexed
         self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))
@@ -459,10 +463,6 @@ class Import:
                 await asyncio.gather(*map(storing.deleted.load, range(partitions)))
             ):
                 part.mark = part.imported = None  # any stream may have lost events
-        if header is not None and part.imported is None:  # the lines after a mark are new
-            accepts = self._undelete or self._skip_deleted
-            doubts = ForgottenEvents(view, warn, accepts_deleted=accepts, new_events=self._new_events)
-            await storing.deleted.look_for_forgotten(doubts)
         if header is not None and self._orders:
             part.order = CausalOrder(header.partitions, partitions)
         return part
@@ -496,8 +496,8 @@ class Import:
             part.add(event)
             if part.header is None:
                 self._note_row(record, event.stream)
-            elif (doubts := part.storing.deleted.doubts) and event.stream in doubts.records:
-                doubts.add(event, _original_time_us(fields))
+            elif event.stream in self._forgotten.streams:
+                self._forgotten.add(event, _original_time_us(fields))
 
     def _note_row(self, record: Record, stream: str) -> None:
         """Note a row, and warn at the first with a derived id after the checked part of a pipe."""

@@ -15,6 +15,7 @@ import click
 from allsource.cli.loop import run_loop
 from allsource.cli.output import say
 from allsource.cli.targets import Target, target_options
+from allsource.cli.transfer.forgotten import Assumptions
 from allsource.cli.transfer.importing import Import
 from allsource.cli.transfer.reading import FieldOptions, Reading
 from allsource.cli.transfer.storing import Index
@@ -54,8 +55,13 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
     "--skip-deleted", is_flag=True, help="Accept that the cluster has deleted events of the file."
 )
 @click.option(
-    "--new-events", is_flag=True, help="Store events that only resemble imported or deleted ones."
+    "--assume-deleted",
+    metavar="STREAM",
+    multiple=True,
+    help="Take this stream's events in doubt for deleted ones. Implies --skip-deleted. Can end in *.",
 )
+@click.option("--assume-new", metavar="STREAM", multiple=True, help="Take them for new ones.")
+@click.option("--new-events", is_flag=True, help="Store events that only resemble imported ones.")
 @click.option("--skip-timers", is_flag=True, help="Do not set the file's pending timers.")
 @click.option("--keep-times", is_flag=True, help="Keep the events' original times. Needs the role admin.")
 @click.option("--events", "under", metavar="KEY", help="The key that has the array of events.")
@@ -125,6 +131,8 @@ def load(
     given = FieldOptions(*map(options.pop, FieldOptions._fields))
     given.check()
     options["undelete"] |= options["unverified"]
+    skip_deleted |= bool(options["assume_deleted"])
+    options["assumptions"] = Assumptions(*map(options.pop, ("assume_deleted", "assume_new", "new_events")))
     keep_times = keep_times or sort or given.time is not None
     command = Import(
         skip_deleted=skip_deleted,

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from allsource.client import Client, NotFound
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import ReadTimers, TimersPage
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletions import DeletionState, Ranges, merged, record_of
 from allsource.storage.model.partition import deletions_stream, partition_of
 
@@ -37,9 +38,12 @@ class DeletionRecords(NamedTuple):
     of the timers that ended before such a record counts as deleted."""
 
 
-async def read_records(client: Client, partition: int, partitions: int, first: int = 1) -> DeletionRecords:
+async def read_records(
+    client: Client, partition: int, partitions: int, first: int = 1, until_us: int = NUMBER_MAX
+) -> DeletionRecords:
     """The newest record of each stream that the user may read, and its erasures, from version `first` on.
     A later truncation removes an erasure from the state, but `import --undelete` must still know of it.
+    Records after the time `until_us` are left out.
 
     Raises `AccessDenied` if a node of release 0.3 or older serves a user without the role `ops`.
     """
@@ -58,7 +62,7 @@ async def read_records(client: Client, partition: int, partitions: int, first: i
         start = page.next_from
         for event in page.events:
             command, state = record_of(event.data, event.metadata)
-            if event.version < first or state.errors_only:
+            if event.version < first or event.timestamp_us > until_us or state.errors_only:
                 continue
             is_superseded = command.stream in streams and command.operation != "erase"
             may_cancel = bool(state.deleted_at) or command.operation != "truncate" or command.before == 1

@@ -45,18 +45,18 @@ def undated(*numbers):
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
-        ("--skip-deleted", [7]),
-        ("--skip-deleted --new-events", [7]),
+        ("--assume-deleted s", [7]),
+        ("--assume-deleted s* --assume-new *", [7]),
         ("--undelete", [1, 2, 7]),
-        ("--new-events", [1, 2, 7]),
+        ("--assume-new s --assume-deleted s*", [1, 2, 7]),
     ],
 )
 def test_the_user_decides_about_the_deleted_rows_of_a_grown_file(cli, rows, removal, options, expected):
     assert cli.load(rows(1, 2), "--new-times")[0] == 0
     forget(cli, *removal)
-    assert options.split()[0] in refused(cli, rows(1, 2, 7), "--new-times")
-    status, printed = cli.load(rows(1, 2, 7), "--new-times", *options.split())
-    assert (status, "line 1" in printed, cli.data()) == (0, True, expected)
+    assert "--assume-deleted s" in refused(cli, rows(1, 2, 7), "--new-times", "--skip-deleted")
+    assert cli.load(rows(1, 2, 7), "--new-times", *options.split())[0] == 0
+    assert cli.data() == expected
     assert cli.load(rows(1, 2, 7, 8), "--new-times", *options.split())[0] == 0
     assert cli.data() == [*expected, 8]
 
@@ -88,7 +88,7 @@ def test_the_next_file_follows_a_truncation(cli):
     ("selection", "options"), [(["--type", "T"], []), ([], ["--behind", "--unordered"])]
 )
 @pytest.mark.parametrize(
-    ("choice", "count"), [("--skip-deleted", 1), ("--undelete", 11), ("--new-events", 11)]
+    ("choice", "count"), [("--assume-deleted=s", 1), ("--undelete", 11), ("--assume-new=s", 11)]
 )
 def test_the_user_decides_about_the_deleted_events_of_a_new_export(
     tmp_path, capsys, selection, options, choice, count
@@ -103,7 +103,7 @@ def test_the_user_decides_about_the_deleted_events_of_a_new_export(
         source.add("s", 10)
         source.file.unlink()
         source.export(*selection)
-        assert choice in target.load(*options, status=1)
+        assert "--assume-new s" in target.load(*options, "--skip-deleted", status=1)
         assert target.state("s") == 10
         for _ in range(2):
             target.load(*options, choice)
@@ -125,3 +125,47 @@ def test_a_later_event_of_a_new_export_shows_that_earlier_ones_are_deleted(tmp_p
         source.export("--type", "T")
         assert "2 skipped" in target.load(status=1)
         assert target.data("s") == {3: 2, 4: 3}
+
+
+def test_no_more_rows_count_as_deleted_than_the_stream_has_lost(cli):
+    assert cli.load(dated(1, 2), "--new-times")[0] == 0
+    forget(cli, "delete")
+    assert cli.load(dated(1, 2, 3, 4), "--new-times", "--assume-deleted", "*")[0] == 0
+    assert cli.data() == [3, 4]
+
+
+def test_a_known_id_says_nothing_of_later_appends(cli):
+    rows = [event(1), event(0) | {"stream": "other"}, event(2)]
+    for count in (2, 3):
+        assert cli.load(lines(*rows[:count]))[0] == 0
+    forget(cli, "delete")
+    assert "--assume-deleted" in refused(cli, lines(*rows), "--skip-deleted")
+
+
+def test_rows_with_ids_stay_deleted_beyond_one_append(cli):
+    text = lines(*[event(n, id=str(UUID(int=n))) for n in range(1, 1003)])
+    assert cli.load(text)[0] == 0
+    forget(cli, "truncate", 1002)
+    assert cli.load(text, "--skip-deleted")[0] == 0
+    assert cli.data() == [1002]
+
+
+def test_a_newer_row_at_the_top_is_not_deleted(cli):
+    assert cli.load(with_ids(2, 1), "--new-times")[0] == 0
+    forget(cli, "truncate", 2)
+    assert cli.load(with_ids(7, 2, 1), "--new-times", "--skip-deleted")[0] == 0
+    assert cli.data() == [1, 7]
+
+
+@pytest.mark.parametrize(
+    ("window_ms", "removal"), [(0, ("truncate", "s", 3)), (Node.window_ms, ("delete", "s"))]
+)
+def test_new_events_follow_a_streams_own_deleted_events(tmp_path, capsys, window_ms, removal):
+    with starting(tmp_path, capsys) as start:
+        source, target = start(1), start(1, window_ms=window_ms)
+        target.add("s", 1, 2, 3)
+        source.add("s", 4, 5)
+        getattr(target.db, removal[0])(*removal[1:])
+        source.export()
+        assert "assume" not in target.load("--behind", "--skip-deleted")
+        assert list(target.data("s").values())[-2:] == [4, 5]
