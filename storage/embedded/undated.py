@@ -9,29 +9,50 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+import msgspec
+
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import Entry, with_timestamp
 from allsource.storage.model.errors import Corrupt, DiskFull
+from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.timer_records import STREAM_MARKS
 
-_REPAIRED = "undated_repaired"
+_CHECKED = "undated_checked"
+"""By partition, the version up to which its deletion stream was checked."""
 _BYTES_AT_ONCE = 4 << 20
+_SLICES_AT_ONCE = 1000
 
 
 def repair_undated(storage: Storage, now_us: int) -> None:
-    """Read the partitions that have had timers, once in the life of a store. A damaged or full store must
-    still open, so its repair is repeated the next time."""
-    if storage.get_meta(_REPAIRED):
-        return
-    left = storage.partition_count
+    """Read the partitions that have had timers, once in the life of a store. After that, only the index of
+    new deletions is read, which 0.4 can have written after a rollback. A damaged or full store must still
+    open, so its repair is repeated the next time."""
+    before = msgspec.json.decode(storage.get_meta(_CHECKED) or b"{}", type=dict[int, int])
+    checked = dict(before)
     for partition in range(storage.partition_count):
         with suppress(Corrupt, DiskFull):
+            version = checked.get(partition, 0)
             if storage.has_format_4 and storage.mark_names(partition, STREAM_MARKS, "", 1):
-                _repair(storage, partition, now_us)
-            left -= 1
-    if not left:
+                version, has_undated = _check_deletions(storage, partition, version)
+                if has_undated or partition not in checked:
+                    _repair(storage, partition, now_us)
+            checked[partition] = version
+    if checked != before:
         with suppress(DiskFull):
-            storage.stage_meta({_REPAIRED: b"1"})
+            storage.stage_meta({_CHECKED: msgspec.json.encode(checked)})
+
+
+def _check_deletions(storage: Storage, partition: int, version: int) -> tuple[int, bool]:
+    """The last version of the deletion stream, and whether a record after this one is undated."""
+    stream, has_undated = deletions_stream(partition, storage.partition_count), False
+    while True:
+        page = storage.slices(partition, stream, version + 1, forward=True, slices_max=_SLICES_AT_ONCE)
+        if not (new := [each for each in page if each.first_version > version]):
+            return version, has_undated
+        version, has_undated = (
+            new[-1].first_version,
+            has_undated or not all(each.timestamp_us for each in new),
+        )
 
 
 def _repair(storage: Storage, partition: int, now_us: int) -> None:

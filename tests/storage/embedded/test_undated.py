@@ -13,9 +13,12 @@ from allsource.storage.model.partition import partition_of
 from tests.storage.timer_contract import event, timer
 
 
-@pytest.mark.parametrize("later", [0, 5])
-async def test_undated_events_are_found_by_time_and_outlast_retention(tmp_path, later):
+@pytest.mark.parametrize(("later", "is_rollback"), [(0, False), (5, False), (5, True)])
+async def test_undated_events_are_found_by_time_and_outlast_retention(tmp_path, later, is_rollback):
     began, address = datetime.now(UTC), f"rocksdb://{tmp_path}"
+    if is_rollback:
+        async with open_repository(address):
+            pass
     with mock.patch.object(repository, "repair_undated"):
         async with open_repository(address) as events:
             await events.append("{a}-timed", [], timers=[timer("t")])
