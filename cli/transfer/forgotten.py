@@ -111,17 +111,20 @@ class _Stream:
             elif row.is_derived and at < last_derived:  # a derived id covers the rows before it
                 self.verdicts[row.id] = Verdict.DELETED
             elif at in earlier:
-                self.verdicts[row.id] = Verdict.DELETED if len(earlier) <= self.lost else Verdict.UNDECIDED
+                fits = len(earlier) <= self.lost and row.time_us <= self.until_us
+                self.verdicts[row.id] = Verdict.DELETED if fits else Verdict.UNDECIDED
             elif (verdict := self._without_proof(row)) is not Verdict.NEW or at < last:
                 self.verdicts[row.id] = verdict
 
     def _without_proof(self, row: _Row) -> Verdict:
         is_removed = self.is_deleted or self.has_erasures
         until_us = self.until_us + _ZONE_US * (row.is_marked and is_removed)
-        if self.explained >= self.forgotten or row.time_us > until_us:
+        # An edit gives a row another derived id, so that the cluster does not know it during the window.
+        if self.explained >= (self.lost if row.is_derived else self.forgotten) or row.time_us > until_us:
             return Verdict.NEW
         self.explained += 1
-        return Verdict.UNDECIDED if is_removed or row.is_marked else Verdict.PROBABLY_NEW
+        must_decide = self.explained <= self.forgotten and (is_removed or row.is_marked)
+        return Verdict.UNDECIDED if must_decide else Verdict.PROBABLY_NEW
 
 
 class Forgotten:
@@ -180,7 +183,7 @@ class Forgotten:
         if verdict is Verdict.PROBABLY_NEW:
             if not self._has_warned:
                 self._warn(
-                    f"{item.place}: {_doubt(stream)}. Such events count as new, in any truncated stream."
+                    f"{item.place}: {_doubt(stream)}. Such events count as new, also in other streams."
                     " --assume-new or --assume-deleted decides that without a warning"
                 )
             self._has_warned = True
@@ -198,6 +201,6 @@ class Forgotten:
 def _doubt(stream: _Stream) -> str:
     count = sum(each in (Verdict.UNDECIDED, Verdict.PROBABLY_NEW) for each in stream.verdicts.values())
     return (
-        f"stream {stream.name!r} has deleted events, and no id shows whether they include the input's first"
-        f" {pluralize(count, 'missing event')} of that stream"
+        f"stream {stream.name!r} has deleted events, and no id shows whether they include"
+        f" {pluralize(count, 'event')} of the input from here on"
     )
