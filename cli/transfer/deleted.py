@@ -19,6 +19,7 @@ from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import Removal, copy_key
 from allsource.cli.transfer.destination import Destination, StreamMismatch, at_line
 from allsource.cli.transfer.forgotten import Forgotten, Verdict
+from allsource.cli.transfer.later_lines import LaterLines
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.records import read_records
 from allsource.client import AccessDenied, Event, NewEvent
@@ -80,6 +81,7 @@ class DeletedEvents:
         self.imported_lines = 0
         """The last line that an earlier import has stored."""
         self.forgotten: Forgotten | None = None
+        self.later = LaterLines(notes_events=False)
         self.ends: dict[str, int] = {}
         """The newest version of each stream whose remaining events belong at its end."""
         self.emptied: set[str] = set()
@@ -87,6 +89,8 @@ class DeletedEvents:
         self._erased: dict[str, DeletionState] = {}
         self._maybe_erased: dict[str, int] = {}
         """By stream, the lowest erased version whose event can have another version in the input."""
+        self._erased_late: dict[str, int] = {}
+        """By stream, the highest version that was erased after its deletion. It may have held a copy."""
         self._unverified = unverified
         self._destination = destination
         self._by_version = by_version
@@ -145,6 +149,10 @@ class DeletedEvents:
                 self.emptied.add(stream)
             if ranges := state.erased + record.erased_deleted:
                 erased.setdefault(stream, []).extend(ranges)
+            if record.erased_deleted:
+                self._erased_late[stream] = max(
+                    record.erased_deleted[-1][1], self._erased_late.get(stream, 0)
+                )
             # Copies follow a deletion.
             if ranges and (not self._by_version or (state.first_version > 1 and state.erased)):
                 lowest = min(state.erased if self._by_version else ranges)[0]
@@ -265,6 +273,7 @@ class DeletedEvents:
         if self._is_erased(incoming, state):
             return incoming.erased()
         is_unsure = self._maybe_erased.get(incoming.stream, NUMBER_MAX) < state.first_version
+        is_unsure |= self._erased_late.get(incoming.stream, 0) > self.later.last_version(incoming)
         if is_unsure and not self._unverified and incoming != incoming.erased():
             raise at_line(incoming.place, _may_be_erased(incoming.stream))
         return incoming
@@ -273,7 +282,7 @@ class DeletedEvents:
         """Whether the cluster has erased this deleted event's version, or all that it has deleted."""
         erased, version = self.erased_in(incoming.stream), incoming.version
         if 0 < version < state.first_version:
-            return erased.blanks(version, version)
+            return erased.blanks(version, version) or self.later.has_erased_copy(incoming, erased)
         return erased.blanks_all(1, state.first_version - 1)
 
     def _copy_or_skip(self, incoming: Stored, state: DeletionState) -> Stored | None:

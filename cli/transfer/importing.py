@@ -148,7 +148,7 @@ class Import:
         """Moving a mark gives its partition the current time, and says that the deletions are applied.
         A sorted export has other sections than its file."""
         self._completeness = Completeness()
-        self._later = LaterLines()
+        self._later = LaterLines(notes_events=undelete)
         self._part: InputPart | None = None
         self._storings: list[Storing] = []
         self.report = ImportReport(self._storings, self._reader, undelete=undelete)
@@ -338,7 +338,9 @@ class Import:
                 await storing.removing.record_spared(timers.streams())
         if self._undelete and self._storings and not self._skip_timers:
             spared = {stream for storing in self._storings for stream in storing.removing.spared}
-            ended = await timers.left_ended(await _destination(client), self._storings[-1].deleted, spared)
+            destination, deleted = await _destination(client), self._storings[-1].deleted
+            await asyncio.gather(*map(deleted.load, range(destination.partitions)))
+            ended = await timers.left_ended(destination, deleted.emptied | spared)
             for stream, names in sorted(ended.items()):
                 count_of = pluralize(len(names), "timer stays", "timers stay")
                 say(f"{stream}: {count_of} cancelled or fired: {', '.join(map(repr, sorted(names)))}")
@@ -368,7 +370,7 @@ class Import:
         part = self._part
         if part is None or part.header is None or part.imported is not None or not splitter.can_skip(lines):
             return False
-        if (events := self._reader.read_exported(lines, splitter.line)) is None:
+        if self._undelete or (events := self._reader.read_exported(lines, splitter.line)) is None:
             return False
         if (streams := self._forgotten.streams) and any(each.stream in streams for each in events):
             return False
@@ -447,7 +449,7 @@ class Import:
             self._forgotten = self._new_forgotten()
             if not whole or self._storing_options["behind"]:
                 await self._forgotten.load(Destination(client, partitions), range(partitions))
-        storing.deleted.forgotten = self._forgotten
+        storing.deleted.forgotten, storing.deleted.later = self._forgotten, self._later
         if self._check is not None:
             storing.unindexed |= self._check.unindexed
         self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))

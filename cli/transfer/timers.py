@@ -33,7 +33,6 @@ from allsource.cli.event_fields import EVENT_KEYS, check_keys, event_of, fields_
 from allsource.cli.output import note
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.completeness import LinesMissing
-from allsource.cli.transfer.deleted import DeletedEvents
 from allsource.cli.transfer.destination import CALL_S, Destination, at_line
 from allsource.cli.transfer.erased_timers import erasing_ended
 from allsource.cli.transfer.lines import (
@@ -63,7 +62,7 @@ from allsource.storage.model.errors import (
     UpgradeRequired,
 )
 from allsource.storage.model.labels import labels_of
-from allsource.storage.model.partition import check_name, check_stream_id, partition_of, tag_of
+from allsource.storage.model.partition import check_name, check_stream_id, tag_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Cursor, EventSource, Selection
 from allsource.storage.model.timer_imports import OLDER_EXPORT
@@ -553,14 +552,10 @@ class InputTimers:
             return [] if result.duplicate else timers
         return []
 
-    async def left_ended(
-        self, destination: Destination, deleted: DeletedEvents, spared: set[str]
-    ) -> dict[str, set[str]]:
+    async def left_ended(self, destination: Destination, deleted: set[str]) -> dict[str, set[str]]:
         """For `--undelete`: by stream, the names of the input's timers that are not pending. It has the
-        streams that the cluster has deleted, and those whose deletion the import has `spared`."""
+        streams that the cluster or the input has `deleted`."""
         streams = {*self._newest, *self._gone}
-        for partition in {partition_of(stream, destination.partitions) for stream in streams}:
-            await deleted.load(partition)
         found: dict[str, set[str]] = {}
 
         async def examine(stream: str) -> None:
@@ -568,7 +563,7 @@ class InputTimers:
             if ended := names - (await destination.timers(stream)).keys():
                 found[stream] = ended
 
-        await for_each(streams & (deleted.emptied | spared), examine)
+        await for_each(streams & deleted, examine)
         return found
 
 

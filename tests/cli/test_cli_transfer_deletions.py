@@ -604,3 +604,21 @@ def test_undelete_stops_at_an_event_that_may_be_erased(source, target, case):
     assert cluster.state("s") == before
     cluster.load("--undelete-unverified", *options)
     assert list(cluster.data("s").values()) == ["secret"]
+
+
+@pytest.mark.parametrize("case", ["after its deletion", "in the file"])
+def test_undelete_respects_the_erasure_of_a_copy(source, target, case):
+    source.add("s", 1, 2)
+    source.export()
+    source.db.delete("s")
+    source.load("--undelete")
+    if case == "in the file":
+        source.db.erase("s", [4])
+        source.export()
+        target.load("--undelete")
+        assert {event.data for event in target.db.stream("s")} == {b"1", b""}
+    else:
+        source.db.delete("s")
+        source.db.erase("s", [4])
+        assert "--undelete-unverified" in source.load("--undelete", status=1)
+        assert source.state("s") == 4
