@@ -9,6 +9,7 @@ one of the two sees the other.
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -32,7 +33,6 @@ from allsource.cli.backup.stores import S3, Archival, Archived, Directory, Refus
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.printable import pluralize
-from allsource.storage.model.times import as_microseconds, read_time
 
 _MANIFEST = re.compile(rf"\w+/({ID})\.json")
 _SEGMENT = re.compile(rf"{SEGMENTS}/\.?({ID})-[0-9]+-[0-9]+\.log(\.\w+)?")
@@ -252,7 +252,9 @@ class Archive:
                 with suppress(FileNotFoundError):  # another command has just completed or removed it
                     kept.append(self.manifest(backup_id, folder))
                     if folder == BACKUPS:
-                        taken_us = as_microseconds(read_time(kept[-1].taken))
+                        taken_us = kept[-1].taken_us
+        if taken_us > time.time_ns() // 1000:  # a clock was ahead, so the backup may precede any deletion
+            return Remains(True, 0)
         segments = {segment.name: segment for manifest in kept for segment in manifest.segments()}
         unlisted = any(map(_SEGMENT.fullmatch, sizes.keys() - segments.keys() - plan.files.keys()))
         if unlisted and any(

@@ -361,15 +361,15 @@ class _Copy:
                 size += sum(len(entry.record) for entry in new)
             if entries and (size >= SEGMENT_BYTES or end.index >= last):
                 times, indexes = zip(*cleared, strict=True)
-                await self._store(partition, entries, end, as_of, (min(times), min(indexes)))
+                before, cut = (min(times), min(indexes)), (self._manifest.taken_us, last)
+                await self._store(
+                    partition, *encode_segment(self._manifest.id, entries, end, as_of, before, cut)
+                )
                 entries, cleared, size = [], [], 0
             if end.index >= last:
                 return as_of == last
 
-    async def _store(
-        self, partition: int, entries: list[Entry], end: LogEnd, as_of: int, cleared_before: tuple[int, int]
-    ) -> None:
-        segment, content = encode_segment(self._manifest.id, entries, end, as_of, cleared_before)
+    async def _store(self, partition: int, segment: Segment, content: bytes) -> None:
         self._has_written = True  # the thread completes the file even if this task is cancelled
         await asyncio.to_thread(self._archive.store.write, segment.name, content)
         self._manifest.logs[partition].append(segment)

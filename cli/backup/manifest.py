@@ -20,6 +20,7 @@ from allsource.cluster.membership.replica_names import generation_of
 from allsource.storage.model.entry import CONFIG, GAP, Configuration, Entry, decode_entry
 from allsource.storage.model.errors import Corrupt, StorageFault
 from allsource.storage.model.partition import DELETION_MARKS
+from allsource.storage.model.times import as_microseconds, read_time
 
 FORMAT = 1
 SEGMENTS, BACKUPS, UNFINISHED = "segments", "backups", "unfinished"
@@ -67,6 +68,9 @@ class Segment(msgspec.Struct, frozen=True, omit_defaults=True):
     """No such change rests on a record after this index."""
     cleared_before: tuple[int, int] = (0, 0)
     """A timestamp and an index. The file holds no data that was deleted before them."""
+    cut: tuple[int, int] | None = None
+    """`Manifest.taken_us` and the partition's index, of the cut that it was copied for. Unlike the log's
+    timestamps, that time is by the operator's clock. Release 0.4 does not record it."""
 
 
 class Manifest(msgspec.Struct):
@@ -82,6 +86,11 @@ class Manifest(msgspec.Struct):
     """The time of its cut, in RFC 3339, by the clock of the machine that ran the command."""
     logs: list[list[Segment]]
     """By partition. In a complete backup, their ends are a consistent cut."""
+
+    @property
+    def taken_us(self) -> int:
+        """`taken` in microseconds, or 0 before the first cut."""
+        return as_microseconds(read_time(self.taken)) if self.taken else 0
 
     def end(self, partition: int) -> LogEnd:
         """The end of a partition's log."""
@@ -106,18 +115,35 @@ class Manifest(msgspec.Struct):
 def deleted_since(manifests: Iterable[Manifest]) -> int | None:
     """The time from which on deleted data may remain in these backups, or 0 if it is unknown. None if they
     hold no data of any deletion that one of them contains."""
-    logs: dict[int, list[Segment]] = {}
+    logs: dict[int, list[tuple[Segment, int]]] = {}
     for manifest in manifests:
         for partition, log in enumerate(manifest.logs):
-            logs.setdefault(partition, []).extend(log)
+            cut = manifest.taken_us, manifest.end(partition).index
+            logs.setdefault(partition, []).extend(
+                (segment, _clean_before(segment, manifest.id, cut)) for segment in log
+            )
     times = []
-    for log in logs.values():
-        if deletions := [segment.deletion for segment in log if any(segment.deletion)]:
+    for listed in logs.values():
+        if deletions := [segment.deletion for segment, _ in listed if any(segment.deletion)]:
             # A forced recovery uses indexes again, so a later time counts too.
             newest_us, highest = map(max, zip(*deletions, strict=True))
-            cleared = (segment.cleared_before for segment in log)
-            times += [time_us for time_us, index in cleared if highest >= index or newest_us > time_us]
+            for segment, clean_us in listed:
+                time_us, index = segment.cleared_before
+                if highest >= index or newest_us > time_us:
+                    times.append(clean_us)
     return min(times, default=None)
+
+
+def _clean_before(segment: Segment, backup_id: str, cut: tuple[int, int]) -> int:
+    """The time of `cleared_before` by the operator's clock, or 0 if a clock was ahead by an unknown amount.
+    `backup_id` and `cut` are those of a backup that lists the segment."""
+    time_us, index = segment.cleared_before
+    if segment.cut or backup_id in segment.name:
+        cut_us, cut_index = segment.cut or cut
+        if index <= cut_index and time_us > cut_us:  # a deletion before the cut is dated after it
+            return 0
+        time_us = min(time_us, cut_us)
+    return 0 if 0 < cut[0] < time_us else time_us
 
 
 class _File(msgspec.Struct):
@@ -155,6 +181,7 @@ def encode_segment(
     end: LogEnd,
     rewritten_as_of: int,
     cleared_before: tuple[int, int],
+    cut: tuple[int, int] | None = None,
 ) -> tuple[Segment, bytes]:
     """The description and the content of a segment file."""
     content = b"".join(
@@ -174,6 +201,7 @@ def encode_segment(
         rewritten,
         rewritten_as_of if rewritten else 0,
         cleared_before,
+        cut,
     )
     return segment, content
 

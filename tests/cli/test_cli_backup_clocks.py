@@ -1,0 +1,75 @@
+"""`backup prune` and `restore --until` after a clock was ahead."""
+
+import time
+from contextlib import contextmanager
+from unittest.mock import patch
+
+import pytest
+import structlog
+from msgspec.structs import replace
+
+from allsource.cli.backup.manifest import BACKUPS
+from allsource.config.load import load_settings
+from allsource.storage.model.times import rfc3339
+from tests.support.backups import Site
+from tests.support.trading import running
+
+pytestmark = pytest.mark.long
+
+HOUR = 3600
+
+
+@pytest.fixture
+async def site(tmp_path, capsys):
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    site = Site(tmp_path, capsys)
+    async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as site.client:
+        site.nodes.running["n1"].parts.participation.member.scavenger.stop()
+        yield site
+
+
+@contextmanager
+def ahead(seconds):
+    """Move the clock of the node and of the commands."""
+    real = time.time_ns
+    with patch("time.time_ns", lambda: real() + seconds * 10**9):
+        yield
+
+
+def now():
+    return rfc3339(time.time_ns() // 1000)
+
+
+def prune(site, before):
+    return site.command("backup", "prune", site.dest, "--yes", "--deleted-before", before)[0]
+
+
+@pytest.mark.parametrize("case", ["caught up", "not scavenged", "release 0.4"])
+async def test_prune_does_not_trust_a_partition_that_is_dated_ahead(site, case):
+    with ahead(HOUR):
+        await site.fill(1, "s")
+    before = now()
+    await site.backup()
+    await site.client.erase("s")
+    erased_at = now()
+    with ahead(2 * HOUR if case == "caught up" else 0):
+        manifest = (await site.backup(full=case == "not scavenged")).manifest
+        if case == "release 0.4":
+            logs = [[replace(segment, cut=None) for segment in log] for log in manifest.logs]
+            site.archive.save(replace(manifest, logs=logs), BACKUPS)
+        assert prune(site, erased_at) == 1
+        assert prune(site, before) == (case != "caught up")
+        site.scavenge()
+        await site.backup(full=True)
+        assert prune(site, erased_at) == 0
+
+
+async def test_prune_does_not_trust_a_backup_that_is_dated_ahead(site):
+    await site.fill(1, "s")
+    with ahead(HOUR):
+        await site.backup()
+    await site.client.erase("s")
+    erased_at = now()
+    assert prune(site, erased_at) == 1
+    await site.backup()
+    assert prune(site, erased_at) == 1
