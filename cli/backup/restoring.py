@@ -18,7 +18,7 @@ from allsource.storage.model.restore_deletions import LaterDeletions
 from allsource.storage.model.restore_point import MARGIN_US, RestorePoint
 from allsource.storage.model.restore_timers import ErasedTimers, ScavengedTimers
 from allsource.storage.model.retention import Policies, StoredPolicies, policy_for
-from allsource.storage.model.times import as_microseconds, read_time, rfc3339
+from allsource.storage.model.times import rfc3339
 from allsource.storage.rocksdb.restoring import Restore
 
 _ENTRIES_AT_ONCE = 1000
@@ -62,7 +62,7 @@ class BackupRestore(Restore):
             self.point = RestorePoint(ends, no_cut, until_us - MARGIN_US)
         if until_us is not None and (0 in ends or all(end.next_position == 1 for end in self._ends)):
             raise InvalidRequest(f"the backup begins after {rfc3339(until_us)}; pass a later time")
-        if until_us is not None and until_us > as_microseconds(read_time(manifest.taken)):
+        if until_us is not None and until_us > manifest.taken_us:
             self.warnings.append(f"the backup was taken at {manifest.taken}, and holds nothing later")
         archive.check_present([segment for p in partitions for segment in self._segments(p)], _ADVICE)
         known = self._manifests([backup_id for backup_id in ids if backup_id > manifest.id])
@@ -78,12 +78,19 @@ class BackupRestore(Restore):
         self.missing = sorted(gap for later in self._later.values() for gap in later.missing())
 
     def _choose(self, ids: list[str], until_us: int | None) -> Manifest:
-        """An older backup is preferred for a point in time, because less of it was scavenged."""
+        """An older backup is preferred for a point in time, because less of it was scavenged. Its logs and
+        its own time must both reach that point, since either can be ahead."""
         if until_us is not None:
-            for backup_id in ids[:-1]:
+            chosen: Manifest | None = None
+            for backup_id in ids:
                 with suppress(Corrupt):
-                    if _newest_us(manifest := self._archive.manifest(backup_id)) > until_us:
-                        return manifest
+                    manifest = self._archive.manifest(backup_id)
+                    if chosen and chosen.taken_us > manifest.taken_us:  # it was dated ahead
+                        chosen = None
+                    if not chosen and min(_newest_us(manifest), manifest.taken_us) > until_us:
+                        chosen = manifest
+            if chosen:
+                return chosen
         try:
             return self._archive.manifest(ids[-1])
         except Corrupt as error:

@@ -10,13 +10,15 @@ from msgspec.structs import replace
 
 from allsource.cli.backup.manifest import BACKUPS
 from allsource.config.load import load_settings
+from allsource.storage.model.partition import partition_of
 from allsource.storage.model.times import rfc3339
 from tests.support.backups import Site
-from tests.support.trading import running
+from tests.support.trading import PARTITIONS, running
 
 pytestmark = pytest.mark.long
 
 HOUR = 3600
+STREAM_IN = {partition_of(f"s-{number}", PARTITIONS): f"s-{number}" for number in range(40)}
 
 
 @pytest.fixture
@@ -73,3 +75,18 @@ async def test_prune_does_not_trust_a_backup_that_is_dated_ahead(site):
     assert prune(site, erased_at) == 1
     await site.backup()
     assert prune(site, erased_at) == 1
+
+
+@pytest.mark.parametrize("backup_ahead_s", [0, HOUR])
+async def test_until_passes_over_a_backup_that_only_seems_to_reach_the_time(site, backup_ahead_s):
+    with ahead(HOUR):
+        await site.fill(1, STREAM_IN[1])
+    with ahead(backup_ahead_s):
+        await site.backup()
+    async with site.nodes.client() as site.client:
+        await site.fill(3, STREAM_IN[0])
+    moment = now()
+    await site.backup()
+    status, said = site.restore("--until", moment)
+    assert status == 0, said
+    assert said["events"] == 3
