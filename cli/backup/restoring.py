@@ -15,7 +15,7 @@ from allsource.storage.model.entry import GAP, Entry, NewAppend
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.restore_deletions import LaterDeletions
-from allsource.storage.model.restore_point import MARGIN_US, RestorePoint
+from allsource.storage.model.restore_point import MARGIN_US, RestorePoint, jump_ahead
 from allsource.storage.model.restore_timers import ErasedTimers, ScavengedTimers
 from allsource.storage.model.retention import Policies, StoredPolicies, policy_for
 from allsource.storage.model.times import rfc3339
@@ -59,7 +59,8 @@ class BackupRestore(Restore):
             self.point = RestorePoint(ends)
         else:
             no_cut = f"each partition ends at {rfc3339(until_us)} by its own timestamps"
-            self.point = RestorePoint(ends, no_cut, until_us - MARGIN_US)
+            complete_us = min(self._complete_until(partition, until_us) for partition in partitions)
+            self.point = RestorePoint(ends, no_cut, max(0, complete_us - MARGIN_US))
         if until_us is not None and (0 in ends or all(end.next_position == 1 for end in self._ends)):
             raise InvalidRequest(f"the backup begins after {rfc3339(until_us)}; pass a later time")
         if until_us is not None and until_us > manifest.taken_us:
@@ -129,6 +130,27 @@ class BackupRestore(Restore):
                     break
             break
         return end
+
+    def _complete_until(self, partition: int, until_us: int) -> int:
+        """A time before which nothing was written that the restore omits from a partition. Warns if that is
+        not `until_us`."""
+        previous_us = 0
+        for segment in self.manifest.logs[partition]:
+            if segment.end.timestamp_us > until_us:
+                break
+            previous_us = segment.end.timestamp_us
+        else:
+            return until_us
+        taken_us = self.manifest.taken_us
+        copied_us = min(taken_us, segment.cut[0]) if segment.cut else taken_us
+        if (jump := jump_ahead(self._entries(segment), previous_us, until_us, copied_us)) is None:
+            return until_us
+        self.warnings.append(
+            f"a clock seems to have been ahead: partition {partition} jumps from {rfc3339(jump[0])} to"
+            f" {rfc3339(jump[1])}, so it may lack events that were written before {rfc3339(until_us)}."
+            " Consumer groups are rewound to before the jump. To keep those events, restore a whole backup"
+        )
+        return jump[0]
 
     def _is_scavenged(self, partition: int) -> bool:
         """Whether records after the restore point may have removed something from the entries before it."""

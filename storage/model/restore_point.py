@@ -10,11 +10,13 @@ This relies on timestamps. It cannot remove an effect whose cause is lost.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice
 from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.entry import Append, Entry, Mark, NewAppend
+from allsource.storage.model.clock import AHEAD_MAX_US
+from allsource.storage.model.entry import EVENTS, Append, Entry, Mark, NewAppend
 from allsource.storage.model.forced import committed_append
 from allsource.storage.model.groups import deleted_mark, mark_of_group, owner_of_mark, sets_position
 from allsource.storage.model.log import PartitionState, PartitionWrite
@@ -23,6 +25,8 @@ from allsource.storage.model.timer_records import COUNT_MARK, timers_in
 MARGIN_US = 2_000_000
 """Allowed for each of: the difference between the nodes' clocks, the lag of a follower, and the time
 between a checkpoint's snapshot and its timestamp."""
+_STANDSTILL_ENTRIES = 3
+"""Two entries also share a timestamp if a batch is split, or if the leaders' clocks differ slightly."""
 
 
 class LogSummary(NamedTuple):
@@ -131,6 +135,28 @@ def _complete_until(sources: Sequence[RestoreSource], partition: int, end: int) 
     else:
         until_us = min(source.snapshot_us for source, _ in longest) - MARGIN_US
     return max(until_us, *(log.commit_us for _, log in longest))
+
+
+def jump_ahead(
+    entries: Iterator[Entry], previous_us: int, until_us: int, copied_us: int
+) -> tuple[int, int] | None:
+    """The timestamps before and after a jump of the clock that may have dated earlier writes after
+    `until_us`, or None. The entries follow the timestamp `previous_us`, and existed at `copied_us`.
+
+    An entry that is dated after its copy proves a jump. Timestamps that stand still after a pause suggest
+    one: they never decrease, so they wait for a corrected clock to catch up.
+    """
+    for entry in entries:
+        time_us = entry.timestamp_us
+        if time_us > copied_us + MARGIN_US:
+            return min(previous_us, copied_us), time_us
+        if time_us > until_us:
+            dated = chain([entry], (later for later in entries if later.kind == EVENTS))
+            last = next(islice(dated, _STANDSTILL_ENTRIES - 1, None), None)
+            stands_still = last is not None and last.timestamp_us - time_us < _STANDSTILL_ENTRIES
+            return (previous_us, time_us) if stands_still and time_us - previous_us > AHEAD_MAX_US else None
+        previous_us = time_us
+    return None
 
 
 class GroupRewind:

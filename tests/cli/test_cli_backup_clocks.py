@@ -10,6 +10,8 @@ from msgspec.structs import replace
 
 from allsource.cli.backup.manifest import BACKUPS
 from allsource.config.load import load_settings
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.groups import mark_of_group
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.times import rfc3339
 from tests.support.backups import Site
@@ -90,3 +92,27 @@ async def test_until_passes_over_a_backup_that_only_seems_to_reach_the_time(site
     status, said = site.restore("--until", moment)
     assert status == 0, said
     assert said["events"] == 3
+
+
+@pytest.mark.parametrize(
+    ("step_s", "outputs", "backup_after_s", "rewound"),
+    [(HOUR, 1, 60, ["g"]), (HOUR, 2, 2 * HOUR, ["g"]), (0, 2, 60, [])],
+    ids=["still ahead", "caught up", "only idle"],
+)
+async def test_until_rewinds_a_group_whose_output_is_dated_ahead(
+    site, step_s, outputs, backup_after_s, rewound
+):
+    await site.fill(1, STREAM_IN[0])
+    await site.client.move_marks(0, [Mark(mark_of_group("g"), 0, 1)])
+    with ahead(step_s):
+        await site.fill(1, STREAM_IN[1])
+    await site.fill(outputs, STREAM_IN[1])
+    async with site.nodes.client() as client:
+        await client.move_marks(0, [Mark(mark_of_group("g"), 1, 1)])
+    with ahead(30):
+        moment = now()
+    with ahead(backup_after_s):
+        await site.fill(3, STREAM_IN[1])
+        await site.backup()
+    said = site.restore("--until", moment)[1]
+    assert (said["rewound_groups"], len(said["warnings"])) == (rewound, len(rewound))
