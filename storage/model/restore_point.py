@@ -57,7 +57,11 @@ class RestoreSource(NamedTuple):
     @property
     def snapshot_us(self) -> int:
         """The checkpoint shows the node as it was at this time or later."""
-        return max(self.newest_us, self.taken_us - MARGIN_US)
+        return max(self.unless_ahead(self.newest_us), self.taken_us - MARGIN_US)
+
+    def unless_ahead(self, timestamp_us: int) -> int:
+        """A timestamp of its logs, or 0 if that is later than the checkpoint, and so proves nothing."""
+        return 0 if 0 < self.taken_us < timestamp_us - MARGIN_US else timestamp_us
 
 
 class RestorePoint(NamedTuple):
@@ -134,7 +138,7 @@ def _complete_until(sources: Sequence[RestoreSource], partition: int, end: int) 
         until_us = sorted(ended.values())[-quorum]
     else:
         until_us = min(source.snapshot_us for source, _ in longest) - MARGIN_US
-    return max(until_us, *(log.commit_us for _, log in longest))
+    return max(until_us, *(source.unless_ahead(log.commit_us) for source, log in longest))
 
 
 def jump_ahead(

@@ -37,6 +37,11 @@ def test_the_logs_end_at_the_cut():
     assert choose(*sources) == RestorePoint((5, 6))
 
 
+def test_a_partition_that_is_dated_ahead_does_not_move_the_horizon():
+    first = source("n1", (9, 0), at=100, written=(3600, 0))
+    assert 90 * SECOND < choose(first, source("n2", (0, 8), at=200)).horizon_us < 100 * SECOND
+
+
 def test_all_events_go_past_the_cut():
     point = choose(source("n1", (9, 8), cut=(5, 6)), all_events=True)
     assert point.ends == (9, 8)
