@@ -181,7 +181,7 @@ class Forgotten:
             return assumed is Verdict.DELETED
         stream = self.streams[item.stream]
         if verdict is Verdict.PROBABLY_NEW:
-            if not self._has_warned:
+            if not (self._has_warned or self._assumptions.new_events):
                 self._warn(
                     f"{item.place}: {_doubt(stream)}. Such events count as new, also in other streams."
                     " --assume-new or --assume-deleted decides that without a warning"

@@ -60,7 +60,8 @@ def test_a_second_file_may_have_rows_with_the_content_of_the_first(cli, removal)
     for numbers in ((12, 11), (12, 11, 13)):
         status, printed = cli.load(days(*numbers, alike=True), *SORTED)
         assert (status, len(cli.events())) == (0, before + len(numbers))
-        assert ("line 2" in printed or "line 3" in printed) == bool(removal), "they may be edited rows"
+        may_be_edited = bool(removal) and (removal[0] == "erase" or 13 not in numbers)
+        assert ("line 2" in printed or "line 3" in printed) == may_be_edited
 
 
 @pytest.mark.parametrize("alike", [False, True])
