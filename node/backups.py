@@ -91,8 +91,9 @@ class Backups:
 
     async def completed(self, age_s: float) -> None:
         """Remember a complete backup of the cluster as it was `age_s` ago."""
-        at_us = self._wall_us() - int(age_s * 1e6)
-        if at_us > int(self._storage.get_meta(_LAST_BACKUP) or 0):
+        now_us, stored_us = self._wall_us(), int(self._storage.get_meta(_LAST_BACKUP) or 0)
+        at_us = now_us - int(age_s * 1e6)
+        if not at_us <= stored_us <= now_us:  # a later time is from a clock that was ahead
             self._storage.stage_meta({_LAST_BACKUP: b"%d" % at_us})
         await asyncio.to_thread(self._storage.sync_meta)
 
