@@ -15,6 +15,7 @@ from allsource.node.cut import CutParticipant
 from allsource.node.http.backups import LogPage
 from allsource.node.replica.member import ServingNode
 from allsource.storage.interface import Storage
+from allsource.storage.model.clock import AHEAD_MAX_US
 from allsource.storage.model.errors import Corrupt, Unavailable
 from allsource.storage.model.history import pairs_of
 from allsource.storage.model.partition import deletions_stream
@@ -99,6 +100,9 @@ class Backups:
 
 
 def backup_age_s(storage: Storage, now_s: float) -> float:
-    """The age of the newest backup that this node was told of; NaN if there is none."""
+    """The age of the newest backup that this node was told of; NaN if there is none, or if a clock that was
+    ahead has dated it."""
     stored = storage.get_meta(_LAST_BACKUP)
-    return math.nan if stored is None else max(0.0, now_s - int(stored) / 1e6)
+    if stored is None or int(stored) > now_s * 1e6 + AHEAD_MAX_US:
+        return math.nan
+    return max(0.0, now_s - int(stored) / 1e6)
