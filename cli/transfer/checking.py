@@ -423,9 +423,9 @@ class InputCheck:
     async def _note_forgotten(self, destination: Destination, again: _Batches) -> None:
         """Read the input once more if one of its streams has lost events."""
         forgotten, reader, number = self._forgotten, self._new_reader(), 0
-        await forgotten.load(
-            destination, {partition_of(each, destination.partitions) for each in self._streams}
-        )
+        count = destination.partitions
+        used = {partition_of(each, count) for each in self._streams}
+        await forgotten.load(destination, range(count) if self._mark.is_unchecked else used)
         if self._streams.isdisjoint(forgotten.streams):
             return
         marked = await self._mark.imported_rows(destination)

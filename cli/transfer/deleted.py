@@ -247,7 +247,12 @@ class DeletedEvents:
         is_proven = verdict is Verdict.DELETED if verdict else precedes_present
         if incoming.place.line <= self.imported_lines or is_proven:
             return True
-        count = self._deleted_next.get(incoming.stream) or await self._deleted_from(incoming, state)
+        count = self._deleted_next.get(incoming.stream, 0)
+        if (
+            count > 0 and forgotten and forgotten.is_too_late(incoming)
+        ):  # the append may have had other events
+            count = count if forgotten.counts_as_deleted(incoming, Verdict.UNDECIDED) else 0
+        count = count or await self._deleted_from(incoming, state)
         if count <= 0 and forgotten and forgotten.counts_as_deleted(incoming, verdict):
             return True
         self._deleted_next[incoming.stream] = count - 1 if count > 0 else -1
@@ -281,7 +286,7 @@ class DeletedEvents:
     def _is_erased(self, incoming: Stored, state: DeletionState) -> bool:
         """Whether the cluster has erased this deleted event's version, or all that it has deleted."""
         erased, version = self.erased_in(incoming.stream), incoming.version
-        if 0 < version < state.first_version:
+        if self._by_version and 0 < version < state.first_version:
             return erased.blanks(version, version) or self.later.has_erased_copy(incoming, erased)
         return erased.blanks_all(1, state.first_version - 1)
 

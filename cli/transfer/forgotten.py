@@ -2,7 +2,7 @@
 
 A stream loses its oldest events, and the cluster forgets their ids after the deduplication window. If the
 stream has a later event of the input, the missing ones before it are deleted. Otherwise the first missing
-events are *in doubt*: as many as the stream has forgotten, if they are old enough. An import never skips
+events are *in doubt*: as many as the stream has lost, if they are old enough. An import never skips
 those on its own. It stops if storing them could undo a user's deletion or erasure, and else it warns.
 """
 
@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from itertools import dropwhile
 from typing import NamedTuple
 
 from allsource.cli.transfer.deletions import copy_key
@@ -24,6 +25,7 @@ from allsource.cli.transfer.records import read_records
 from allsource.client import AccessDenied
 from allsource.config.schema import ScavengeSettings
 from allsource.storage.concurrency.tasks import for_each
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.printable import pluralize
 
 _ROW = struct.Struct("<16sq??")
@@ -37,6 +39,9 @@ class Verdict(Enum):
     NEW = auto()
     DELETED = auto()
     PROBABLY_NEW = auto()
+    """It is stored with a warning."""
+    PROBABLY_DELETED = auto()
+    """It is skipped, unless the user says that it is new."""
     UNDECIDED = auto()
 
 
@@ -86,6 +91,8 @@ class _Stream:
     """No lost event is newer."""
     is_deleted: bool
     has_erasures: bool
+    """Whether some of the lost events are erased."""
+    assumed: Verdict
     forgotten: int = 0
     """How many events it had lost when the deduplication window began."""
     rows: bytearray = field(default_factory=bytearray)
@@ -93,6 +100,10 @@ class _Stream:
     verdicts: dict[bytes, Verdict] = field(default_factory=dict)
     explained: int = 0
     """How many lost events the rows so far can account for."""
+    present_us: int = NUMBER_MAX
+    """The earliest time of the rows so far that the stream has."""
+    late: set[bytes] = field(default_factory=set)
+    """The ids of the first missing rows that are newer than `until_us`."""
 
     def decide(self, stored: Collection[bytes]) -> None:
         """Give the new rows their verdicts. `stored` has the stream's ids and their copy keys."""
@@ -101,30 +112,45 @@ class _Stream:
         present = {
             at for at, row in enumerate(rows) if row.id in stored or copy_key(self.name, row.id) in stored
         }
+        first = min(present, default=0) if self.present_us == NUMBER_MAX else 0
         last = max(present, default=0)
         last_derived = max((at for at in present if rows[at].is_derived), default=0)
-        until_us = max(self.until_us, rows[last].time_us)  # newer rows come first in some files
-        earlier = {at for at in range(last) if at not in present and rows[at].time_us <= until_us}
+        low_us, high_us = sorted(
+            (self.until_us, rows[first].time_us)
+        )  # some files begin with their newest rows
+        earlier = {at for at in range(first) if rows[at].time_us <= high_us}
         for at, row in enumerate(rows):
-            if at in present:
-                self.explained += self.lost if row.id in stored else 1
+            if row.id in stored:
+                self.present_us = min(self.present_us, row.time_us)
+            elif at in present:
+                self.explained += 1
             elif row.is_derived and at < last_derived:  # a derived id covers the rows before it
+                self.explained += 1
                 self.verdicts[row.id] = Verdict.DELETED
             elif at in earlier:
-                fits = len(earlier) <= self.lost and row.time_us <= self.until_us
-                self.verdicts[row.id] = Verdict.DELETED if fits else Verdict.UNDECIDED
+                fits = len(earlier) <= self.lost and row.time_us <= low_us
+                self.explained += fits
+                self.verdicts[row.id] = Verdict.PROBABLY_DELETED if fits else Verdict.UNDECIDED
             elif (verdict := self._without_proof(row)) is not Verdict.NEW or at < last:
                 self.verdicts[row.id] = verdict
 
     def _without_proof(self, row: _Row) -> Verdict:
-        is_removed = self.is_deleted or self.has_erasures
-        until_us = self.until_us + _ZONE_US * (row.is_marked and is_removed)
-        # An edit gives a row another derived id, so that the cluster does not know it during the window.
-        if self.explained >= (self.lost if row.is_derived else self.forgotten) or row.time_us > until_us:
+        if row.time_us >= self.present_us:
             return Verdict.NEW
+        has_room = self.explained < self.lost
+        if row.time_us > self.until_us:
+            if len(self.late) < self.lost:
+                self.late.add(row.id)
+            may_be_local = has_room and row.time_us <= self.until_us + _ZONE_US
+            return Verdict.PROBABLY_NEW if may_be_local and self.has_erasures else Verdict.NEW
         self.explained += 1
-        must_decide = self.explained <= self.forgotten and (is_removed or row.is_marked)
-        return Verdict.UNDECIDED if must_decide else Verdict.PROBABLY_NEW
+        if self.has_erasures and (has_room or (row.time_us and not row.is_derived)):
+            return Verdict.UNDECIDED
+        if self.explained <= self.forgotten:
+            must_decide = self.is_deleted or row.is_marked or self.assumed is Verdict.DELETED
+            return Verdict.UNDECIDED if must_decide else Verdict.PROBABLY_NEW
+        # During the window, the cluster knows only the first id of an append, and none of an edited row.
+        return Verdict.PROBABLY_NEW if has_room else Verdict.NEW
 
 
 class Forgotten:
@@ -134,6 +160,8 @@ class Forgotten:
         self.streams: dict[str, _Stream] = {}
         self._assumptions, self._warn, self._undelete = assumptions, warn, undelete
         self._has_warned = False
+        self._reported: set[str] = set()
+        """The streams whose events were skipped by assumption."""
 
     async def load(self, destination: Destination, partitions: Collection[int]) -> None:
         """Find the streams of these partitions that have lost events, and can still take some."""
@@ -144,11 +172,16 @@ class Forgotten:
         async def read(partition: int) -> None:
             where = client, partition, destination.partitions
             records = (await destination.retrying(read_records, *where)).records
-            erased = {each.stream for each in records if each.state.erased or each.erased_deleted}
+            first_erased: dict[str, int] = {}
+            for each in records:
+                for low, _ in each.state.erased[:1] + each.erased_deleted[:1]:
+                    first_erased[each.stream] = min(low, first_erased.get(each.stream, low))
             for name, record in {each.stream: each for each in records}.items():
                 if (lost := record.state.first_version - 1) and not record.state.forever:
-                    flags = bool(record.state.deleted_at), name in erased
-                    self.streams[name] = _Stream(name, lost, record.timestamp_us, *flags)
+                    flags = bool(record.state.deleted_at), first_erased.get(name, NUMBER_MAX) <= lost
+                    self.streams[name] = _Stream(
+                        name, lost, record.timestamp_us, *flags, self._assumptions.of(name)
+                    )
             if records and records[-1].timestamp_us > start_us:
                 records = (await destination.retrying(read_records, *where, until_us=start_us)).records
             for record in records:
@@ -172,34 +205,44 @@ class Forgotten:
             stream.decide(stored)
         return stream.verdicts.get(item.event.id)
 
+    def is_too_late(self, item: Stored) -> bool:
+        """Whether an event that has its `verdict` is dated after all that its stream has lost."""
+        return item.stream in self.streams and item.event.id in self.streams[item.stream].late
+
     def counts_as_deleted(self, item: Stored, verdict: Verdict | None) -> bool:
         """For an event whose id the cluster does not know. Raises `StreamMismatch` if the user must
         decide."""
-        if verdict not in (Verdict.UNDECIDED, Verdict.PROBABLY_NEW):
+        if verdict in (None, Verdict.NEW) or (stream := self.streams[item.stream]).assumed is Verdict.NEW:
             return False
-        if (assumed := self._assumptions.of(item.stream)) is not Verdict.UNDECIDED:
-            return assumed is Verdict.DELETED
-        stream = self.streams[item.stream]
+        if verdict is Verdict.PROBABLY_DELETED:
+            return True
         if verdict is Verdict.PROBABLY_NEW:
             if not (self._has_warned or self._assumptions.new_events):
                 self._warn(
-                    f"{item.place}: {_doubt(stream)}. Such events count as new, also in other streams."
-                    " --assume-new or --assume-deleted decides that without a warning"
+                    f"{item.place}: {_doubt(stream, verdict, item)}. Such events count as new, also in"
+                    " other streams. If they were imported before, repeat the deletion"
                 )
             self._has_warned = True
             return False
+        if stream.assumed is Verdict.DELETED:
+            if item.stream not in self._reported:
+                self._reported.add(item.stream)
+                self._warn(f"{item.place}: {_doubt(stream, verdict, item)}. They count as deleted")
+            return True
         if self._undelete and not stream.has_erasures:  # its data is stored either way
             return True
         name = shlex.quote(item.stream)
         advice = (
             f"Pass --assume-deleted {name} if they were imported before, or"
-            f" --assume-new {name} if not. A name that ends in * is a prefix"
+            f" --assume-new {name} if not. A name that ends in * is a prefix. If only some were, remove"
+            " their lines first"
         )
-        raise at_line(item.place, StreamMismatch(f"{_doubt(stream)}. {advice}"))
+        raise at_line(item.place, StreamMismatch(f"{_doubt(stream, verdict, item)}. {advice}"))
 
 
-def _doubt(stream: _Stream) -> str:
-    count = sum(each in (Verdict.UNDECIDED, Verdict.PROBABLY_NEW) for each in stream.verdicts.values())
+def _doubt(stream: _Stream, verdict: Verdict | None, first: Stored) -> str:
+    later = dropwhile(lambda each: each != first.event.id, stream.verdicts)
+    count = max(1, sum(stream.verdicts[each] is verdict for each in later))
     return (
         f"stream {stream.name!r} has deleted events, and no id shows whether they include"
         f" {pluralize(count, 'event')} of the input from here on"

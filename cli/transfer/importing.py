@@ -47,7 +47,6 @@ from allsource.cli.transfer.completeness import Completeness, LinesMissing
 from allsource.cli.transfer.deletions import InputStreams, Removal
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.export_mark import ExportMark, Section
-from allsource.cli.transfer.foreign import time_in
 from allsource.cli.transfer.forgotten import NO_ASSUMPTIONS, Assumptions, Forgotten
 from allsource.cli.transfer.input_mark import InputMark
 from allsource.cli.transfer.input_part import InputPart
@@ -121,7 +120,7 @@ class Import:
     ) -> None:
         self.progress = ProgressLine("imported")
         self._storing_options = storing
-        self._is_unchecked = False
+        self._is_unchecked = self._is_past_check = False
         self._again = again
         self._new_events = assumptions.new_events
         self._partial = partial
@@ -314,7 +313,7 @@ class Import:
         for text in held.texts:
             await self._receive(client, self._records(splitter, text))
             self.progress.passed(0, None)
-        self._is_unchecked = is_used and not held.has_ended
+        self._is_unchecked = self._is_past_check = is_used and not held.has_ended
 
     async def _wait_for(self, readable: asyncio.Event) -> None:
         if self._part is not None and self._part.is_finished:
@@ -498,8 +497,15 @@ class Import:
             part.add(event)
             if part.header is None:
                 self._note_row(record, event.stream)
-            elif event.stream in self._forgotten.streams:
-                self._forgotten.add(event, _original_time_us(fields))
+            self._note_forgotten(event, record, fields, in_export=part.header is not None)
+
+    def _note_forgotten(self, event: Stored, record: Record, fields: Fields, *, in_export: bool) -> None:
+        """Note an event that no check has seen, if its stream has lost events."""
+        if event.stream in self._forgotten.streams and (in_export or self._is_past_check):
+            time_us = 0
+            with suppress(InvalidRequest):  # with new times, it needs none
+                time_us = self._reader.time_of(record, fields, in_export=in_export)
+            self._forgotten.add(event, time_us, is_derived=self._reader.derivation is not None)
 
     def _note_row(self, record: Record, stream: str) -> None:
         """Note a row, and warn at the first with a derived id after the checked part of a pipe."""
@@ -592,12 +598,6 @@ class Import:
 
 async def _destination(client: Client) -> Destination:
     return Destination(client, len((await client.cluster())["partitions"]))
-
-
-def _original_time_us(fields: Fields) -> int:
-    with suppress(InvalidRequest):
-        return time_in(fields, "timestamp")
-    return 0
 
 
 def _handled(storing: Storing) -> int:

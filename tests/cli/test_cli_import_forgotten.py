@@ -153,7 +153,7 @@ def test_rows_with_ids_stay_deleted_beyond_one_append(cli):
 def test_a_newer_row_at_the_top_is_not_deleted(cli):
     assert cli.load(with_ids(2, 1), "--new-times")[0] == 0
     forget(cli, "truncate", 2)
-    assert cli.load(with_ids(7, 2, 1), "--new-times", "--skip-deleted")[0] == 0
+    assert cli.load(with_ids(7, 2, 1), "--new-times", "--assume-deleted", "s")[0] == 0
     assert cli.data() == [1, 7]
 
 
@@ -167,5 +167,48 @@ def test_new_events_follow_a_streams_own_deleted_events(tmp_path, capsys, window
         source.add("s", 4, 5)
         getattr(target.db, removal[0])(*removal[1:])
         source.export()
-        assert "assume" not in target.load("--behind", "--skip-deleted")
+        target.load("--behind", "--skip-deleted")
         assert list(target.data("s").values())[-2:] == [4, 5]
+
+
+@pytest.fixture
+def in_window(tmp_path, capsys):
+    with Node(partitions=1) as node:
+        yield Commands(node, tmp_path, capsys)
+
+
+@pytest.mark.parametrize(
+    "again", [(3, 4), (7, 4, 3), (1, 5, 6, 4)], ids=["overlap", "newest first", "wider"]
+)
+def test_erased_rows_stay_erased_in_another_selection(in_window, again):
+    cli = in_window
+    assert cli.load(with_ids(2, 3, 4), "--new-times")[0] == 0
+    remove(cli, "erase")
+    remove(cli, "delete")
+    assert "--assume-deleted" in refused(cli, with_ids(*again), "--new-times", "--skip-deleted")
+    for _ in range(2):
+        status, printed = cli.load(with_ids(*again), "--new-times", "--assume-deleted", "s")
+        assert (status, "count as deleted" in printed, cli.data()) == (0, True, [7] * (7 in again))
+
+
+def test_a_row_after_the_deletion_is_not_part_of_a_deleted_append(in_window):
+    assert in_window.load(with_ids(1, 2), "--new-times")[0] == 0
+    remove(in_window, "delete")
+    options = with_ids(1, 7), "--new-times", "--skip-deleted"
+    assert "--assume-new" in refused(in_window, *options)
+    assert (in_window.load(*options, "--assume-new", "s")[0], in_window.data()) == (0, [7])
+
+
+def test_a_growing_file_keeps_its_new_rows_during_the_window(in_window):
+    for text in (undated(1), with_ids(5, 6)):
+        assert in_window.load(text, "--new-times")[0] == 0
+    remove(in_window, "delete")
+    assert in_window.load(undated(1, 2, 3), "--new-times", "--assume-deleted", "*")[0] == 0
+    assert in_window.data() == [2, 3]
+
+
+def test_a_row_between_stored_ones_is_not_deleted(cli):
+    assert cli.load(with_ids(1, 2, 4), "--new-times")[0] == 0
+    forget(cli, "truncate", 2)
+    assert cli.load(with_ids(2, 3, 4), "--new-times", "--skip-deleted")[0] == 0
+    assert cli.data() == [2, 4, 3]

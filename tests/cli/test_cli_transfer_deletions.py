@@ -622,3 +622,15 @@ def test_undelete_respects_the_erasure_of_a_copy(source, target, case):
         source.db.erase("s", [4])
         assert "--undelete-unverified" in source.load("--undelete", status=1)
         assert source.state("s") == 4
+
+
+def test_undelete_does_not_blank_by_the_versions_of_a_filtered_export(source, target):
+    source.db.append("s", NewEvent.json("Other", 0))
+    source.add("s", 1, 2)
+    source.export("--type", "T")
+    target.load()
+    target.db.erase("s", [2])
+    target.db.delete("s")
+    target.load("--undelete", status=1)
+    target.load("--undelete-unverified")
+    assert list(target.data("s").values()) == [1, 2]
