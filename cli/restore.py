@@ -93,6 +93,11 @@ class _Source(click.Path):
     help="With --until, accept pending timers whose cancellation may have been scavenged.",
 )
 @click.option(
+    "--rewind-groups/--no-rewind-groups",
+    default=None,
+    help="With --until, whether to rewind consumer groups to before a jump of a node's clock.",
+)
+@click.option(
     "--all-events",
     is_flag=True,
     help="Also restore the checkpoints' events after the consistent cut. The partitions then end at"
@@ -158,6 +163,7 @@ class _PointOptions(NamedTuple):
     undelete: bool
     revive_timers: bool
     all_events: bool
+    rewind_groups: bool | None
 
     def check(self, *, is_backup: bool) -> None:
         if not is_backup and (self.backup_id is not None or self.until_us is not None or self.undelete):
@@ -166,6 +172,8 @@ class _PointOptions(NamedTuple):
             )
         if self.revive_timers and self.until_us is None:
             raise click.UsageError("--revive-timers applies only with --until")
+        if self.rewind_groups and self.until_us is None:
+            raise click.UsageError("--rewind-groups applies only with --until")
         if is_backup and self.all_events:
             raise click.UsageError("--all-events applies only to checkpoints; a backup ends at its cut")
 
@@ -196,6 +204,7 @@ def _open_backup(archive: Archive, options: _PointOptions, undo: ExitStack) -> O
         undelete=options.undelete,
         revive_timers=options.revive_timers,
         progress=line.passed,
+        rewind_groups=options.rewind_groups,
     )
     return OpenSource(
         restoring, restoring.highest_copy, {}, restoring.manifest.id, restoring.warnings, restoring.missing

@@ -22,6 +22,8 @@ from allsource.storage.model.times import rfc3339
 from allsource.storage.rocksdb.restoring import Restore
 
 _ENTRIES_AT_ONCE = 1000
+_SKEW_US_MAX = 60_000_000
+"""A record that is dated this much after its backup shows that a clock was wrong."""
 _STREAMS_NAMED = 10
 _ADVICE = "`allsource backup verify` shows which backups are intact, and --backup selects one"
 
@@ -38,11 +40,13 @@ class BackupRestore(Restore):
         undelete: bool,
         revive_timers: bool,
         progress: Callable[[int, float | None], None],
+        rewind_groups: bool | None = None,
     ) -> None:
         """Changes nothing. Raises `InvalidRequest` for a point that cannot or must not be restored,
         `Corrupt`, and `Archived`."""
         self._archive = archive
         self._progress = progress
+        self._rewind_groups = rewind_groups
         self._events_read = 0
         self.warnings: list[str] = []
         ids = archive.complete(backup_id)
@@ -132,8 +136,8 @@ class BackupRestore(Restore):
         return end
 
     def _complete_until(self, partition: int, until_us: int) -> int:
-        """A time before which nothing was written that the restore omits from a partition. Warns if that is
-        not `until_us`."""
+        """A time before which nothing was written that the restore omits from a partition. After a jump of
+        its timestamps, the user decides, because a long rewind can store deleted outputs again."""
         previous_us = 0
         for segment in self.manifest.logs[partition]:
             if segment.end.timestamp_us > until_us:
@@ -145,12 +149,22 @@ class BackupRestore(Restore):
         copied_us = min(taken_us, segment.cut[0]) if segment.cut else taken_us
         if (jump := jump_ahead(self._entries(segment), previous_us, until_us, copied_us)) is None:
             return until_us
-        self.warnings.append(
-            f"a clock seems to have been ahead: partition {partition} jumps from {rfc3339(jump[0])} to"
-            f" {rfc3339(jump[1])}, so it may lack events that were written before {rfc3339(until_us)}."
-            " Consumer groups are rewound to before the jump. To keep those events, restore a whole backup"
+        finding = (
+            f"a clock may have been ahead: partition {partition} jumps from {rfc3339(jump[0])} to"
+            f" {rfc3339(jump[1])}, so it may lack events that were written before {rfc3339(until_us)}"
         )
-        return jump[0]
+        if self._rewind_groups:
+            self.warnings.append(f"{finding}. Consumer groups are rewound to before the jump")
+            return jump[0]
+        advice = (
+            f"{finding}. If so, restore a whole backup, or pass --rewind-groups so that consumer groups"
+            " write their outputs again"
+        )
+        if self._rewind_groups is None:
+            if jump[1] > copied_us + _SKEW_US_MAX:
+                raise InvalidRequest(f"{advice}. If the backup's clock was behind, pass --no-rewind-groups")
+            self.warnings.append(advice)
+        return until_us
 
     def _is_scavenged(self, partition: int) -> bool:
         """Whether records after the restore point may have removed something from the entries before it."""

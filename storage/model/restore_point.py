@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
+from operator import sub
 from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -27,6 +28,8 @@ MARGIN_US = 2_000_000
 between a checkpoint's snapshot and its timestamp."""
 _STANDSTILL_ENTRIES = 3
 """Two entries also share a timestamp if a batch is split, or if the leaders' clocks differ slightly."""
+_SEARCHED_ENTRIES = 10_000
+"""How far after a pause a standstill is looked for."""
 
 
 class LogSummary(NamedTuple):
@@ -147,8 +150,8 @@ def jump_ahead(
     """The timestamps before and after a jump of the clock that may have dated earlier writes after
     `until_us`, or None. The entries follow the timestamp `previous_us`, and existed at `copied_us`.
 
-    An entry that is dated after its copy proves a jump. Timestamps that stand still after a pause suggest
-    one: they never decrease, so they wait for a corrected clock to catch up.
+    One sign is an entry that is dated after its copy. Another is a standstill after a pause: timestamps
+    never decrease, so they wait for a corrected clock to catch up. Clock skew can cause both too.
     """
     for entry in entries:
         time_us = entry.timestamp_us
@@ -156,8 +159,9 @@ def jump_ahead(
             return min(previous_us, copied_us), time_us
         if time_us > until_us:
             dated = chain([entry], (later for later in entries if later.kind == EVENTS))
-            last = next(islice(dated, _STANDSTILL_ENTRIES - 1, None), None)
-            stands_still = last is not None and last.timestamp_us - time_us < _STANDSTILL_ENTRIES
+            times = [each.timestamp_us for each in islice(dated, _SEARCHED_ENTRIES)]
+            spans = map(sub, times[_STANDSTILL_ENTRIES - 1 :], times)
+            stands_still = any(span < _STANDSTILL_ENTRIES for span in spans)
             return (previous_us, time_us) if stands_still and time_us - previous_us > AHEAD_MAX_US else None
         previous_us = time_us
     return None

@@ -89,7 +89,7 @@ async def test_until_passes_over_a_backup_that_only_seems_to_reach_the_time(site
         await site.fill(3, STREAM_IN[0])
     moment = now()
     await site.backup()
-    status, said = site.restore("--until", moment)
+    status, said = site.restore("--until", moment, "--rewind-groups")
     assert status == 0, said
     assert said["events"] == 3
 
@@ -99,13 +99,14 @@ async def test_until_passes_over_a_backup_that_only_seems_to_reach_the_time(site
     [(HOUR, 1, 60, ["g"]), (HOUR, 2, 2 * HOUR, ["g"]), (0, 2, 60, [])],
     ids=["still ahead", "caught up", "only idle"],
 )
+@pytest.mark.parametrize("option", ["--rewind-groups", "--no-rewind-groups", ""])
 async def test_until_rewinds_a_group_whose_output_is_dated_ahead(
-    site, step_s, outputs, backup_after_s, rewound
+    site, option, step_s, outputs, backup_after_s, rewound
 ):
     await site.fill(1, STREAM_IN[0])
     await site.client.move_marks(0, [Mark(mark_of_group("g"), 0, 1)])
     with ahead(step_s):
-        await site.fill(1, STREAM_IN[1])
+        await site.fill(3, STREAM_IN[1])
     await site.fill(outputs, STREAM_IN[1])
     async with site.nodes.client() as client:
         await client.move_marks(0, [Mark(mark_of_group("g"), 1, 1)])
@@ -114,5 +115,9 @@ async def test_until_rewinds_a_group_whose_output_is_dated_ahead(
     with ahead(backup_after_s):
         await site.fill(3, STREAM_IN[1])
         await site.backup()
-    said = site.restore("--until", moment)[1]
-    assert (said["rewound_groups"], len(said["warnings"])) == (rewound, len(rewound))
+    status, said = site.restore("--until", moment, *option.split())
+    if not option and step_s > backup_after_s:
+        assert (status, "--no-rewind-groups" in str(said)) == (2, True)
+        return
+    assert said["rewound_groups"] == (rewound if option == "--rewind-groups" else [])
+    assert len(said["warnings"]) == len(rewound) * (option != "--no-rewind-groups")
