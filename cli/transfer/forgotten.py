@@ -115,9 +115,8 @@ class _Stream:
         first = min(present, default=0) if self.present_us == NUMBER_MAX else 0
         last = max(present, default=0)
         last_derived = max((at for at in present if rows[at].is_derived), default=0)
-        low_us, high_us = sorted(
-            (self.until_us, rows[first].time_us)
-        )  # some files begin with their newest rows
+        # Some files begin with their newest rows, so a row's place counts only together with its time.
+        low_us, high_us = sorted((self.until_us, rows[first].time_us))
         earlier = {at for at in range(first) if rows[at].time_us <= high_us}
         for at, row in enumerate(rows):
             if row.id in stored:
@@ -216,11 +215,15 @@ class Forgotten:
             return False
         if verdict is Verdict.PROBABLY_DELETED:
             return True
-        if verdict is Verdict.PROBABLY_NEW:
+        # An assumption that answers an error covers only the events which that error has counted.
+        is_named = item.stream in self._assumptions.deleted and not (
+            stream.forgotten or stream.has_erasures
+        )
+        if verdict is Verdict.PROBABLY_NEW and not is_named:
             if not (self._has_warned or self._assumptions.new_events):
                 self._warn(
                     f"{item.place}: {_doubt(stream, verdict, item)}. Such events count as new, also in"
-                    " other streams. If they were imported before, repeat the deletion"
+                    " other streams. If they were imported before, remove them again"
                 )
             self._has_warned = True
             return False

@@ -1,6 +1,7 @@
 """`import` brings no deleted row back unnoticed after the cluster has forgotten its id."""
 
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from random import Random
 from uuid import UUID
 
 import pytest
@@ -212,3 +213,32 @@ def test_a_row_between_stored_ones_is_not_deleted(cli):
     forget(cli, "truncate", 2)
     assert cli.load(with_ids(2, 3, 4), "--new-times", "--skip-deleted")[0] == 0
     assert cli.data() == [2, 4, 3]
+
+
+def test_a_named_stream_stays_deleted_during_the_window(in_window):
+    assert in_window.load(with_ids(1, 2, 3), "--new-times")[0] == 0
+    remove(in_window, "delete")
+    assert in_window.load(with_ids(2, 3, 7), "--new-times", "--assume-deleted", "s")[0] == 0
+    assert in_window.data() == [7]
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_growing_file_is_stored_once_whatever_is_removed_between_imports(tmp_path, capsys, seed):
+    random, node, rows, first = Random(seed), Node(partitions=1), [], 1
+    node.window_ms, has_ids, has_times = (0, Node.window_ms)[seed % 2], seed // 2 % 2, seed // 4 % 3
+    with node:
+        cli = Commands(node, tmp_path, capsys)
+        for _ in range(5):
+            for number in range(len(rows) + 1, len(rows) + random.randint(2, 4)):
+                rows.append(event(number))
+                rows[-1] |= {"id": str(UUID(int=number))} if has_ids else {}
+                rows[-1] |= {"timestamp": datetime.now(UTC).isoformat()} if has_times else {}
+            status, printed = cli.load(lines(*rows), "--new-times", "--assume-deleted", "*")
+            assert (status, cli.data()) == (0, list(range(first, len(rows) + 1))), printed
+            assert cli.events()[-1].version == len(rows)
+            if (before := random.randint(first, len(rows) + 1)) > first:
+                if random.random() < 0.4:
+                    remove(cli, "erase", [first])
+                remove(cli, *(("delete",) if before > len(rows) else ("truncate", before)))
+                first = before
+                assert cli("scavenge", "--wait")[0] == 0
