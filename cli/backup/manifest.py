@@ -20,6 +20,7 @@ from allsource.cluster.membership.replica_names import generation_of
 from allsource.storage.model.entry import CONFIG, GAP, Configuration, Entry, decode_entry
 from allsource.storage.model.errors import Corrupt, StorageFault
 from allsource.storage.model.partition import DELETION_MARKS
+from allsource.storage.model.restore_point import periods_ahead
 from allsource.storage.model.times import as_microseconds, read_time
 
 FORMAT = 1
@@ -71,6 +72,8 @@ class Segment(msgspec.Struct, frozen=True, omit_defaults=True):
     cut: tuple[int, int] | None = None
     """`Manifest.taken_us` and the partition's index, of the cut that it was copied for. Unlike the log's
     timestamps, that time is by the operator's clock. Release 0.4 does not record it."""
+    ahead: tuple[tuple[int, int], ...] = ()
+    """Its `periods_ahead`."""
 
 
 class Manifest(msgspec.Struct):
@@ -202,6 +205,7 @@ def encode_segment(
         rewritten_as_of if rewritten else 0,
         cleared_before,
         cut,
+        tuple(periods_ahead(entries)),
     )
     return segment, content
 

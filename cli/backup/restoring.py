@@ -15,7 +15,7 @@ from allsource.storage.model.entry import GAP, Entry, NewAppend
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.restore_deletions import LaterDeletions
-from allsource.storage.model.restore_point import MARGIN_US, RestorePoint, jump_ahead
+from allsource.storage.model.restore_point import MARGIN_US, RestorePoint
 from allsource.storage.model.restore_timers import ErasedTimers, ScavengedTimers
 from allsource.storage.model.retention import Policies, StoredPolicies, policy_for
 from allsource.storage.model.times import rfc3339
@@ -138,33 +138,31 @@ class BackupRestore(Restore):
     def _complete_until(self, partition: int, until_us: int) -> int:
         """A time before which nothing was written that the restore omits from a partition. After a jump of
         its timestamps, the user decides, because a long rewind can store deleted outputs again."""
-        previous_us = 0
-        for segment in self.manifest.logs[partition]:
-            if segment.end.timestamp_us > until_us:
-                break
-            previous_us = segment.end.timestamp_us
-        else:
+        later = [each for each in self.manifest.logs[partition] if each.end.timestamp_us > until_us]
+        if not later or self._rewind_groups is False:
             return until_us
-        taken_us = self.manifest.taken_us
-        copied_us = min(taken_us, segment.cut[0]) if segment.cut else taken_us
-        if (jump := jump_ahead(self._entries(segment), previous_us, until_us, copied_us)) is None:
+        previous_us, taken_us = self._ends[partition].timestamp_us, self.manifest.taken_us
+        periods = [(low - MARGIN_US, high) for segment in later for low, high in segment.ahead]
+        periods = [(low, high) for low, high in periods if low <= until_us < high]
+        copied_us = min(taken_us, later[0].cut[0]) if later[0].cut else taken_us
+        if later[0].end.timestamp_us > copied_us + _SKEW_US_MAX:  # release 0.4 stores no marks
+            times = (entry.timestamp_us for entry in self._entries(later[0]))
+            if (next_us := next(each for each in times if each > until_us)) > copied_us + _SKEW_US_MAX:
+                periods.append((copied_us, next_us))
+        if not periods:
             return until_us
+        clock_us, dated_us = min(periods)
         finding = (
-            f"a clock may have been ahead: partition {partition} jumps from {rfc3339(jump[0])} to"
-            f" {rfc3339(jump[1])}, so it may lack events that were written before {rfc3339(until_us)}"
+            f"a clock was wrong: at about {rfc3339(max(0, clock_us))}, partition {partition} had reached"
+            f" {rfc3339(dated_us)}, so it may lack events that were written before {rfc3339(until_us)}"
         )
-        if self._rewind_groups:
-            self.warnings.append(f"{finding}. Consumer groups are rewound to before the jump")
-            return jump[0]
-        advice = (
-            f"{finding}. If so, restore a whole backup, or pass --rewind-groups so that consumer groups"
-            " write their outputs again"
-        )
-        if self._rewind_groups is None:
-            if jump[1] > copied_us + _SKEW_US_MAX:
-                raise InvalidRequest(f"{advice}. If the backup's clock was behind, pass --no-rewind-groups")
-            self.warnings.append(advice)
-        return until_us
+        if not self._rewind_groups:
+            raise InvalidRequest(
+                f"{finding}. Restore a whole backup, or pass --rewind-groups so that consumer groups write"
+                " their outputs again. If the first of these times is wrong, pass --no-rewind-groups"
+            )
+        self.warnings.append(f"{finding}. Consumer groups are rewound to before that")
+        return min(previous_us, clock_us)
 
     def _is_scavenged(self, partition: int) -> bool:
         """Whether records after the restore point may have removed something from the entries before it."""

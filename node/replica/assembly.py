@@ -28,6 +28,7 @@ from allsource.node.observe.leadership import LeadershipLog
 from allsource.node.reconcile.controller import Controller
 from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
 from allsource.node.reconcile.reconciler import Reconciler
+from allsource.node.replica.clock_marks import ClockMarks
 from allsource.node.replica.driver import Driver
 from allsource.node.replica.exit import end_for_failed_sync
 from allsource.node.replica.member import ServingNode
@@ -187,6 +188,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     polls = (
         disk.poll,
         clock.poll,
+        ClockMarks(context.storage, driver.replica, service.submit, base.timestamp_us).poll,
         reconciler.poll,
         controller.poll,
         retention.poll,

@@ -11,13 +11,11 @@ This relies on timestamps. It cannot remove an effect whose cause is lost.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain, islice
-from operator import sub
 from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.clock import AHEAD_MAX_US
-from allsource.storage.model.entry import EVENTS, Append, Entry, Mark, NewAppend
+from allsource.storage.model.entry import Append, Entry, Mark, NewAppend
 from allsource.storage.model.forced import committed_append
 from allsource.storage.model.groups import deleted_mark, mark_of_group, owner_of_mark, sets_position
 from allsource.storage.model.log import PartitionState, PartitionWrite
@@ -26,10 +24,7 @@ from allsource.storage.model.timer_records import COUNT_MARK, timers_in
 MARGIN_US = 2_000_000
 """Allowed for each of: the difference between the nodes' clocks, the lag of a follower, and the time
 between a checkpoint's snapshot and its timestamp."""
-_STANDSTILL_ENTRIES = 3
-"""Two entries also share a timestamp if a batch is split, or if the leaders' clocks differ slightly."""
-_SEARCHED_ENTRIES = 10_000
-"""How far after a pause a standstill is looked for."""
+_AHEAD_MARKS = "clock:ahead/"
 
 
 class LogSummary(NamedTuple):
@@ -144,27 +139,20 @@ def _complete_until(sources: Sequence[RestoreSource], partition: int, end: int) 
     return max(until_us, *(source.unless_ahead(log.commit_us) for source, log in longest))
 
 
-def jump_ahead(
-    entries: Iterator[Entry], previous_us: int, until_us: int, copied_us: int
-) -> tuple[int, int] | None:
-    """The timestamps before and after a jump of the clock that may have dated earlier writes after
-    `until_us`, or None. The entries follow the timestamp `previous_us`, and existed at `copied_us`.
+def ahead_mark(newest_us: int, now_us: int) -> Mark | None:
+    """The mark for a partition whose newest timestamp is too far ahead of the clock, or else None."""
+    if newest_us <= now_us + AHEAD_MAX_US:
+        return None
+    return Mark(f"{_AHEAD_MARKS}{newest_us // 1_000_000}", max(now_us, 1), 0)
 
-    One sign is an entry that is dated after its copy. Another is a standstill after a pause: timestamps
-    never decrease, so they wait for a corrected clock to catch up. Clock skew can cause both too.
-    """
+
+def periods_ahead(entries: Iterable[Entry]) -> Iterator[tuple[int, int]]:
+    """The clock's time and the log's timestamp at each `ahead_mark`."""
     for entry in entries:
-        time_us = entry.timestamp_us
-        if time_us > copied_us + MARGIN_US:
-            return min(previous_us, copied_us), time_us
-        if time_us > until_us:
-            dated = chain([entry], (later for later in entries if later.kind == EVENTS))
-            times = [each.timestamp_us for each in islice(dated, _SEARCHED_ENTRIES)]
-            spans = map(sub, times[_STANDSTILL_ENTRIES - 1 :], times)
-            stands_still = any(span < _STANDSTILL_ENTRIES for span in spans)
-            return (previous_us, time_us) if stands_still and time_us - previous_us > AHEAD_MAX_US else None
-        previous_us = time_us
-    return None
+        for append in entry.appends:
+            for mark in append.marks:
+                if mark.name.startswith(_AHEAD_MARKS):
+                    yield mark.position, entry.timestamp_us
 
 
 class GroupRewind:

@@ -14,6 +14,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.groups import mark_of_group
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.times import rfc3339
+from tests.node.members import until
 from tests.support.backups import Site
 from tests.support.trading import PARTITIONS, running
 
@@ -96,7 +97,7 @@ async def test_until_passes_over_a_backup_that_only_seems_to_reach_the_time(site
 
 @pytest.mark.parametrize(
     ("step_s", "outputs", "backup_after_s", "rewound"),
-    [(HOUR, 1, 60, ["g"]), (HOUR, 2, 2 * HOUR, ["g"]), (0, 2, 60, [])],
+    [(HOUR, 1, 60, ["g"]), (HOUR, 1, 2 * HOUR, ["g"]), (0, 2, 60, [])],
     ids=["still ahead", "caught up", "only idle"],
 )
 @pytest.mark.parametrize("option", ["--rewind-groups", "--no-rewind-groups", ""])
@@ -107,6 +108,8 @@ async def test_until_rewinds_a_group_whose_output_is_dated_ahead(
     await site.client.move_marks(0, [Mark(mark_of_group("g"), 0, 1)])
     with ahead(step_s):
         await site.fill(3, STREAM_IN[1])
+    storage = site.nodes.running["n1"].parts.storage
+    await until(lambda: not step_s or storage.mark_names(1, "clock:ahead/", "", 1))
     await site.fill(outputs, STREAM_IN[1])
     async with site.nodes.client() as client:
         await client.move_marks(0, [Mark(mark_of_group("g"), 1, 1)])
@@ -116,7 +119,7 @@ async def test_until_rewinds_a_group_whose_output_is_dated_ahead(
         await site.fill(3, STREAM_IN[1])
         await site.backup()
     status, said = site.restore("--until", moment, *option.split())
-    if not option and step_s > backup_after_s:
+    if not option and step_s:
         assert (status, "--no-rewind-groups" in str(said)) == (2, True)
         return
     assert said["rewound_groups"] == (rewound if option == "--rewind-groups" else [])
