@@ -46,7 +46,6 @@ class BackupRestore(Restore):
         `Corrupt`, and `Archived`."""
         self._archive = archive
         self._progress = progress
-        self._rewind_groups = rewind_groups
         self._events_read = 0
         self.warnings: list[str] = []
         ids = archive.complete(backup_id)
@@ -63,7 +62,9 @@ class BackupRestore(Restore):
             self.point = RestorePoint(ends)
         else:
             no_cut = f"each partition ends at {rfc3339(until_us)} by its own timestamps"
-            complete_us = min(self._complete_until(partition, until_us) for partition in partitions)
+            complete_us = (
+                until_us if rewind_groups is False else self._complete_until(until_us, rewind_groups)
+            )
             self.point = RestorePoint(ends, no_cut, max(0, complete_us - MARGIN_US))
         if until_us is not None and (0 in ends or all(end.next_position == 1 for end in self._ends)):
             raise InvalidRequest(f"the backup begins after {rfc3339(until_us)}; pass a later time")
@@ -135,34 +136,44 @@ class BackupRestore(Restore):
             break
         return end
 
-    def _complete_until(self, partition: int, until_us: int) -> int:
-        """A time before which nothing was written that the restore omits from a partition. After a jump of
-        its timestamps, the user decides, because a long rewind can store deleted outputs again."""
-        later = [each for each in self.manifest.logs[partition] if each.end.timestamp_us > until_us]
-        if not later or self._rewind_groups is False:
+    def _complete_until(self, until_us: int, rewind_groups: bool | None) -> int:
+        """A time before which nothing was written that the restore omits. After a wrong clock, the user
+        decides, because a long rewind can store deleted outputs again."""
+        complete_us, findings = until_us, dict[int, str]()
+        for partition, end in enumerate(self._ends):
+            for clock_us, dated_us in self._periods_ahead(partition, until_us):
+                complete_us = min(complete_us, end.timestamp_us, clock_us)
+                finding = f"at {rfc3339(clock_us)}, partition {partition} had reached {rfc3339(dated_us)}"
+                findings.setdefault(clock_us // _SKEW_US_MAX, finding)  # one step can affect all partitions
+        if not findings:
             return until_us
-        previous_us, taken_us = self._ends[partition].timestamp_us, self.manifest.taken_us
-        periods = [(low - MARGIN_US, high) for segment in later for low, high in segment.ahead]
-        periods = [(low, high) for low, high in periods if low <= until_us < high]
-        copied_us = min(taken_us, later[0].cut[0]) if later[0].cut else taken_us
-        if later[0].end.timestamp_us > copied_us + _SKEW_US_MAX:  # release 0.4 stores no marks
-            times = (entry.timestamp_us for entry in self._entries(later[0]))
-            if (next_us := next(each for each in times if each > until_us)) > copied_us + _SKEW_US_MAX:
-                periods.append((copied_us, next_us))
-        if not periods:
-            return until_us
-        clock_us, dated_us = min(periods)
-        finding = (
-            f"a clock was wrong: at about {rfc3339(max(0, clock_us))}, partition {partition} had reached"
-            f" {rfc3339(dated_us)}, so it may lack events that were written before {rfc3339(until_us)}"
+        problem = (
+            f"a clock was wrong, so the restore may lack events that were written before"
+            f" {rfc3339(until_us)}: {'; '.join(findings.values())}"
         )
-        if not self._rewind_groups:
+        if not rewind_groups:
             raise InvalidRequest(
-                f"{finding}. Restore a whole backup, or pass --rewind-groups so that consumer groups write"
-                " their outputs again. If the first of these times is wrong, pass --no-rewind-groups"
+                f"{problem}. Restore a whole backup, or pass --rewind-groups so that consumer groups write"
+                " their outputs again. If the clock was behind in each case, pass --no-rewind-groups"
             )
-        self.warnings.append(f"{finding}. Consumer groups are rewound to before that")
-        return min(previous_us, clock_us)
+        self.warnings.append(f"{problem}. Consumer groups are rewound to before that")
+        return complete_us
+
+    def _periods_ahead(self, partition: int, until_us: int) -> list[tuple[int, int]]:
+        """The clock's time and the log's timestamp wherever the first omitted record existed before its
+        own timestamp."""
+        later = [each for each in self.manifest.logs[partition] if each.end.timestamp_us > until_us]
+        if not later:
+            return []
+        first, taken_us = later[0], self.manifest.taken_us
+        periods = [(low, high) for segment in later for low, high in segment.ahead if until_us < high]
+        copied_us = min(taken_us, first.cut[0]) if first.cut else taken_us
+        if not periods and first.end.timestamp_us <= copied_us + _SKEW_US_MAX:
+            return []
+        next_us = next(each.timestamp_us for each in self._entries(first) if each.timestamp_us > until_us)
+        if next_us > copied_us + _SKEW_US_MAX:  # release 0.4 stores no marks
+            periods.append((copied_us, next_us))
+        return [(low, high) for low, high in periods if low < next_us]
 
     def _is_scavenged(self, partition: int) -> bool:
         """Whether records after the restore point may have removed something from the entries before it."""

@@ -124,3 +124,16 @@ async def test_until_rewinds_a_group_whose_output_is_dated_ahead(
         return
     assert said["rewound_groups"] == (rewound if option == "--rewind-groups" else [])
     assert len(said["warnings"]) == len(rewound) * (option != "--no-rewind-groups")
+
+
+async def test_until_refuses_a_time_before_the_clock_was_corrected(site):
+    storage = site.nodes.running["n1"].parts.storage
+    await site.fill(1, STREAM_IN[0])
+    moment = now()
+    with ahead(30):
+        with ahead(HOUR):
+            await site.fill(1, STREAM_IN[1])
+        await until(lambda: storage.mark_names(1, "clock:ahead/", "", 1))
+    with ahead(2 * HOUR):
+        await site.backup()
+    assert "--rewind-groups" in site.restore("--until", moment)[1]
