@@ -209,6 +209,7 @@ class DeletedEvents:
             outcome: Stored | None = incoming
             if are_present[at] and (stream in self.ends or incoming.version < state.first_version):
                 self.present += 1
+                self._deleted_next[stream] = min(0, self._deleted_next.get(stream, 0))
                 outcome = None
             elif not incoming.copy_id and await self._is_deleted(
                 incoming, state, content, precedes_present=at < last_present
@@ -248,11 +249,12 @@ class DeletedEvents:
         if incoming.place.line <= self.imported_lines or is_proven:
             return True
         count = self._deleted_next.get(incoming.stream, 0)
-        if (
-            count > 0 and forgotten and forgotten.is_too_late(incoming)
-        ):  # the append may have had other events
-            count = count if forgotten.counts_as_deleted(incoming, Verdict.UNDECIDED) else 0
-        count = count or await self._deleted_from(incoming, state)
+        if count > 0 and forgotten and forgotten.is_too_late(incoming):
+            count = count if forgotten.counts_as_deleted(incoming, Verdict.DISPUTED) else 0
+        if not count or (count < 0 and verdict is Verdict.UNDECIDED):
+            count = await self._deleted_from(incoming, state)
+            if count and forgotten:
+                forgotten.found_deleted(incoming)
         if count <= 0 and forgotten and forgotten.counts_as_deleted(incoming, verdict):
             return True
         self._deleted_next[incoming.stream] = count - 1 if count > 0 else -1

@@ -43,6 +43,8 @@ class Verdict(Enum):
     PROBABLY_DELETED = auto()
     """It is skipped, unless the user says that it is new."""
     UNDECIDED = auto()
+    DISPUTED = auto()
+    """Its place in a deleted append says that it is deleted, and its time says that it is new."""
 
 
 class Assumptions(NamedTuple):
@@ -93,6 +95,8 @@ class _Stream:
     has_erasures: bool
     """Whether some of the lost events are erased."""
     assumed: Verdict
+    is_named: bool
+    """Whether the assumption has its own name. A prefix does not override evidence."""
     forgotten: int = 0
     """How many events it had lost when the deduplication window began."""
     rows: bytearray = field(default_factory=bytearray)
@@ -130,26 +134,43 @@ class _Stream:
                 fits = len(earlier) <= self.lost and row.time_us <= low_us
                 self.explained += fits
                 self.verdicts[row.id] = Verdict.PROBABLY_DELETED if fits else Verdict.UNDECIDED
-            elif (verdict := self._without_proof(row)) is not Verdict.NEW or at < last:
+            elif (verdict := self._without_proof(row, at < last)) is not Verdict.NEW or at < last:
                 self.verdicts[row.id] = verdict
 
-    def _without_proof(self, row: _Row) -> Verdict:
-        if row.time_us >= self.present_us:
-            return Verdict.NEW
+    def _without_proof(self, row: _Row, precedes_present: bool) -> Verdict:
         has_room = self.explained < self.lost
+        may_be_reordered = has_room and not row.is_derived and (self.has_erasures or precedes_present)
+        if row.time_us >= self.present_us + may_be_reordered:
+            return Verdict.NEW
         if row.time_us > self.until_us:
-            if len(self.late) < self.lost:
-                self.late.add(row.id)
-            may_be_local = has_room and row.time_us <= self.until_us + _ZONE_US
-            return Verdict.PROBABLY_NEW if may_be_local and self.has_erasures else Verdict.NEW
+            return self._after_deletion(row)
         self.explained += 1
-        if self.has_erasures and (has_room or (row.time_us and not row.is_derived)):
+        if not has_room:
+            is_suspect = self.has_erasures and row.time_us and not row.is_derived
+            return Verdict.UNDECIDED if is_suspect else Verdict.NEW
+        is_likely = self.is_deleted or row.is_marked or self.assumed is Verdict.DELETED
+        if self.has_erasures or may_be_reordered or (self.forgotten and is_likely):
             return Verdict.UNDECIDED
-        if self.explained <= self.forgotten:
-            must_decide = self.is_deleted or row.is_marked or self.assumed is Verdict.DELETED
-            return Verdict.UNDECIDED if must_decide else Verdict.PROBABLY_NEW
         # During the window, the cluster knows only the first id of an append, and none of an edited row.
-        return Verdict.PROBABLY_NEW if has_room else Verdict.NEW
+        return (
+            Verdict.UNDECIDED if self.is_named and self.assumed is Verdict.DELETED else Verdict.PROBABLY_NEW
+        )
+
+    def _after_deletion(self, row: _Row) -> Verdict:
+        """Such a row is new, unless its time is a local one that was read as UTC."""
+        if len(self.late) >= self.lost:
+            return Verdict.NEW
+        self.late.add(row.id)
+        if self.explained >= self.lost or row.time_us > self.until_us + _ZONE_US:
+            return Verdict.NEW
+        if (
+            row.is_marked
+            and self.forgotten
+            and not self.explained
+            and (self.is_deleted or self.has_erasures)
+        ):
+            return Verdict.UNDECIDED
+        return Verdict.PROBABLY_NEW if self.has_erasures else Verdict.NEW
 
 
 class Forgotten:
@@ -167,6 +188,7 @@ class Forgotten:
         client, default_ms = destination.client, ScavengeSettings().deduplication_window_ms
         window_ms = (await client.cluster()).get("deduplication_window_ms", default_ms)  # 0.4 lacks it
         start_us = time.time_ns() // 1000 - 1000 * window_ms
+        named = {*self._assumptions.deleted, *self._assumptions.new}
 
         async def read(partition: int) -> None:
             where = client, partition, destination.partitions
@@ -179,7 +201,7 @@ class Forgotten:
                 if (lost := record.state.first_version - 1) and not record.state.forever:
                     flags = bool(record.state.deleted_at), first_erased.get(name, NUMBER_MAX) <= lost
                     self.streams[name] = _Stream(
-                        name, lost, record.timestamp_us, *flags, self._assumptions.of(name)
+                        name, lost, record.timestamp_us, *flags, self._assumptions.of(name), name in named
                     )
             if records and records[-1].timestamp_us > start_us:
                 records = (await destination.retrying(read_records, *where, until_us=start_us)).records
@@ -208,18 +230,23 @@ class Forgotten:
         """Whether an event that has its `verdict` is dated after all that its stream has lost."""
         return item.stream in self.streams and item.event.id in self.streams[item.stream].late
 
+    def found_deleted(self, item: Stored) -> None:
+        """Its id shows that this event is deleted. If it is too late for that, the times prove nothing."""
+        if self.is_too_late(item):
+            self.streams[item.stream].late.clear()
+
     def counts_as_deleted(self, item: Stored, verdict: Verdict | None) -> bool:
         """For an event whose id the cluster does not know. Raises `StreamMismatch` if the user must
         decide."""
-        if verdict in (None, Verdict.NEW) or (stream := self.streams[item.stream]).assumed is Verdict.NEW:
+        if verdict in (None, Verdict.NEW):
             return False
-        if verdict is Verdict.PROBABLY_DELETED:
+        stream = self.streams[item.stream]
+        has_evidence = verdict in (Verdict.PROBABLY_DELETED, Verdict.DISPUTED)
+        if stream.assumed is Verdict.NEW and (stream.is_named or not has_evidence):
+            return False
+        if verdict is Verdict.PROBABLY_DELETED and stream.assumed is not Verdict.NEW:
             return True
-        # An assumption that answers an error covers only the events which that error has counted.
-        is_named = item.stream in self._assumptions.deleted and not (
-            stream.forgotten or stream.has_erasures
-        )
-        if verdict is Verdict.PROBABLY_NEW and not is_named:
+        if verdict is Verdict.PROBABLY_NEW:
             if not (self._has_warned or self._assumptions.new_events):
                 self._warn(
                     f"{item.place}: {_doubt(stream, verdict, item)}. Such events count as new, also in"
@@ -245,8 +272,8 @@ class Forgotten:
 
 def _doubt(stream: _Stream, verdict: Verdict | None, first: Stored) -> str:
     later = dropwhile(lambda each: each != first.event.id, stream.verdicts)
-    count = max(1, sum(stream.verdicts[each] is verdict for each in later))
+    count = sum(stream.verdicts[each] is verdict for each in later)
     return (
         f"stream {stream.name!r} has deleted events, and no id shows whether they include"
-        f" {pluralize(count, 'event')} of the input from here on"
+        f" {pluralize(count, 'event') if count else 'events'} of the input from here on"
     )

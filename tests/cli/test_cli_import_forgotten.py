@@ -242,3 +242,29 @@ def test_a_growing_file_is_stored_once_whatever_is_removed_between_imports(tmp_p
                 remove(cli, *(("delete",) if before > len(rows) else ("truncate", before)))
                 first = before
                 assert cli("scavenge", "--wait")[0] == 0
+
+
+def test_a_reordered_file_brings_no_erased_row_back(cli):
+    rows = [event(n, id=str(UUID(int=n))) for n in range(1, 5)]
+    assert cli.load(lines(*rows))[0] == 0
+    remove(cli, "erase", [1, 2])
+    forget(cli, "truncate", 3)
+    assert "--assume-deleted" in refused(cli, lines(*rows[2::-1], rows[3]), "--skip-deleted")
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [((1, 2, 3), (2, 3)), ((7, 8, 9), (7, 8))], ids=["place", "append"]
+)
+def test_a_prefix_does_not_override_the_evidence_of_a_deletion(in_window, first, second):
+    assert in_window.load(with_ids(*first), "--new-times")[0] == 0
+    remove(in_window, "truncate", 3)
+    status, _ = in_window.load(with_ids(*second), "--new-times", "--skip-deleted", "--assume-new", "*")
+    assert status == (first[0] != second[0]), "it stops unless a known id decides"
+    assert in_window.data() == [first[-1]]
+
+
+def test_a_repeated_file_with_local_times_is_in_doubt(cli):
+    text = lines(event(1, timestamp=f"{datetime.now(UTC) + timedelta(hours=2):%Y-%m-%dT%H:%M:%S}"))
+    assert cli.load(text, "--new-times")[0] == 0
+    forget(cli, "delete")
+    assert "--assume-deleted" in refused(cli, text, "--new-times")
