@@ -81,6 +81,8 @@ async def test_a_reset_between_two_moves_of_marks_only_takes_the_partition(clien
         raise MarkRefused(*marks[-1])
 
     monkeypatch.setattr(holding_module, "MARK_EVERY_S", 600)
+    monkeypatch.setattr(holding_module, "LAST_MARK_S", 600)
+    monkeypatch.setattr("allsource.client.consuming.vitals.EARLY_SAVES_BURST", 0)
     await client.append("bad", [NewEvent.json("E") for _ in range(2)])
     await member.run()
     assert [mark.name for mark in refused] == [mark_of_group("g")]
