@@ -343,7 +343,8 @@ class InputCheck:
             completeness.event()
 
     def _note_row(self, record: Record, stream: str) -> None:
-        self._marked_rows += self._mark.note(record, stream, self._reader.derivation)
+        self._marked_rows += 1
+        self._mark.note(record, stream, self._reader.derivation)
         if self._may_be_imported and not is_reserved(stream):
             self._streams.add(stream)
 
@@ -428,14 +429,13 @@ class InputCheck:
         await forgotten.load(destination, range(count) if self._mark.is_unchecked else used)
         if self._streams.isdisjoint(forgotten.streams):
             return
-        marked = await self._mark.imported_rows(destination)
         async for item, derivation, record, fields in self._rows(again):
             number += 1
             if item.stream in forgotten.streams:
                 time_us = item.timestamp_us
                 with suppress(InvalidRequest):  # with new times, a row needs none
                     time_us = time_us or reader.time_of(record, fields, in_export=False)
-                forgotten.add(item, time_us, is_derived=derivation is not None, is_marked=number <= marked)
+                forgotten.add(item, number, time_us, is_derived=derivation is not None)
 
     async def _search(self, destination: Destination, stream: str) -> _Search:
         """If the stream is deleted forever, or the user cannot read it, the cluster decides later."""

@@ -21,7 +21,6 @@ from allsource.cli.transfer.destination import Destination, StreamMismatch, at_l
 from allsource.cli.transfer.forgotten import Forgotten, Verdict
 from allsource.cli.transfer.later_lines import LaterLines
 from allsource.cli.transfer.lines import Stored
-from allsource.cli.transfer.records import read_records
 from allsource.client import AccessDenied, Event, NewEvent
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletions import INTACT, DeletionState
@@ -93,7 +92,7 @@ class DeletedEvents:
         """By stream, the highest version that was erased after its deletion. It may have held a copy."""
         self._unverified = unverified
         self._destination = destination
-        self._by_version = by_version
+        self.by_version = by_version
         self._undelete = undelete
         self._skip_deleted = skip_deleted
         self._states: dict[str, DeletionState] = {}
@@ -126,12 +125,12 @@ class DeletedEvents:
             self.ends.pop(stream, None)
             if self._deleted_next.get(stream) == -1:
                 del self._deleted_next[stream]
-        destination, known = self._destination, self._record_versions.setdefault(partition, 0)
+        known = self._record_versions.setdefault(partition, 0)
         if self._is_denied:
             return
         try:
-            records, self._record_versions[partition], _ = await destination.retrying(
-                read_records, destination.client, partition, destination.partitions, known + 1
+            records, self._record_versions[partition], _ = await self._destination.records(
+                partition, known + 1
             )
         except AccessDenied:
             if not self._is_denied:
@@ -154,8 +153,8 @@ class DeletedEvents:
                     record.erased_deleted[-1][1], self._erased_late.get(stream, 0)
                 )
             # Copies follow a deletion.
-            if ranges and (not self._by_version or (state.first_version > 1 and state.erased)):
-                lowest = min(state.erased if self._by_version else ranges)[0]
+            if ranges and (not self.by_version or (state.first_version > 1 and state.erased)):
+                lowest = min(state.erased if self.by_version else ranges)[0]
                 self._maybe_erased[stream] = min(lowest, self._maybe_erased.get(stream, lowest))
         self._erased |= {stream: self.erased_in(stream).with_erased(own) for stream, own in erased.items()}
 
@@ -185,13 +184,13 @@ class DeletedEvents:
         """What to append for each of these events of one stream."""
         stream = events[0].stream
         state = self.state_of(stream)
-        keeps_versions = self._by_version and stream not in self._renumbered
+        keeps_versions = self.by_version and stream not in self._renumbered
         if keeps_versions and events[0].version >= state.first_version and stream not in self.missing:
             return events
         content = await self._content(stream)
         are_original = [
             content.has_original(
-                candidate, may_be_reused=self._by_version and candidate.version < state.first_version
+                candidate, may_be_reused=self.by_version and candidate.version < state.first_version
             )
             for candidate in events
         ]
@@ -200,7 +199,7 @@ class DeletedEvents:
             for candidate, is_original in zip(events, are_original, strict=True)
         ]
         last_present = max((at for at, is_present in enumerate(are_present) if is_present), default=-1)
-        has_copies = self._by_version and are_present != are_original
+        has_copies = self.by_version and are_present != are_original
         if not keeps_versions or has_copies or (self._undelete and events[0].version < state.first_version):
             self.ends.setdefault(stream, content.version)
             self._renumbered.add(stream)
@@ -237,11 +236,11 @@ class DeletedEvents:
         self, incoming: Stored, state: DeletionState, content: _Content, *, precedes_present: bool
     ) -> bool:
         """Whether the stream had this event, which it does not have now."""
-        if self._by_version and incoming.version < state.first_version:
+        if self.by_version and incoming.version < state.first_version:
             return True
-        if state.forever and incoming.version and not self._by_version:
+        if state.forever and incoming.version and not self.by_version:
             return True  # whatever its version was here
-        if state is INTACT or (self._by_version and incoming.stream not in self._renumbered):
+        if state is INTACT or (self.by_version and incoming.stream not in self._renumbered):
             return False
         forgotten = self.forgotten
         verdict = forgotten.verdict(incoming, content.ids, content.first_us) if forgotten else None
@@ -288,7 +287,7 @@ class DeletedEvents:
     def _is_erased(self, incoming: Stored, state: DeletionState) -> bool:
         """Whether the cluster has erased this deleted event's version, or all that it has deleted."""
         erased, version = self.erased_in(incoming.stream), incoming.version
-        if self._by_version and 0 < version < state.first_version:
+        if self.by_version and 0 < version < state.first_version:
             return erased.blanks(version, version) or self.later.has_erased_copy(incoming, erased)
         return erased.blanks_all(1, state.first_version - 1)
 

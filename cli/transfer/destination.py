@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -13,7 +14,7 @@ import msgspec
 from allsource.cli.output import note
 from allsource.cli.records import Place
 from allsource.cli.transfer.lines import Stored
-from allsource.cli.transfer.records import read_timer_record
+from allsource.cli.transfer.records import DeletionRecords, read_records, read_timer_record
 from allsource.client import (
     AccessDenied,
     Client,
@@ -30,9 +31,11 @@ from allsource.client import (
     Unavailable,
     WrongExpectedVersion,
 )
+from allsource.config.schema import ScavengeSettings
 from allsource.storage.model.answers import removals_of
 from allsource.storage.model.append import AppendRequest, deletion_request
 from allsource.storage.model.append_fields import UNDATED_US
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deleted_parts import Remembered
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.errors import Rejected, UpgradeRequired
@@ -121,6 +124,25 @@ class Destination:
             for event in page:
                 if event.version <= last:
                     yield event
+
+    async def records(self, partition: int, first: int = 1, until_us: int = NUMBER_MAX) -> DeletionRecords:
+        """See `read_records`."""
+        return await self.retrying(read_records, self.client, partition, self.partitions, first, until_us)
+
+    async def window_start_us(self) -> int:
+        """When the deduplication window began. Release 0.4 does not report its length."""
+        view, default_ms = (
+            await self.retrying(self.client.cluster),
+            ScavengeSettings().deduplication_window_ms,
+        )
+        window_ms: int = view.get("deduplication_window_ms", default_ms)
+        return time.time_ns() // 1000 - 1000 * window_ms
+
+    async def lost_until(self, partition: int, time_us: int) -> dict[str, int]:
+        """How many events each stream had lost at this time, if any. The time must not precede the
+        `window_start_us`, because scavenging removes superseded records."""
+        records = (await self.records(partition, until_us=time_us)).records
+        return {each.stream: lost for each in records if (lost := each.state.first_version - 1)}
 
     async def timers(self, stream: str) -> dict[str, PendingTimer]:
         """A stream's pending timers by name, if the user may read them."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import shlex
 import struct
-import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -21,14 +20,12 @@ from typing import NamedTuple
 from allsource.cli.transfer.deletions import copy_key
 from allsource.cli.transfer.destination import Destination, StreamMismatch, at_line
 from allsource.cli.transfer.lines import Stored
-from allsource.cli.transfer.records import read_records
 from allsource.client import AccessDenied
-from allsource.config.schema import ScavengeSettings
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.printable import pluralize
 
-_ROW = struct.Struct("<16sq??")
+_ROW = struct.Struct("<16sqq?")
 _ZONE_US = 14 * 3_600_000_000
 """A local time without a zone can be this far ahead."""
 
@@ -76,11 +73,10 @@ class _Row(NamedTuple):
     """An event of the input, as `_ROW` packs it."""
 
     id: bytes
+    number: int
     time_us: int
     """0 if it has no time."""
     is_derived: bool
-    is_marked: bool
-    """Whether an earlier import has read it."""
 
 
 @dataclass(slots=True)
@@ -97,8 +93,10 @@ class _Stream:
     assumed: Verdict
     is_named: bool
     """Whether the assumption has its own name. A prefix does not override evidence."""
-    forgotten: int = 0
-    """How many events it had lost when the deduplication window began."""
+    has_forgotten: bool
+    """Whether it had lost events when the deduplication window began."""
+    imported_rows: int = 0
+    """See `Forgotten`."""
     rows: bytearray = field(default_factory=bytearray)
     """Those that `decide` has yet to see."""
     verdicts: dict[bytes, Verdict] = field(default_factory=dict)
@@ -148,8 +146,8 @@ class _Stream:
         if not has_room:
             is_suspect = self.has_erasures and row.time_us and not row.is_derived
             return Verdict.UNDECIDED if is_suspect else Verdict.NEW
-        is_likely = self.is_deleted or row.is_marked or self.assumed is Verdict.DELETED
-        if self.has_erasures or may_be_reordered or (self.forgotten and is_likely):
+        is_likely = self.is_deleted or row.number <= self.imported_rows or self.assumed is Verdict.DELETED
+        if self.has_erasures or may_be_reordered or (self.has_forgotten and is_likely):
             return Verdict.UNDECIDED
         # During the window, the cluster knows only the first id of an append, and none of an edited row.
         return (
@@ -164,8 +162,8 @@ class _Stream:
         if self.explained >= self.lost or row.time_us > self.until_us + _ZONE_US:
             return Verdict.NEW
         if (
-            row.is_marked
-            and self.forgotten
+            row.number <= self.imported_rows
+            and self.has_forgotten
             and not self.explained
             and (self.is_deleted or self.has_erasures)
         ):
@@ -179,20 +177,20 @@ class Forgotten:
     def __init__(self, assumptions: Assumptions, warn: Callable[[str], None], *, undelete: bool) -> None:
         self.streams: dict[str, _Stream] = {}
         self._assumptions, self._warn, self._undelete = assumptions, warn, undelete
+        self.imported_rows = 0
+        """How many of the input's first events an earlier import has read."""
         self._has_warned = False
         self._reported: set[str] = set()
         """The streams whose events were skipped by assumption."""
 
     async def load(self, destination: Destination, partitions: Collection[int]) -> None:
         """Find the streams of these partitions that have lost events, and can still take some."""
-        client, default_ms = destination.client, ScavengeSettings().deduplication_window_ms
-        window_ms = (await client.cluster()).get("deduplication_window_ms", default_ms)  # 0.4 lacks it
-        start_us = time.time_ns() // 1000 - 1000 * window_ms
+        start_us = await destination.window_start_us()
         named = {*self._assumptions.deleted, *self._assumptions.new}
 
         async def read(partition: int) -> None:
-            where = client, partition, destination.partitions
-            records = (await destination.retrying(read_records, *where)).records
+            records = (await destination.records(partition)).records
+            lost_earlier = await destination.lost_until(partition, start_us) if records else {}
             first_erased: dict[str, int] = {}
             for each in records:
                 for low, _ in each.state.erased[:1] + each.erased_deleted[:1]:
@@ -200,21 +198,17 @@ class Forgotten:
             for name, record in {each.stream: each for each in records}.items():
                 if (lost := record.state.first_version - 1) and not record.state.forever:
                     flags = bool(record.state.deleted_at), first_erased.get(name, NUMBER_MAX) <= lost
+                    assumed = self._assumptions.of(name), name in named
                     self.streams[name] = _Stream(
-                        name, lost, record.timestamp_us, *flags, self._assumptions.of(name), name in named
+                        name, lost, record.timestamp_us, *flags, *assumed, name in lost_earlier
                     )
-            if records and records[-1].timestamp_us > start_us:
-                records = (await destination.retrying(read_records, *where, until_us=start_us)).records
-            for record in records:
-                if stream := self.streams.get(record.stream):
-                    stream.forgotten = record.state.first_version - 1
 
         with suppress(AccessDenied):  # `DeletedEvents` reports that
             await for_each(partitions, read)
 
-    def add(self, item: Stored, time_us: int, *, is_derived: bool = False, is_marked: bool = False) -> None:
-        """Take the next event of one of the `streams`, with its original time or 0."""
-        self.streams[item.stream].rows += _ROW.pack(item.event.id, time_us, is_derived, is_marked)
+    def add(self, item: Stored, number: int, time_us: int, *, is_derived: bool) -> None:
+        """Take the next event of one of the `streams`, with its number in the input, and its time or 0."""
+        self.streams[item.stream].rows += _ROW.pack(item.event.id, number, time_us, is_derived)
 
     def verdict(self, item: Stored, stored: Collection[bytes], first_us: int) -> Verdict | None:
         """The verdict on a missing event, if it has one. `stored` is as in `_Stream.decide`, and `first_us`
@@ -222,7 +216,7 @@ class Forgotten:
         if (stream := self.streams.get(item.stream)) is None:
             return None
         if stream.rows:
-            stream.until_us = min(stream.until_us, first_us)
+            stream.until_us, stream.imported_rows = min(stream.until_us, first_us), self.imported_rows
             stream.decide(stored)
         return stream.verdicts.get(item.event.id)
 

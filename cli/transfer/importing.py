@@ -369,6 +369,8 @@ class Import:
         part = self._part
         if part is None or part.header is None or part.imported is not None or not splitter.can_skip(lines):
             return False
+        if not (part.storing.deleted.by_version or self._input_mark.has_rows):
+            return False
         if self._undelete or (events := self._reader.read_exported(lines, splitter.line)) is None:
             return False
         if (streams := self._forgotten.streams) and any(each.stream in streams for each in events):
@@ -418,10 +420,12 @@ class Import:
 
     async def _record_options(self, client: Client, part: InputPart) -> None:
         try:
-            await self._input_mark.record(await _destination(client))
+            rows = await self._input_mark.record(await _destination(client))
         except InvalidRequest:
             part.items = []  # the first row may be stored under another id too
             raise
+        if not part.storing.deleted.imported_lines:  # the export's own mark is exact
+            self._forgotten.imported_rows = rows
 
     async def _begin(self, client: Client, record: Record) -> InputPart:
         try:
@@ -446,7 +450,8 @@ class Import:
         self._storings.append(storing)
         if header is not None:
             self._forgotten = self._new_forgotten()
-            if not whole or self._storing_options["behind"]:
+            self._input_mark = InputMark(Reading(), warn, keep_times=self._keep_times)
+            if not storing.deleted.by_version:
                 await self._forgotten.load(Destination(client, partitions), range(partitions))
         storing.deleted.forgotten, storing.deleted.later = self._forgotten, self._later
         if self._check is not None:
@@ -495,7 +500,7 @@ class Import:
         self._completeness.event()
         if event is not None:
             part.add(event)
-            if part.header is None:
+            if not part.storing.deleted.by_version:
                 self._note_row(record, event.stream)
             self._note_forgotten(event, record, fields, in_export=part.header is not None)
 
@@ -505,7 +510,8 @@ class Import:
             time_us = 0
             with suppress(InvalidRequest):  # with new times, it needs none
                 time_us = self._reader.time_of(record, fields, in_export=in_export)
-            self._forgotten.add(event, time_us, is_derived=self._reader.derivation is not None)
+            is_derived = self._reader.derivation is not None
+            self._forgotten.add(event, self._completeness.events, time_us, is_derived=is_derived)
 
     def _note_row(self, record: Record, stream: str) -> None:
         """Note a row, and warn at the first with a derived id after the checked part of a pipe."""

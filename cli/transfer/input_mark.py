@@ -1,4 +1,4 @@
-"""Remembers in a mark which options have read an input without ids.
+"""Remembers in a mark that an input was imported, for `forgotten`, and with which options.
 
 A derived id depends on those options, and no stored event reveals them: an event with the data of a row can
 be that row under another `--time-format`, or an equal row of another time. The mark decides that. It is
@@ -72,20 +72,25 @@ class InputMark:
         self._reading, self.warn, self._keep_times = reading, warn, keep_times
         self.codec = codec_of(reading.encoding)
         self._first: Record | None = None
-        """The first row whose id or stream can depend on the options, in the order before `--sort`."""
+        """The first row, in the order before `--sort`."""
         self._is_recorded = False
+        self._depends_on_options = False
+        """Whether options can change the id or the stream of one of the rows."""
         self.checked_rows = 0
-        """How many such rows the check has seen."""
+        """How many rows the check has seen."""
         self.is_unchecked = False
         """Whether more may follow them, in a cluster that has events."""
 
-    def note(self, record: Record, stream: str, derivation: Derivation | None) -> bool:
-        """Take a row that is not of an export. Returns whether options can change its id or its stream."""
-        if derivation is None and self._reading.names is None and stream.isascii():
-            return False
+    def note(self, record: Record, stream: str, derivation: Derivation | None) -> None:
+        """Take a row."""
+        if derivation is not None or self._reading.names is not None or not stream.isascii():
+            self._depends_on_options = True
         if self._first is None or record.place < self._first.place:
             self._first = record
-        return True
+
+    @property
+    def has_rows(self) -> bool:
+        return self._first is not None
 
     @property
     def is_due(self) -> bool:
@@ -95,29 +100,22 @@ class InputMark:
     async def has_other_options(self, destination: Destination) -> bool:
         """Whether other options have read the input."""
         with suppress(AccessDenied):  # `record` reports that
-            if self._first is not None:
+            if self._depends_on_options:
                 _, (options, _) = await self._read(destination)
                 return options.position not in (0, self._options)
         return False
 
-    async def imported_rows(self, destination: Destination) -> int:
-        """At most how many rows the input had in an earlier import with these options; 0 without one."""
-        with suppress(AccessDenied):  # `record` reports that
-            if self._first is not None:
-                _, (options, rows) = await self._read(destination)
-                return rows.position if options.position in (self._options, _SEVERAL) else 0
-        return 0
-
-    async def record(self, destination: Destination) -> None:
-        """Raises `InvalidRequest` if other options may have stored rows that the check has not seen."""
+    async def record(self, destination: Destination) -> int:
+        """Returns at most how many rows an earlier import has stored under the same ids. Raises
+        `InvalidRequest` if other options may have stored rows that the check has not seen."""
         self._is_recorded = True
         try:
             partition, old = await self._read(destination)
         except (AccessDenied, InvalidRequest) as error:
             self._report(error)
-            return
+            return 0
         options, rows = (mark.position for mark in old)
-        is_same = options in (0, self._options)
+        is_same = options in (0, self._options) or not self._depends_on_options
         if self.is_unchecked and not is_same:
             raise InvalidRequest(_PIPE_REREAD)
         is_counted = self.checked_rows and not self.is_unchecked
@@ -132,6 +130,7 @@ class InputMark:
                 await destination.move_marks(partition, marks, keep_times=self._keep_times)
             except (AccessDenied, InvalidRequest) as error:
                 self._report(error)
+        return rows if is_same or options == _SEVERAL else 0
 
     def _report(self, error: AccessDenied | InvalidRequest) -> None:
         """Warn that the options are not recorded, unless `OtherReading` finds a change without a mark."""

@@ -268,3 +268,27 @@ def test_a_repeated_file_with_local_times_is_in_doubt(cli):
     assert cli.load(text, "--new-times")[0] == 0
     forget(cli, "delete")
     assert "--assume-deleted" in refused(cli, text, "--new-times")
+
+
+@pytest.mark.parametrize("times", [{}, {"timestamp": "2024-03-01"}])
+def test_a_repeated_file_with_ids_is_in_doubt_after_retention(cli, times):
+    rows = [event(n, id=str(UUID(int=n)), **times) for n in (1, 2, 3)]
+    assert cli.load(lines(*rows[:2]))[0] == 0
+    forget(cli, "truncate", 3)
+    assert "--assume-deleted" in refused(cli, lines(*rows), "--skip-deleted")
+    assert (cli.load(lines(*rows), "--assume-deleted", "s")[0], cli.data()) == (0, [3])
+
+
+@pytest.mark.parametrize("options", [["--partial"], ["--behind"], ["--behind", "--unordered"]], ids=str)
+def test_a_repeated_export_is_in_doubt_after_retention(tmp_path, capsys, options):
+    with starting(tmp_path, capsys) as start:
+        source, target = start(1), start(1, window_ms=0)
+        source.add("s", 1, 2)
+        source.export()
+        target.load(*options)
+        target.db.truncate("s", 3)
+        assert target.run("scavenge", "--wait")[0] == 0
+        source.file.unlink()
+        source.export()
+        assert "--assume-deleted" in target.load(*options, "--skip-deleted", status=1)
+        assert target.data("s") == {}
