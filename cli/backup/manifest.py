@@ -17,6 +17,7 @@ from hashlib import sha256
 import msgspec
 
 from allsource.cluster.membership.replica_names import generation_of
+from allsource.storage.model.clock import AHEAD_MAX_US
 from allsource.storage.model.entry import CONFIG, GAP, Configuration, Entry, decode_entry
 from allsource.storage.model.errors import Corrupt, StorageFault
 from allsource.storage.model.partition import DELETION_MARKS
@@ -122,8 +123,9 @@ def deleted_since(manifests: Iterable[Manifest]) -> int | None:
     for manifest in manifests:
         for partition, log in enumerate(manifest.logs):
             cut = manifest.taken_us, manifest.end(partition).index
+            ahead = [period for segment in log for period in segment.ahead]
             logs.setdefault(partition, []).extend(
-                (segment, _clean_before(segment, manifest.id, cut)) for segment in log
+                (segment, _clean_before(segment, manifest.id, cut, ahead)) for segment in log
             )
     times = []
     for listed in logs.values():
@@ -137,13 +139,17 @@ def deleted_since(manifests: Iterable[Manifest]) -> int | None:
     return min(times, default=None)
 
 
-def _clean_before(segment: Segment, backup_id: str, cut: tuple[int, int]) -> int:
+def _clean_before(
+    segment: Segment, backup_id: str, cut: tuple[int, int], ahead: list[tuple[int, int]]
+) -> int:
     """The time of `cleared_before` by the operator's clock, or 0 if a clock was ahead by an unknown amount.
-    `backup_id` and `cut` are those of a backup that lists the segment."""
+    `backup_id`, `cut` and the partition's periods `ahead` are those of a backup that lists the segment."""
     time_us, index = segment.cleared_before
     if segment.cut or backup_id in segment.name:
         cut_us, cut_index = segment.cut or cut
-        if index <= cut_index and time_us > cut_us:  # a deletion before the cut is dated after it
+        # Until the clock has caught up, each entry advances the timestamps a little.
+        is_ahead = time_us > cut_us or any(low < time_us <= high + AHEAD_MAX_US for low, high in ahead)
+        if index <= cut_index and is_ahead:  # it is the time of a deletion before the cut
             return 0
         time_us = min(time_us, cut_us)
     return 0 if 0 < cut[0] < time_us else time_us

@@ -91,7 +91,7 @@ class BackupRestore(Restore):
             for backup_id in ids:
                 with suppress(Corrupt):
                     manifest = self._archive.manifest(backup_id)
-                    if chosen and chosen.taken_us > manifest.taken_us:  # it was dated ahead
+                    if chosen and _may_be_dated_ahead(chosen, manifest):
                         chosen = None
                     if not chosen and min(_newest_us(manifest), manifest.taken_us) > until_us:
                         chosen = manifest
@@ -388,6 +388,19 @@ class BackupRestore(Restore):
 def _named(streams: list[str]) -> str:
     more = f" and {len(streams) - _STREAMS_NAMED:,} more" if streams[_STREAMS_NAMED:] else ""
     return ", ".join(map(repr, sorted(streams)[:_STREAMS_NAMED])) + more
+
+
+def _may_be_dated_ahead(earlier: Manifest, later: Manifest) -> bool:
+    """Whether the later backup shows that a clock went back behind the earlier one."""
+    return earlier.taken_us > later.taken_us or any(
+        clock_us < earlier.taken_us
+        for old, log in zip(earlier.logs, later.logs, strict=False)
+        for clock_us, _ in _periods(log) - _periods(old)
+    )
+
+
+def _periods(log: list[Segment]) -> set[tuple[int, int]]:
+    return {period for segment in log for period in segment.ahead}
 
 
 def _newest_us(manifest: Manifest) -> int:

@@ -137,3 +137,36 @@ async def test_until_refuses_a_time_before_the_clock_was_corrected(site):
     with ahead(2 * HOUR):
         await site.backup()
     assert "--rewind-groups" in site.restore("--until", moment)[1]
+
+
+async def fill_ahead(site, *, backup):
+    storage = site.nodes.running["n1"].parts.storage
+    with ahead(HOUR):
+        await site.fill(1, STREAM_IN[1])
+        if backup:
+            await site.backup()
+    await until(lambda: storage.mark_names(1, "clock:ahead/", "", 1))
+
+
+async def test_a_later_backup_shows_that_an_earlier_one_is_dated_ahead(site):
+    await fill_ahead(site, backup=True)
+    async with site.nodes.client() as site.client:
+        await site.fill(3, STREAM_IN[0])
+    moment = now()
+    with ahead(2 * HOUR):
+        await site.backup()
+    status, said = site.restore("--until", moment, "--rewind-groups")
+    assert status == 0, said
+    assert said["events"] == 3
+
+
+async def test_prune_does_not_trust_a_deletion_that_was_dated_ahead(site):
+    await fill_ahead(site, backup=False)
+    await site.client.erase(STREAM_IN[1])
+    erased_at = now()
+    with ahead(2 * HOUR):
+        await site.backup()
+        assert prune(site, erased_at) == 1
+        site.scavenge()
+        await site.backup(full=True)
+        assert prune(site, erased_at) == 0
