@@ -16,7 +16,7 @@ from allsource.cli.output import echo, echo_json, note, say
 from allsource.cli.show import event_json, stream_line
 from allsource.cli.targets import Target, target_options
 from allsource.client import Event, LabelErasure, NotFound
-from allsource.client.client import search_id, store_timer_barriers
+from allsource.client.client import record_label_erasure, search_id, store_timer_barriers
 from allsource.storage.model.printable import pluralize, printable
 
 _ENDED_TIMERS_SKIPPED = (
@@ -130,6 +130,11 @@ def erase_by_label(
         async with target.connect() as client:
             return await client.erase_by_label(labels, dry_run=dry_run)
 
+    async def cover_the_rest() -> None:
+        await erase_ended_timers(target)
+        async with target.connect() as client:
+            await record_label_erasure(client)
+
     result = run_loop(erase(dry_run=True))
     is_needed = bool(result.streams or result.timers) and not dry_run
     if (is_needed and not yes) or not as_json:
@@ -145,7 +150,7 @@ def erase_by_label(
             confirm("This cannot be undone. Proceed?")
         result = _carry_out(erase(dry_run=False))
     elif not dry_run:
-        run_loop(erase_ended_timers(target))
+        run_loop(cover_the_rest())
     if as_json:
         streams = [{"stream": stream, "events": count} for stream, count in result.streams.items()]
         counts = {

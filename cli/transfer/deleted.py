@@ -12,18 +12,20 @@ the end of its stream, with an id that is derived from the original one.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from allsource.cli.output import note
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
-from allsource.cli.transfer.deletions import Removal, copy_key
+from allsource.cli.transfer.deletions import Removal, copy_key, stream_mark
 from allsource.cli.transfer.destination import Destination, StreamMismatch, at_line
 from allsource.cli.transfer.forgotten import Forgotten, Verdict
 from allsource.cli.transfer.later_lines import LaterLines
 from allsource.cli.transfer.lines import Stored
 from allsource.client import AccessDenied, Event, NewEvent
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.deletions import INTACT, DeletionState
+from allsource.storage.model.deletions import INTACT, LABEL_ERASURE_MARK, DeletionState
+from allsource.storage.model.partition import partition_of
 from allsource.storage.model.recent import Recent
 
 IDS_MAX = 1_000_000
@@ -32,6 +34,10 @@ _DELETED_ID = (
     "the cluster has deleted an event with this id, and still knows the id. If the event is to stay"
     " deleted, remove its line, and pass --partial for an export. Pass --undelete to store it with a new"
     " id, which also brings back every other deleted event of the input"
+)
+_MISSED_BY_LABEL = (
+    "this event has labels, and an erasure by label may have missed it because it was deleted. Pass"
+    " --undelete-unverified to bring back all such events, and then repeat the erasures by label"
 )
 
 
@@ -90,6 +96,8 @@ class DeletedEvents:
         """By stream, the lowest erased version whose event can have another version in the input."""
         self._erased_late: dict[str, int] = {}
         """By stream, the highest version that was erased after its deletion. It may have held a copy."""
+        self._imported_erasures: dict[str, bool] = {}
+        self._missed: dict[int, dict[str, int]] = {}
         self._unverified = unverified
         self._destination = destination
         self.by_version = by_version
@@ -213,7 +221,7 @@ class DeletedEvents:
             elif not incoming.copy_id and await self._is_deleted(
                 incoming, state, content, precedes_present=at < last_present
             ):
-                outcome = self._copy_or_skip(incoming, state)
+                outcome = await self._copy_or_skip(incoming, state)
             elif stream in self.missing and content.version == state.deleted_at and not self._skip_deleted:
                 raise at_line(incoming.place, _would_reopen(stream))
             outcomes.append(outcome)
@@ -274,15 +282,37 @@ class DeletedEvents:
             raise at_line(incoming.place, StreamMismatch(_DELETED_ID))
         return _copy(incoming, self.state_of(stream))
 
-    def _verified(self, incoming: Stored, state: DeletionState) -> Stored:
+    async def _verified(self, incoming: Stored, state: DeletionState) -> Stored:
         """What may come back of a deleted event. Raises `StreamMismatch` if that is unknown."""
         if self._is_erased(incoming, state):
             return incoming.erased()
+        if self._unverified or incoming == incoming.erased():
+            return incoming
         is_unsure = self._maybe_erased.get(incoming.stream, NUMBER_MAX) < state.first_version
         is_unsure |= self._erased_late.get(incoming.stream, 0) > self.later.last_version(incoming)
-        if is_unsure and not self._unverified and incoming != incoming.erased():
+        if is_unsure or await self._has_imported_erasure(incoming.stream):
             raise at_line(incoming.place, _may_be_erased(incoming.stream))
+        lowest_version = incoming.version if self.by_version else 1
+        if incoming.labels and lowest_version <= await self._missed_by_label(incoming.stream):
+            raise at_line(incoming.place, StreamMismatch(_MISSED_BY_LABEL))
         return incoming
+
+    async def _has_imported_erasure(self, stream: str) -> bool:
+        if stream not in self._imported_erasures:
+            mark = await stream_mark(self._destination, "erased", stream)
+            self._imported_erasures[stream] = bool(mark.position)
+        return self._imported_erasures[stream]
+
+    async def _missed_by_label(self, stream: str) -> int:
+        """At most how many events the stream had lost at the last erasure by label."""
+        destination = self._destination
+        if (partition := partition_of(stream, destination.partitions)) not in self._missed:
+            self._missed[partition] = {}
+            with suppress(AccessDenied):  # the report warns of undeleted labels
+                if erased_us := (await destination.mark(0, LABEL_ERASURE_MARK)).position:
+                    until_us = max(erased_us, await destination.window_start_us())
+                    self._missed[partition] = await destination.lost_until(partition, until_us)
+        return self._missed[partition].get(stream, 0)
 
     def _is_erased(self, incoming: Stored, state: DeletionState) -> bool:
         """Whether the cluster has erased this deleted event's version, or all that it has deleted."""
@@ -291,9 +321,9 @@ class DeletedEvents:
             return erased.blanks(version, version) or self.later.has_erased_copy(incoming, erased)
         return erased.blanks_all(1, state.first_version - 1)
 
-    def _copy_or_skip(self, incoming: Stored, state: DeletionState) -> Stored | None:
+    async def _copy_or_skip(self, incoming: Stored, state: DeletionState) -> Stored | None:
         if self._undelete and not state.forever:
-            return _copy(self._verified(incoming, state), state)
+            return _copy(await self._verified(incoming, state), state)
         self.skipped += 1
         is_truncated = state.first_version > state.deleted_at + 1
         if not (is_truncated and incoming.place.line <= self.imported_lines):  # as by a retention policy
@@ -319,7 +349,7 @@ def _digest(event: Event | NewEvent) -> int | None:
 
 def _may_be_erased(stream: str) -> StreamMismatch:
     return StreamMismatch(
-        f"stream {stream!r} has erased versions, one of which may have held this deleted event. Pass"
+        f"stream {stream!r} has had an erasure that may cover this deleted event. Pass"
         " --undelete-unverified to bring back all such events, and then repeat the erasure"
     )
 

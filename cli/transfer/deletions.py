@@ -61,6 +61,7 @@ _NOT_RECORDED = (
 )
 _TOO_OLD = "a node runs a release before 0.5"
 _NO_GAP = "the import has not created the gap at their versions"
+_MarkKind = Literal["kept", "spared", "erased"]
 
 
 def copy_key(stream: str, event_id: bytes) -> bytes:
@@ -69,6 +70,19 @@ def copy_key(stream: str, event_id: bytes) -> bytes:
     key = bytearray(blake2b(event_id + stream.encode(), digest_size=COPY_KEY_BYTES).digest())
     key[6], key[8] = key[6] & 0x0F | 0x80, key[8] & 0x3F | 0x80
     return bytes(key)
+
+
+async def stream_mark(destination: Destination, kind: _MarkKind, stream: str) -> Mark:
+    """A mark in which an import records a version of the stream for later ones:
+
+    - `kept`, `spared`: the last that `--behind` has kept or `--undelete` has spared, although the input
+      deletes it. A kept event is no copy, which an import without `--behind` must know.
+    - `erased`: the last deleted one that an imported erasure may concern.
+    """
+    name = f"import:{kind}/{blake2b(stream.encode(), digest_size=12).hexdigest()}"
+    with suppress(AccessDenied):
+        return await destination.mark(partition_of(stream, destination.partitions), name)
+    return Mark(name, 0, 0)
 
 
 class DeletedLine(NamedTuple):
@@ -233,6 +247,8 @@ class Removing:
         self._may_keep_erased: set[str] = set()
         """The same for erased events, according to the stream's last removal."""
         self._not_recorded: set[str] = set()
+        self._unmatched: dict[str, int] = {}
+        """The last deleted version of each stream that lacks events which its last removal erases."""
         self._erased: dict[str, DeletionState] = {}
         """By stream, all erasures of the input so far."""
 
@@ -288,7 +304,11 @@ class Removing:
         stream, destination = command.stream, self._destination
         pending = await destination.timers(stream)
         others = {name for name, timer in pending.items() if timer.event.id not in removal.later_timers}
-        if others and (await self._mark("spared", stream)).position >= removal.state.deleted_at:
+        if (
+            others
+            and (await stream_mark(self._destination, "spared", stream)).position
+            >= removal.state.deleted_at
+        ):
             copies = await destination.retrying(
                 possible_copies, destination.client, destination.partitions, list(pending.values())
             )
@@ -324,6 +344,8 @@ class Removing:
         self._left_out.setdefault(stream, _NO_GAP)
 
     async def _commands(self, removal: Removal, head: Head, *, is_repeated: bool) -> list[Deletion]:
+        if removal.state.erased:
+            self._unmatched[removal.stream] = head.first_version - 1
         if not head.has_events:
             return await self._at_versions(removal, head, 0) if self._whole else []
         if self._renumbers:
@@ -342,7 +364,10 @@ class Removing:
         # `--behind` can store an event at its original version after the stream's own ones.
         was_kept = head.first_version <= last_deleted and is_repeated
         if head.first_version <= last_deleted and (removal.is_inferred or not removal.earlier):
-            was_kept |= head.first_version <= (await self._mark("kept", removal.stream)).position
+            was_kept |= (
+                head.first_version
+                <= (await stream_mark(self._destination, "kept", removal.stream)).position
+            )
         if was_kept or not await self._has_in_place(removal, head, uncut, last_deleted):
             raise _other_events(removal.stream, head, last_deleted)
         if spans_gap:
@@ -436,6 +461,9 @@ class Removing:
         """The commands for a stream in which the input's events may be anywhere."""
         stream, state = removal.stream, removal.state
         originals = await self._originals(removal, head, is_repeated=is_repeated)
+        matched = INTACT.with_erased(merged((at, at) for at in originals.values()))
+        if all(matched.blanks_all(*span) for span in state.erased):
+            self._unmatched.pop(stream, None)
         deleted = range(min(head.version, state.first_version - 1), head.first_version - 1, -1)
         if (
             self._whole
@@ -495,17 +523,14 @@ class Removing:
         for stream in self.spared.keys() & streams:
             await self._record("spared", self.spared[stream], self.spared[stream].state.deleted_at)
 
-    async def _mark(self, kind: Literal["kept", "spared"], stream: str) -> Mark:
-        """Its position is the last version that `--behind` has kept or `--undelete` has spared, although
-        the input deletes it. A kept event is no copy, which an import without `--behind` must know."""
-        name = f"import:{kind}/{blake2b(stream.encode(), digest_size=12).hexdigest()}"
-        with suppress(AccessDenied):
-            return await self._destination.mark(partition_of(stream, self._destination.partitions), name)
-        return Mark(name, 0, 0)
+    async def record_unmatched(self, removal: Removal) -> None:
+        """After `apply`, record if the input's erasures may concern events that the cluster has deleted."""
+        if last := self._unmatched.pop(removal.stream, 0):
+            await self._record("erased", removal, last)
 
-    async def _record(self, kind: Literal["kept", "spared"], removal: Removal, version: int) -> bool:
-        """Advance the stream's `_mark` to this version. Returns False if the cluster rejects that."""
-        mark, destination = await self._mark(kind, removal.stream), self._destination
+    async def _record(self, kind: _MarkKind, removal: Removal, version: int) -> bool:
+        """Advance the `stream_mark` to this version. Returns False if the cluster rejects that."""
+        mark, destination = await stream_mark(self._destination, kind, removal.stream), self._destination
         if mark.position < version:
             partition = partition_of(removal.stream, destination.partitions)
             moved = Mark(mark.name, version, mark.generation + 1)

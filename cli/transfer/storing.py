@@ -229,7 +229,9 @@ class Storing:
             if await self.removing.apply(item, is_repeated=item.place.line <= self.deleted.imported_lines):
                 await self._after_removal(partition, item.stream)
             known = self.deleted.state_of(item.stream), self.deleted.erased_in(item.stream)
-            if self._whole and not self._behind and await self.removing.erase_deleted(item, *known):
+            if not self.deleted.by_version:
+                await self.removing.record_unmatched(item)
+            elif await self.removing.erase_deleted(item, *known):
                 await self._after_removal(partition, item.stream)
         await self._store_events(events)
 

@@ -39,6 +39,7 @@ from allsource.node.admission.users import User
 from allsource.storage.model.append import deletion_in
 from allsource.storage.model.append_fields import Grant, options_in
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.deletions import LABEL_ERASURE_MARK
 from allsource.storage.model.errors import AccessDenied, InvalidRequest
 from allsource.storage.model.finding import Scope
 from allsource.storage.model.groups import group_owning, owner_of_mark
@@ -122,6 +123,8 @@ def _append_to(rights: Rights, stream: str) -> MissingGrant | None:
 def _move_mark(rights: Rights, name: str) -> MissingGrant | None:
     if name.startswith(RECEIPT_MARKS) and "admin" not in rights.roles:
         return MissingGrant("admin")
+    if name == LABEL_ERASURE_MARK:
+        return None if "delete" in rights.roles else MissingGrant("delete")
     owner = owner_of_mark(name)
     return None if rights.consume.covers(owner) else MissingGrant("consume", "mark or group", owner)
 

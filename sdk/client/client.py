@@ -390,7 +390,7 @@ class Client:
         Raises `AccessDenied` before the first change if the user may not erase one of them. The streams are
         then changed one at a time. If that stops, it raises `OutcomeUnknown`, and it is safe to repeat it.
         """
-        return await searches.erase_by_label(
+        result = await searches.erase_by_label(
             queries.find_read(labels),
             self._partition_count(),
             partial(paging.search_page, self._send),
@@ -398,6 +398,9 @@ class Client:
             partial(self._remove, timeout_s=None),
             dry_run=flag("dry_run", dry_run),
         )
+        if not dry_run:
+            await record_label_erasure(self)
+        return result
 
     async def retention(self, *, timeout_s: float | None = None) -> list[RetentionPolicy]:
         """Return the cluster's retention policies."""
@@ -1052,6 +1055,11 @@ async def store_timer_barriers(client: Client, tag: str | None) -> bool:
     return await searches.erase_ended_timers(
         partial(client._remove, timeout_s=None), client._partition_count(), tag
     )
+
+
+async def record_label_erasure(client: Client) -> None:
+    """`searches.record_erasure`, also for an `erase --label` that finds nothing."""
+    await searches.record_erasure(partial(client._append_reserved, timeout_s=None))
 
 
 def timer_pages(client: Client, first: ReadTimers) -> AsyncGenerator[TimersPage, None]:

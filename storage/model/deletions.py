@@ -61,6 +61,8 @@ _STATE_RANGES_MAX = 10 * RANGES_MAX
 COMMAND_BYTES_MAX = 64 << 10
 TYPES = {"truncate": "$StreamTruncated", "delete": "$StreamDeleted", "erase": "$EventsErased"}
 """The event type of each operation's record."""
+LABEL_ERASURE_MARK = "import:label-erasure"
+"""In partition 0, its position is the time of the last erasure by label, for `import --undelete`."""
 SKIP_MAX = 10**18
 """The highest version to which a stream can skip. It leaves room below `entry.NUMBERS_END`."""
 _CACHED_STATES = 2048

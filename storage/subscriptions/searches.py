@@ -7,6 +7,7 @@ ends the search, so a result never lacks the events of an unavailable partition.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
 from contextlib import suppress
@@ -14,7 +15,10 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from allsource.storage.concurrency.tasks import for_each
+from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.append_fields import UNDATED_US
 from allsource.storage.model.deletions import (
+    LABEL_ERASURE_MARK,
     Deletion,
     Ranges,
     erasure,
@@ -23,13 +27,16 @@ from allsource.storage.model.deletions import (
     timer_barrier,
     timer_erasure,
 )
+from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
     InvalidRequest,
+    MarkRefused,
     NotFound,
     OutcomeUnknown,
     TooLarge,
+    Unavailable,
     UpgradeRequired,
     WrongExpectedVersion,
 )
@@ -160,6 +167,26 @@ async def erase_by_label(
         raise _incomplete(sum(erased.values()), sum(planned.values()), error) from error
     is_covered = await erase_ended_timers(remove, partition_count)
     return LabelErasure(dict(sorted(erased.items())), is_restricted, pending.total(), not is_covered)
+
+
+async def record_erasure(append: Callable[[AppendRequest], Awaitable[object]]) -> None:
+    """Record the time of an erasure by label in a cluster. It has not found the events that were deleted by
+    then, and an export may still have them. Raises `OutcomeUnknown`."""
+
+    async def move() -> None:
+        mark = Mark(LABEL_ERASURE_MARK, time.time_ns() // 1000, 0)
+        # Refused after a later erasure, for a user who may delete nothing, and by a node before 0.5.
+        with suppress(MarkRefused, AccessDenied, InvalidRequest):
+            await append(AppendRequest((), marks=(mark,), partition=0, timestamp_us=UNDATED_US))
+
+    with suppress(OutcomeUnknown, Unavailable):  # the retry of a move is not idempotent
+        return await move()
+    try:
+        await move()
+    except Unavailable as error:
+        raise OutcomeUnknown(
+            f"the erasure is not recorded, and it is safe to repeat it: {error.message}", cause=error.code
+        ) from error
 
 
 async def erase_ended_timers(remove: Remove, partition_count: int, tag: str | None = None) -> bool:

@@ -634,3 +634,44 @@ def test_undelete_does_not_blank_by_the_versions_of_a_filtered_export(source, ta
     target.load("--undelete", status=1)
     target.load("--undelete-unverified")
     assert list(target.data("s").values()) == [1, 2]
+
+
+@pytest.mark.parametrize("through", ["client", "command"])
+def test_undelete_stops_at_an_event_that_an_erasure_by_label_has_missed(source, through):
+    source.db.append("s", NewEvent.json("T", "secret"), labels=["customer:7"])
+    source.export()
+    source.db.delete("s")
+    if through == "client":
+        source.db.erase_by_label(["customer:7"])
+    else:
+        assert source.run("erase", "--label", "customer:7", "--yes")[0] == 0
+    assert "--undelete-unverified" in source.load("--undelete", status=1)
+    assert source.state("s") == 1
+    source.load("--undelete-unverified")
+    assert source.db.erase_by_label(["customer:7"]).events == 1
+
+
+def test_undelete_ignores_an_earlier_erasure_by_label_and_a_dry_run(source):
+    source.db.append("s", NewEvent.json("T", "kept"), labels=["customer:7"])
+    source.export()
+    source.db.erase_by_label(["customer:8"])
+    source.db.delete("s")
+    source.db.erase_by_label(["customer:7"], dry_run=True)
+    source.load("--undelete")
+    assert source.data("s") == {2: "kept"}
+
+
+@pytest.mark.parametrize("option", ["--behind", "--partial"])
+@pytest.mark.parametrize("before", [2, 3])
+def test_undelete_stops_after_an_imported_erasure_of_deleted_events(source, target, option, before):
+    source.add("s", "secret", "kept")
+    source.export()
+    older = source.file.read_bytes()
+    target.load(option)
+    target.db.truncate("s", before)
+    source.db.erase("s", [1])
+    source.export()
+    target.load(option, "--skip-deleted")
+    source.file.write_bytes(older)
+    assert "--undelete-unverified" in target.load(option, "--undelete", status=1)
+    assert "secret" not in target.data("s").values()

@@ -1,0 +1,32 @@
+"""An erasure by label records its time, for `import --undelete`."""
+
+from unittest.mock import AsyncMock
+
+import pytest
+
+from allsource.client import Client, MarkRefused, OutcomeUnknown, Unavailable
+from allsource.storage.model.deletions import LABEL_ERASURE_MARK
+from allsource.storage.subscriptions.searches import record_erasure
+from allsource.testing.node import MemoryNode
+from tests.node.users import grant, listed, token_of, write_users
+
+
+@pytest.mark.parametrize("role", ["delete", "append"])
+async def test_only_a_user_who_may_delete_records_it(tmp_path, role):
+    grants = [grant("read", streams="*"), grant(role, streams="order-*")]
+    users = write_users(tmp_path / "users.yaml", listed("user", grants))
+    with MemoryNode(partitions=2, users_file=users) as node:
+        async with node.client() as admin, Client(node.address, secret=token_of("user").text) as user:
+            await user.erase_by_label(["customer:7"])
+            assert bool((await admin.read_mark(0, LABEL_ERASURE_MARK)).position) == (role == "delete")
+
+
+async def test_a_lost_move_is_repeated():
+    append = AsyncMock(side_effect=[OutcomeUnknown("lost"), MarkRefused(LABEL_ERASURE_MARK, 1, 0)])
+    await record_erasure(append)
+    assert append.await_count == 2
+
+
+async def test_a_failure_does_not_claim_that_nothing_was_erased():
+    with pytest.raises(OutcomeUnknown, match="safe to repeat"):
+        await record_erasure(AsyncMock(side_effect=Unavailable("no leader")))
