@@ -17,7 +17,6 @@ from hashlib import sha256
 import msgspec
 
 from allsource.cluster.membership.replica_names import generation_of
-from allsource.storage.model.clock import AHEAD_MAX_US
 from allsource.storage.model.entry import CONFIG, GAP, Configuration, Entry, decode_entry
 from allsource.storage.model.errors import Corrupt, StorageFault
 from allsource.storage.model.partition import DELETION_MARKS
@@ -147,8 +146,7 @@ def _clean_before(
     time_us, index = segment.cleared_before
     if segment.cut or backup_id in segment.name:
         cut_us, cut_index = segment.cut or cut
-        # Until the clock has caught up, each entry advances the timestamps a little.
-        is_ahead = time_us > cut_us or any(low < time_us <= high + AHEAD_MAX_US for low, high in ahead)
+        is_ahead = time_us > cut_us or any(low < time_us < high for low, high in ahead)
         if index <= cut_index and is_ahead:  # it is the time of a deletion before the cut
             return 0
         time_us = min(time_us, cut_us)

@@ -154,7 +154,7 @@ class BackupRestore(Restore):
         if not rewind_groups:
             raise InvalidRequest(
                 f"{problem}. Restore a whole backup, or pass --rewind-groups so that consumer groups write"
-                " their outputs again. If the clock was behind in each case, pass --no-rewind-groups"
+                " their outputs again. If no group stored outputs in that period, pass --no-rewind-groups"
             )
         self.warnings.append(f"{problem}. Consumer groups are rewound to before that")
         return complete_us

@@ -147,12 +147,13 @@ def ahead_mark(newest_us: int, now_us: int) -> Mark | None:
 
 
 def periods_ahead(entries: Iterable[Entry]) -> Iterator[tuple[int, int]]:
-    """The clock's time and the log's timestamp at each `ahead_mark`."""
+    """The clock's time and the log's timestamp at each `ahead_mark`. A mark also stands for the later
+    timestamps of its second."""
     for entry in entries:
         for append in entry.appends:
             for mark in append.marks:
                 if mark.name.startswith(_AHEAD_MARKS):
-                    yield mark.position, entry.timestamp_us
+                    yield mark.position, (entry.timestamp_us // 1_000_000 + 1) * 1_000_000
 
 
 class GroupRewind:

@@ -9,6 +9,7 @@ import structlog
 from msgspec.structs import replace
 
 from allsource.cli.backup.manifest import BACKUPS
+from allsource.client import NewEvent
 from allsource.config.load import load_settings
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.groups import mark_of_group
@@ -170,3 +171,13 @@ async def test_prune_does_not_trust_a_deletion_that_was_dated_ahead(site):
         site.scavenge()
         await site.backup(full=True)
         assert prune(site, erased_at) == 0
+
+
+async def test_until_refuses_a_time_between_two_events_that_follow_the_mark(site):
+    with patch("time.time_ns", return_value=(int(time.time()) + HOUR) * 10**9):
+        await site.fill(1, STREAM_IN[1])
+    await until(lambda: site.nodes.running["n1"].parts.storage.mark_names(1, "clock:ahead/", "", 1))
+    first, _ = [await site.client.append(STREAM_IN[1], NewEvent.json("T")) for _ in range(2)]
+    with ahead(2 * HOUR):
+        await site.backup()
+    assert "--rewind-groups" in site.restore("--until", rfc3339(first.timestamp_us))[1]
