@@ -52,12 +52,17 @@ class TimerFiring:
 
     def wake(self) -> None:
         """Look for timers that are due, because some were set."""
-        if self._task is not None and (self._task.done() or self._task.get_loop().is_closed()):
-            self._task, self._changed = None, asyncio.Event()  # it has ended with its event loop
+        self.resume()
         self._changed.set()
         if self._is_open and self._task is None:
             work = keep_running(self._repeat, "firing timers")
             self._task = asyncio.create_task(work, context=Context())  # not the caller's trace or batch
+
+    def resume(self) -> None:
+        """Continue in the running event loop, if the task has ended with another."""
+        if self._task is not None and (self._task.done() or self._task.get_loop().is_closed()):
+            self._task, self._changed = None, asyncio.Event()
+            self.wake()
 
     async def close(self) -> None:
         """Stop firing."""

@@ -293,6 +293,8 @@ class LogRepository(EventStreamRepository):
     ) -> AppendResult:
         storage = self._storage
         self._sync.check_loop()
+        self._scavenger.resume()
+        self._firing.resume()
         decision: Decision
         scan = TimerScan() if may_change_timers(request) else None
         if is_queued := partition in self._turns.busy:

@@ -103,9 +103,16 @@ class ScavengeScheduler:
 
     def start(self) -> None:
         """Start the background runs, unless they are started or not allowed."""
+        self.resume()
         if self._is_open and self._task is None:
             work = keep_running(self._repeat, "scavenging")
             self._task = asyncio.create_task(work, context=Context())  # not the caller's trace or batch
+
+    def resume(self) -> None:
+        """Continue the background runs in the running event loop, if they have ended with another."""
+        if self._task is not None and (self._task.done() or self._task.get_loop().is_closed()):
+            self._task, self._lock = None, asyncio.Lock()
+            self.start()
 
     async def close(self) -> None:
         """Stop the background runs. The next one resumes from the stored progress."""
@@ -116,6 +123,7 @@ class ScavengeScheduler:
 
     async def run(self) -> ScavengeResult:
         """Make a thorough run, after the current one."""
+        self.resume()
         self._callers += 1
         try:
             return await self._run(is_thorough=True)
@@ -212,7 +220,7 @@ class LogScavenging:
 
     async def _purge(self, run: Run, cleared: int) -> None:
         """`cleared` is the number of deletions whose data has left the log."""
-        if self._purging is not None:
+        if self._purging is not None and self._purging.get_loop() is asyncio.get_running_loop():
             await asyncio.wait([self._purging])
         storage, now_s = self._host.storage(), run.now_us // 1_000_000
         stored = storage.get_meta(_PURGED)

@@ -28,6 +28,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.log import PartitionWrite
+from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.model.times import as_datetime
 from tests.waiting import DEADLINE_S, block_calls
 
@@ -400,3 +401,24 @@ def test_loops_can_take_turns_with_a_store_that_needs_no_sync():
     asyncio.run(append_three())
     assert len(asyncio.run(events.read_stream("a"))) == 3
     asyncio.run(events.__aexit__(None, None, None))
+
+
+def test_scavenging_continues_in_the_next_loop(tmp_path, monkeypatch):
+    monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 0.01)
+    events = asyncio.run(open_repository(f"rocksdb://{tmp_path}?durability=os").__aenter__())
+
+    async def expire():
+        version = (
+            (await events.append("s", [NewEvent.json("T") for _ in range(2000)])).streams[0].last_version
+        )
+        async with asyncio.timeout(DEADLINE_S):
+            while (await events.stream_info("s")).first_version < version:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        await events.scavenge()
+
+    try:
+        asyncio.run(events.set_retention([RetentionPolicy("s", max_count=1)]))
+        for _ in range(2):
+            asyncio.run(expire())
+    finally:
+        asyncio.run(events.__aexit__(None, None, None))
