@@ -14,7 +14,7 @@
   `text_encodings` finds the stream names that another `--encoding` has read (pure).
 - `forgotten` finds the deleted rows whose ids the cluster no longer knows.
 - `export_mark` records how far an export is imported.
-- `reused_ids` finds the ids that an export has twice.
+- `reused_ids` finds the ids that an export has twice, and `seen_rows` the rows that other input repeats.
 - `causes` stores an export in the order of causes and effects.
 - `events` turns imported objects into events with ids, and `completeness` detects missing lines (pure).
 - `foreign` finds the stream, type and time in other programs' objects, and `suggestions` the options for
@@ -27,5 +27,5 @@
 - `timers` carries pending timers through an export and an import, and `erased_timers` marks the copies of
   erased ones as deleted data.
 - `destination` retries the calls of an import, and `records` reads a cluster's deletion records.
-- `progress` reports progress on standard error.
+- `progress` reports progress on standard error, and `temporary` the failures of temporary files.
 """

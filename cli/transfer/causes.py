@@ -17,8 +17,8 @@ from allsource.cli.records import Place
 from allsource.cli.transfer.deletions import Removal
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.reused_ids import ReusedIds
-from allsource.cli.transfer.sorting import explaining_disk_errors
 from allsource.cli.transfer.storing import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, weight_of
+from allsource.cli.transfer.temporary import explaining_disk_errors
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import is_reserved, partition_of

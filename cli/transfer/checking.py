@@ -248,7 +248,7 @@ class InputCheck:
         self.is_done = False
         """Whether the rest needs no check. An export with new times is checked while it is put in order."""
         self.unindexed: set[Place] = set()
-        """After `end`, the result of `ReusedIds.take` for all exports."""
+        """After `end`, the result of `ReusedIds.take` for the rows and all exports."""
         self._reused: ReusedIds | None = None
         self._new_reader = new_reader
         self._reader = new_reader()
@@ -321,7 +321,6 @@ class InputCheck:
         if "allsource_export" in fields:
             header_in(record.text)
             self._end_export()
-            self._reused = ReusedIds(len(self._newest))
             self._in_export, self._has_several_parts, self._last = True, self.records > 0, {}
             if not self._is_partial:
                 completeness.header()
@@ -364,9 +363,9 @@ class InputCheck:
             raise event_too_large(self._bytes_max, size)
         if is_reserved(item.stream):  # that name may change, and so its partition
             return
-        if self._reused is not None:
+        if (derivation := self._reader.derivation) is None:
+            self._reused = self._reused or ReusedIds(len(self._newest) or 1)
             self._reused.add([item])
-        derivation = self._reader.derivation
         if self._newest:
             self._add_time(item)
         elif self._may_be_imported and derivation is not None:
@@ -629,10 +628,11 @@ async def _check_options(destination: Destination, sample: OtherReading) -> None
 async def _check_deleted(destination: Destination, rows: list[Row], *, is_sorted: bool) -> None:
     """Raise `InvalidRequest` if the stream has lost one of these rows, and the import would not skip it.
 
-    Of a deleted append, the cluster remembers the first id, the number of events and the time. If a late
+    Of a deleted part, the cluster remembers the first id, the number of events and the time. If a late
     row was sorted in among those events, the last of them follows that number of rows, and is not newer."""
     start, last = 0, None
-    while start < len(rows) and (part := await destination.part_from(rows[start].item)) is not None:
+    parts = await destination.parts_from([row.item for row in rows])
+    while start < len(rows) and (part := parts.get(rows[start].item.event.id)) is not None:
         start, last = start + part.last + 1 - part.first, part
     if not (rest := rows[start:]):
         return

@@ -13,12 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import compress
+from operator import not_
 from typing import NamedTuple
 
 from allsource.cli.output import note
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import Removal, copy_key, stream_mark
-from allsource.cli.transfer.destination import Destination, StreamMismatch, at_line
+from allsource.cli.transfer.destination import Destination, StoredPart, StreamMismatch, at_line
 from allsource.cli.transfer.forgotten import Forgotten, Verdict
 from allsource.cli.transfer.later_lines import LaterLines
 from allsource.cli.transfer.lines import Stored
@@ -59,6 +61,21 @@ class _Content(NamedTuple):
 
     def has_copy(self, incoming: Stored) -> bool:
         return copy_key(incoming.stream, incoming.event.id) in self.ids
+
+
+class _Missing:
+    """Events that one stream lacks. The first question looks up all their ids."""
+
+    def __init__(self, destination: Destination, events: list[Stored], first_version: int) -> None:
+        self._destination, self._events, self._first_version = destination, events, first_version
+        self.parts: dict[bytes, StoredPart] | None = None
+
+    async def deleted_from(self, incoming: Stored) -> int:
+        """If this event began a part, how many events that part has lost."""
+        if self.parts is None:
+            self.parts = await self._destination.parts_from(self._events)
+        part = self.parts.get(incoming.event.id)
+        return 0 if part is None else max(0, min(part.last + 1, self._first_version) - part.first)
 
 
 class DeletedEvents:
@@ -110,7 +127,9 @@ class DeletedEvents:
         """The streams in which versions no longer identify events."""
         self._contents: Recent[str, _Content] = Recent(IDS_MAX, lambda content: len(content.ids) + 1)
         self._deleted_next: dict[str, int] = {}
-        """How many of a stream's next events are deleted, or -1 if they are new."""
+        """How many of a stream's next events are deleted, or -1 if they are probably new."""
+        self._counted: set[str] = set()
+        """The streams whose last event was taken for deleted because of that number alone."""
 
     def state_of(self, stream: str) -> DeletionState:
         """`INTACT` unless the stream had lost events when its partition was last refreshed."""
@@ -212,14 +231,17 @@ class DeletedEvents:
             self.ends.setdefault(stream, content.version)
             self._renumbered.add(stream)
         outcomes: list[Stored | None] = []
+        absent = list(compress(events, map(not_, are_present)))
+        missing = _Missing(self._destination, absent, state.first_version)
         for at, incoming in enumerate(events):
             outcome: Stored | None = incoming
             if are_present[at] and (stream in self.ends or incoming.version < state.first_version):
                 self.present += 1
                 self._deleted_next[stream] = min(0, self._deleted_next.get(stream, 0))
+                self._counted.discard(stream)
                 outcome = None
             elif not incoming.copy_id and await self._is_deleted(
-                incoming, state, content, precedes_present=at < last_present
+                incoming, state, content, missing, precedes_present=at < last_present
             ):
                 outcome = await self._copy_or_skip(incoming, state)
             elif stream in self.missing and content.version == state.deleted_at and not self._skip_deleted:
@@ -241,7 +263,13 @@ class DeletedEvents:
         return content
 
     async def _is_deleted(
-        self, incoming: Stored, state: DeletionState, content: _Content, *, precedes_present: bool
+        self,
+        incoming: Stored,
+        state: DeletionState,
+        content: _Content,
+        missing: _Missing,
+        *,
+        precedes_present: bool,
     ) -> bool:
         """Whether the stream had this event, which it does not have now."""
         if self.by_version and incoming.version < state.first_version:
@@ -255,22 +283,28 @@ class DeletedEvents:
         is_proven = verdict is Verdict.DELETED if verdict else precedes_present
         if incoming.place.line <= self.imported_lines or is_proven:
             return True
-        count = self._deleted_next.get(incoming.stream, 0)
-        if count > 0 and forgotten and forgotten.is_too_late(incoming):
-            count = count if forgotten.counts_as_deleted(incoming, Verdict.DISPUTED) else 0
-        if not count or (count < 0 and verdict is Verdict.UNDECIDED):
-            count = await self._deleted_from(incoming, state)
-            if count and forgotten:
+        return await self._is_deleted_by_id(incoming, verdict, missing)
+
+    async def _is_deleted_by_id(self, incoming: Stored, verdict: Verdict | None, missing: _Missing) -> bool:
+        """The cluster knows the first id of a deleted part. The part's other events are only counted."""
+        forgotten, count = self.forgotten, self._deleted_next.get(incoming.stream, 0)
+        follows_counted = incoming.stream in self._counted
+        self._counted.discard(incoming.stream)
+        is_doubtful = count >= 0 or verdict not in (None, Verdict.NEW) or missing.parts is not None
+        if is_doubtful and (known := await missing.deleted_from(incoming)):
+            count = known
+            if forgotten:
                 forgotten.found_deleted(incoming)
+        elif count > 0 and forgotten and forgotten.is_too_late(incoming):
+            count = count if forgotten.counts_as_deleted(incoming, Verdict.DISPUTED) else 0
+        elif count > 0:
+            self._counted.add(incoming.stream)
+        elif follows_counted and forgotten:
+            forgotten.check_after_counted(incoming)
         if count <= 0 and forgotten and forgotten.counts_as_deleted(incoming, verdict):
             return True
         self._deleted_next[incoming.stream] = count - 1 if count > 0 else -1
         return count > 0
-
-    async def _deleted_from(self, incoming: Stored, state: DeletionState) -> int:
-        """If this event began a deleted append, how many events of the stream that append has lost."""
-        part = await self._destination.part_from(incoming)
-        return 0 if part is None else max(0, min(part.last + 1, state.first_version) - part.first)
 
     async def with_free_id(self, incoming: Stored) -> Stored | None:
         """A copy of an event whose id the cluster has rejected, if a deleted event has that id, such as one

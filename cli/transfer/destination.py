@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, ParamSpec, TypeVar
+from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 import msgspec
 
@@ -160,6 +160,41 @@ class Destination:
             )
         return False
 
+    async def parts_from(self, items: Sequence[Stored]) -> dict[bytes, StoredPart]:
+        """By id, the parts that these events of one stream have begun, even deleted ones."""
+        found: dict[bytes, StoredPart] = {}
+        left, size = list({item.event.id: None for item in reversed(items)}), _PAGE
+        while asked := left[-size:]:
+            try:
+                conflict = await self._conflict(items[0].stream, asked)
+            except (InvalidRequest, AccessDenied):  # the cluster's limits may be lower
+                if not (size := len(asked) // 2):
+                    break  # the real append reports an error with its line
+                continue
+            if conflict is None:
+                left[-size:], size = [], min(2 * size, _PAGE)
+                continue
+            if not (begun := {asked[at]: versions for at, *versions in conflict.get("begun", ())}):
+                return await self._appends_from(items)
+            found |= {
+                event_id: StoredPart(first, last, conflict["timestamp_us"])
+                for event_id, (first, last) in begun.items()
+                if first
+            }
+            # A response covers one stored append, and the next one is probably of a similar size.
+            left[-size:], size = [each for each in asked if each not in begun], min(2 * len(begun), _PAGE)
+        return found
+
+    async def _appends_from(self, items: Sequence[Stored]) -> dict[bytes, StoredPart]:
+        """A node of release 0.4 answers for one event at a time, and counts to the end of its append."""
+        found, at = {}, 0
+        while at < len(items):
+            if (part := await self.part_from(items[at])) is not None:
+                found[items[at].event.id] = part
+                at += part.last - part.first
+            at += 1
+        return found
+
     async def part_from(self, item: Stored) -> StoredPart | None:
         """Ask by an append that cannot succeed whether this event began an append, even a deleted one."""
         try:
@@ -179,14 +214,8 @@ class Destination:
     async def append_with(self, stream: str, event_id: bytes) -> int | None:
         """The first position of the append in which this id began a part, even a deleted one. The append
         is in the stream's partition."""
-        probe = NewEvent("?", b"0", id=event_id)
-        try:
-            await self.retrying(self.client.append, stream, probe, NEVER_MET, timeout_s=CALL_S)
-        except EventIdConflict as conflict:
-            position: int | None = conflict.details.get("first_position")
-            return position
-        except (WrongExpectedVersion, StreamDeleted, InvalidRequest, AccessDenied):
-            pass
+        with suppress(InvalidRequest, AccessDenied):
+            return (await self._conflict(stream, [event_id]) or {}).get("first_position")
         return None
 
     async def is_deleted_id(self, stream: str, event_id: bytes) -> bool:
@@ -247,19 +276,24 @@ class Destination:
                 return start
         return None
 
-    async def _knows_one(self, stream: str, ids: Sequence[bytes]) -> bool:
+    async def _conflict(self, stream: str, ids: Sequence[bytes]) -> dict[str, Any] | None:
+        """The details about the earliest append in which one of these distinct ids began a part."""
         parts = [(stream, [NewEvent("?", b"0", id=event_id)], NEVER_MET) for event_id in ids]
         try:
             await self.retrying(self.client.append_many, parts, timeout_s=CALL_S)
-        except EventIdConflict:
-            return True
+        except EventIdConflict as conflict:
+            return conflict.details
         except (WrongExpectedVersion, StreamDeleted):
-            return False
+            return None
+        return {}
+
+    async def _knows_one(self, stream: str, ids: Sequence[bytes]) -> bool:
+        try:
+            return await self._conflict(stream, ids) is not None
         except InvalidRequest:  # the cluster's limits are lower
             if not (half := len(ids) // 2):
                 return False
             return await self._knows_one(stream, ids[:half]) or await self._knows_one(stream, ids[half:])
-        return True
 
     async def remove(
         self, command: Deletion, head: Head, timestamp_us: int, remembered: Remembered | None = None

@@ -32,6 +32,7 @@ from allsource.cli.transfer.deletions import DeletedLine, Removal
 from allsource.cli.transfer.foreign import KEYS, FieldMissing, FieldNames, time_in
 from allsource.cli.transfer.lines import Stored, deleted_events_in, deletion_in_line, event_lines_in
 from allsource.cli.transfer.row_versions import RowVersions
+from allsource.cli.transfer.seen_rows import SeenRows
 from allsource.cli.transfer.suggestions import suggest_options
 from allsource.node.http.cloudevents.incoming import Mode, cloud_events
 from allsource.storage.model.errors import InvalidRequest
@@ -40,8 +41,8 @@ from allsource.storage.model.labels import labels_of
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import check_stream_id
 
-REMEMBERED_IDS = 100_000
-"""A repeated id is recognized at least this many events after its first use."""
+_STREAMS_MAX = 100_000
+"""The order of versions is checked for this many recent streams."""
 NO_ID = bytes(16)
 """What precedes the first derived id of a stream."""
 
@@ -60,9 +61,6 @@ _LABELS_AS_DATA = (
 _NOT_AGAIN = (
     "Do that only for other events or another cluster: this one could store the edited events twice"
 )
-
-_Seen = dict[tuple[str, int, bytes], tuple[int, Place]]
-"""By stream, version and id: a hash of the event's content, and its place."""
 
 
 class Derivation(NamedTuple):
@@ -139,8 +137,7 @@ class EventReader:
         self._versions: dict[str, int] | None = {}
         """The last version of recent streams; None once a wrong order was reported."""
         self._last_ids: dict[str, bytes] = {}
-        self._recent: _Seen = {}
-        self._older: _Seen = {}
+        self._seen = SeenRows()
 
     @property
     def has_time_format(self) -> bool:
@@ -287,7 +284,7 @@ class EventReader:
         if self._versions is None:
             return
         previous = self._versions.get(parsed.stream, 0)
-        if len(self._versions) >= REMEMBERED_IDS:
+        if len(self._versions) >= _STREAMS_MAX:
             self._versions.clear()
         self._versions[parsed.stream] = parsed.version
         if parsed.version < previous:
@@ -306,15 +303,8 @@ class EventReader:
         return id_
 
     def _once(self, parsed: Stored, content: int) -> Stored | None:
-        key = (parsed.stream, parsed.version, parsed.event.id)
-        earlier = self._recent.get(key) or self._older.get(key)
-        if earlier is None:
-            if len(self._recent) >= REMEMBERED_IDS:
-                self._older, self._recent = self._recent, {}
-            self._recent[key] = (content, parsed.place)
+        if not self._seen.is_repeat(parsed, content):
             return parsed
-        if earlier[0] != content:
-            raise InvalidRequest(f"a different event on {earlier[1]} has the same id; give each its own")
         self.repeated += 1
         return None
 

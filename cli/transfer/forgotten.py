@@ -28,6 +28,10 @@ from allsource.storage.model.printable import pluralize
 _ROW = struct.Struct("<16sqq?")
 _ZONE_US = 14 * 3_600_000_000
 """A local time without a zone can be this far ahead."""
+_AFTER_COUNTED = (
+    "this event may be an erased one if the input has gained an earlier event of its stream. In that case,"
+    " remove the lines that were imported before. Then pass --assume-new {}"
+)
 
 
 class Verdict(Enum):
@@ -41,7 +45,7 @@ class Verdict(Enum):
     """It is skipped, unless the user says that it is new."""
     UNDECIDED = auto()
     DISPUTED = auto()
-    """Its place in a deleted append says that it is deleted, and its time says that it is new."""
+    """Its place says that it is deleted, and its time or its unknown id says that it is new."""
 
 
 class Assumptions(NamedTuple):
@@ -120,6 +124,8 @@ class _Stream:
         # Some files begin with their newest rows, so a row's place counts only together with its time.
         low_us, high_us = sorted((self.until_us, rows[first].time_us))
         earlier = {at for at in range(first) if rows[at].time_us <= high_us}
+        # During the window, the cluster should know the id of a deleted row.
+        by_place = Verdict.PROBABLY_DELETED if self.has_forgotten else Verdict.DISPUTED
         for at, row in enumerate(rows):
             if row.id in stored:
                 self.present_us = min(self.present_us, row.time_us)
@@ -131,7 +137,7 @@ class _Stream:
             elif at in earlier:
                 fits = len(earlier) <= self.lost and row.time_us <= low_us
                 self.explained += fits
-                self.verdicts[row.id] = Verdict.PROBABLY_DELETED if fits else Verdict.UNDECIDED
+                self.verdicts[row.id] = by_place if fits else Verdict.UNDECIDED
             elif (verdict := self._without_proof(row, at < last)) is not Verdict.NEW or at < last:
                 self.verdicts[row.id] = verdict
 
@@ -149,7 +155,7 @@ class _Stream:
         is_likely = self.is_deleted or row.number <= self.imported_rows or self.assumed is Verdict.DELETED
         if self.has_erasures or may_be_reordered or (self.has_forgotten and is_likely):
             return Verdict.UNDECIDED
-        # During the window, the cluster knows only the first id of an append, and none of an edited row.
+        # During the window, the cluster still lacks the ids of edited rows, and of those within a part.
         return (
             Verdict.UNDECIDED if self.is_named and self.assumed is Verdict.DELETED else Verdict.PROBABLY_NEW
         )
@@ -228,6 +234,14 @@ class Forgotten:
         """Its id shows that this event is deleted. If it is too late for that, the times prove nothing."""
         if self.is_too_late(item):
             self.streams[item.stream].late.clear()
+
+    def check_after_counted(self, item: Stored) -> None:
+        """This row follows as many as a deleted part had. It is that part's last if the input has gained an
+        earlier row, so this raises `StreamMismatch` if it may be erased."""
+        stream = self.streams.get(item.stream)
+        may_be_erased = stream and stream.has_erasures and stream.assumed is Verdict.UNDECIDED
+        if may_be_erased and not (item.version or self.is_too_late(item)):
+            raise at_line(item.place, StreamMismatch(_AFTER_COUNTED.format(shlex.quote(item.stream))))
 
     def counts_as_deleted(self, item: Stored, verdict: Verdict | None) -> bool:
         """For an event whose id the cluster does not know. Raises `StreamMismatch` if the user must

@@ -89,7 +89,7 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
     "--index",
     type=click.Choice(get_args(Index)),
     default="auto",
-    help="Which ids of an export to index, so that handlers find their outputs. first is the fastest.",
+    help="Which ids to index, to recognize deleted events and handlers' outputs. first is the fastest.",
 )
 @click.option("--encoding", metavar="NAME", callback=_text_encoding, help="The encoding, if not Unicode.")
 def load(

@@ -1,4 +1,4 @@
-"""Finds the ids that an export has more than once in a partition.
+"""Finds the ids that an input has more than once in a partition.
 
 A cluster indexes only the first id of each part, so a source can have an id twice. An import that indexed
 both events could not store the later one. As in the source, all but one of them must therefore follow
@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from allsource.cli.records import Place
 from allsource.cli.transfer.lines import Stored
-from allsource.cli.transfer.sorting import explaining_disk_errors
+from allsource.cli.transfer.temporary import explaining_disk_errors
 from allsource.storage.model.partition import partition_of
 
 _REUSED = """
@@ -31,7 +31,7 @@ class ReusedIds:
         self._previous: tuple[str, int] = ("", 0)
 
     def add(self, events: Iterable[Stored]) -> None:
-        """Take the next events of one export, with their original times."""
+        """Take the next events of one export or other input, with their original times."""
         rows = []
         for each in events:
             key = each.event.id + partition_of(each.stream, self._partitions).to_bytes(2)

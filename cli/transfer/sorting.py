@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
 
 from allsource.cli.event_fields import Fields, fields_of
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.completeness import Completeness
 from allsource.cli.transfer.events import EventReader
 from allsource.cli.transfer.lines import SectionEnd, header_in, other_bytes, section_end_in
+from allsource.cli.transfer.temporary import explaining_disk_errors
 from allsource.cli.transfer.timers import InputTimers
 from allsource.storage.model.errors import InvalidRequest
 
@@ -101,13 +101,3 @@ class SortedInput:
 
     def close(self) -> None:
         self._database.close()
-
-
-@contextmanager
-def explaining_disk_errors() -> Iterator[None]:
-    try:
-        yield
-    except sqlite3.OperationalError as error:
-        raise InvalidRequest(
-            f"cannot sort the input in a temporary file: {error}. TMPDIR names its directory"
-        ) from None

@@ -12,7 +12,8 @@ events:
 The cluster indexes only the first id of each part of an append. An exported event whose id a handler may
 have derived therefore begins a part, so that the handler's append is still recognized as a retry. That is
 any id except those that allsource has generated, because a hash or a field of the handled event can look
-like a random id. An event whose id another one has too may stay in the part before it (`reused_ids`).
+like a random id. So does each row without a version, because only its id shows that it was deleted.
+An event whose id another one has too may stay in the part before it (`reused_ids`).
 
 `deleted` sorts out the events that the cluster has deleted, and `deletions` applies those of the input.
 """
@@ -68,8 +69,9 @@ _SHARED_BYTES = 7
 """The ids that allsource generates together are UUIDs of version 7 that share this many bytes."""
 _GENERATED_MIN = 8
 """So many such ids in a row are no coincidence, even if each is a hash with the same time before it."""
+_NEW_ID = "Give this line a new id, and repeat the import"
 _REUSED_ID = (
-    "Give this line a new id, and repeat the import. Or, if the source has deleted the other event and"
+    f"{_NEW_ID}. Or, if the source has deleted the other event and"
     " forgotten its id, export into a new file, and import that into a cluster without this stream"
 )
 _EARLIER_VERSION = (
@@ -83,7 +85,7 @@ _ONLY_MISSING = (
 
 
 Index = Literal["auto", "all", "first"]
-"""Which ids of exported events begin a part: those that may be derived, all, or as few as possible."""
+"""Which ids begin a part: those that may be derived, all, or as few as possible."""
 
 
 class Undeleted(NamedTuple):
@@ -269,8 +271,9 @@ class Storing:
                     index = "first"
                 else:  # it would fail again, as if an id is in another stream
                     cause = error if isinstance(error, EventIdConflict) else StreamMismatch(error.message)
-                    if events[0].version and isinstance(cause, EventIdConflict):
-                        cause = EventIdConflict(f"{cause.message}. {_REUSED_ID}", **cause.details)
+                    if isinstance(cause, EventIdConflict):
+                        advice = _REUSED_ID if events[0].version else _NEW_ID
+                        cause = EventIdConflict(f"{cause.message}. {advice}", **cause.details)
                     events = await self._append_first_half(events, cause)
             else:
                 if done.duplicate and any(
@@ -523,12 +526,12 @@ def _runs(events: Sequence[Stored], index: Index, unindexed: Container[Place]) -
     runs: list[list[Stored]] = []
     for _, same in groupby(events, attrgetter("stream", "labels")):
         own = list(same)
-        if index == "first" or not own[0].version:
+        if index == "first":
             runs.append(own)
             continue
         for prefix, alike in groupby(own, lambda each: each.event.id[:_SHARED_BYTES]):
             some = list(alike)
-            is_generated = len(some) >= _GENERATED_MIN and prefix[6] >> 4 == 7
+            is_generated = some[0].version and len(some) >= _GENERATED_MIN and prefix[6] >> 4 == 7
             for run in [some] if is_generated and index == "auto" else [[each] for each in some]:
                 if run[0].place in unindexed and run[0] is not own[0]:
                     runs[-1] += run

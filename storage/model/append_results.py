@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from allsource.storage.model.answers import AppendedStream, AppendResult
 from allsource.storage.model.append import AppendPart, AppendRequest
 from allsource.storage.model.chunks import (
+    PLAIN,
     Chunk,
     PackedEvent,
     pack_chunks,
@@ -32,6 +33,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import JSON
+from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.part_labels import (
     may_have_had,
@@ -138,8 +140,27 @@ def result_of_retry(
             last_version=part.last_version,
             timestamp_us=stored.timestamp_us,
         )
+    conflict.details.update(_answer_to_probe(parts, stored))
     is_shorter = len(conflict.details.get("stored", ())) == len(parts)
     return conflict if unmade is None or (is_shorter and request.cause is None) else unmade
+
+
+def _answer_to_probe(parts: Sequence[AppendPart], stored: StoredAppend) -> dict[str, object]:
+    """An import looks up ids by an append that cannot succeed, with one event in each part. `begun` has
+    `[part number, first version, last version]` for each id that begins a stored part. Both versions are 0
+    if that part is of another stream."""
+    numbers: dict[bytes, int] = {}
+    for number, part in enumerate(parts):
+        chunk = part.chunks[0]
+        if (part.expected, chunk.count, chunk.codec) != (NEVER_MET, 1, PLAIN):
+            return {}
+        numbers[unpack_chunks([chunk])[0][0]] = number
+    begun: list[list[int]] = []
+    for head in stored.parts:
+        if (at := numbers.get(head.first_id)) is not None:
+            is_own = head.stream == parts[at].stream
+            begun.append([at, head.first_version, head.last_version] if is_own else [at, 0, 0])
+    return {"begun": begun, "timestamp_us": stored.timestamp_us}
 
 
 def _part_begun_by_erased(parts: Sequence[AppendPart], stored: StoredAppend) -> Part | None:

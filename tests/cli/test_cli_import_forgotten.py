@@ -9,6 +9,8 @@ import pytest
 from tests.support.imports import Commands, event, lines, refused, remove
 from tests.support.transfers import Node, starting
 
+AS_IN_0_4 = "--index=first"
+
 
 @pytest.fixture
 def cli(tmp_path, capsys):
@@ -183,7 +185,7 @@ def in_window(tmp_path, capsys):
 )
 def test_erased_rows_stay_erased_in_another_selection(in_window, again):
     cli = in_window
-    assert cli.load(with_ids(2, 3, 4), "--new-times")[0] == 0
+    assert cli.load(with_ids(2, 3, 4), "--new-times", AS_IN_0_4)[0] == 0
     remove(cli, "erase")
     remove(cli, "delete")
     assert "--assume-deleted" in refused(cli, with_ids(*again), "--new-times", "--skip-deleted")
@@ -193,7 +195,7 @@ def test_erased_rows_stay_erased_in_another_selection(in_window, again):
 
 
 def test_a_row_after_the_deletion_is_not_part_of_a_deleted_append(in_window):
-    assert in_window.load(with_ids(1, 2), "--new-times")[0] == 0
+    assert in_window.load(with_ids(1, 2), "--new-times", AS_IN_0_4)[0] == 0
     remove(in_window, "delete")
     options = with_ids(1, 7), "--new-times", "--skip-deleted"
     assert "--assume-new" in refused(in_window, *options)
@@ -216,7 +218,7 @@ def test_a_row_between_stored_ones_is_not_deleted(cli):
 
 
 def test_a_named_stream_stays_deleted_during_the_window(in_window):
-    assert in_window.load(with_ids(1, 2, 3), "--new-times")[0] == 0
+    assert in_window.load(with_ids(1, 2, 3), "--new-times", AS_IN_0_4)[0] == 0
     remove(in_window, "delete")
     assert in_window.load(with_ids(2, 3, 7), "--new-times", "--assume-deleted", "s")[0] == 0
     assert in_window.data() == [7]
@@ -246,7 +248,7 @@ def test_a_growing_file_is_stored_once_whatever_is_removed_between_imports(tmp_p
 
 def test_a_reordered_file_brings_no_erased_row_back(cli):
     rows = [event(n, id=str(UUID(int=n))) for n in range(1, 5)]
-    assert cli.load(lines(*rows))[0] == 0
+    assert cli.load(lines(*rows), AS_IN_0_4)[0] == 0
     remove(cli, "erase", [1, 2])
     forget(cli, "truncate", 3)
     assert "--assume-deleted" in refused(cli, lines(*rows[2::-1], rows[3]), "--skip-deleted")
@@ -256,7 +258,7 @@ def test_a_reordered_file_brings_no_erased_row_back(cli):
     ("first", "second"), [((1, 2, 3), (2, 3)), ((7, 8, 9), (7, 8))], ids=["place", "append"]
 )
 def test_a_prefix_does_not_override_the_evidence_of_a_deletion(in_window, first, second):
-    assert in_window.load(with_ids(*first), "--new-times")[0] == 0
+    assert in_window.load(with_ids(*first), "--new-times", AS_IN_0_4)[0] == 0
     remove(in_window, "truncate", 3)
     status, _ = in_window.load(with_ids(*second), "--new-times", "--skip-deleted", "--assume-new", "*")
     assert status == (first[0] != second[0]), "it stops unless a known id decides"
@@ -292,3 +294,55 @@ def test_a_repeated_export_is_in_doubt_after_retention(tmp_path, capsys, options
         source.export()
         assert "--assume-deleted" in target.load(*options, "--skip-deleted", status=1)
         assert target.data("s") == {}
+
+
+def only_ids(*numbers):
+    return lines(*[event(n, id=str(UUID(int=n))) for n in numbers])
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_any_selection_of_rows_with_ids_is_stored_once_during_the_window(in_window, seed):
+    cli, random, imported = in_window, Random(seed), set()
+    for _ in range(4):
+        numbers = random.sample(range(1, 30), 12)
+        status, printed = cli.load(only_ids(*numbers), "--skip-deleted")
+        assert (status, cli.data()) == (0, [n for n in numbers if n not in imported]), printed
+        imported.update(numbers)
+        remove(cli, "delete")
+        if random.random() < 0.5:
+            assert cli("scavenge", "--wait")[0] == 0
+
+
+@pytest.mark.parametrize("rows", [only_ids, dated, undated])
+@pytest.mark.parametrize("index", ["auto", "first"])
+def test_a_late_row_brings_no_erased_one_back(in_window, rows, index):
+    assert in_window.load(rows(1, 3, 4), "--new-times", "--index", index)[0] == 0
+    remove(in_window, "erase")
+    remove(in_window, "delete")
+    refused(in_window, rows(1, 2, 3, 4), "--new-times", "--skip-deleted")
+
+
+def test_a_new_row_before_stored_ones_is_not_skipped(in_window):
+    assert in_window.load(only_ids(1, 2))[0] == 0
+    remove(in_window, "truncate", 2)
+    assert "--assume-new" in refused(in_window, only_ids(3, 2), "--skip-deleted")
+
+
+def test_a_node_that_looks_up_one_id_at_a_time_suffices(in_window, monkeypatch):
+    monkeypatch.setattr("allsource.storage.model.append_results._answer_to_probe", lambda *_: {})
+    assert in_window.load(only_ids(1, 2, 3))[0] == 0
+    remove(in_window, "delete")
+    assert (in_window.load(only_ids(2, 3, 4), "--skip-deleted")[0], in_window.data()) == (0, [4])
+
+
+def test_rows_that_repeat_far_apart_are_stored_once(in_window, monkeypatch):
+    monkeypatch.setattr("allsource.cli.transfer.seen_rows.IN_MEMORY", 2)
+    for _ in range(2):
+        status, printed = in_window.load(only_ids(*range(1, 12), *range(2, 14)))
+        assert (status, "10 were repeated" in printed, in_window.data()) == (0, True, [*range(1, 14)])
+
+
+def test_a_file_may_use_an_id_in_two_streams(in_window):
+    text = only_ids(*range(1, 1001)) + lines(event(5, "other", id=str(UUID(int=5))))
+    for _ in range(2):
+        assert (in_window.load(text)[0], in_window.data("other")) == (0, [5])
