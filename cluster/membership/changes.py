@@ -103,7 +103,7 @@ def join(now: ClusterMap, node: Member, replication_factor: int = 1) -> ClusterM
             f"{node.id} belongs to the cluster with another data directory. If that directory is "
             f"permanently lost, let this node replace it: allsource cluster replace {node.id}"
         )
-    arrived = changed(node, state=known.state)
+    arrived = changed(node, state=known.state, zone=node.zone or known.zone)  # its file may be older
     if arrived == known:
         return now
     if (arrived.zone, arrived.machine) != (known.zone, known.machine):

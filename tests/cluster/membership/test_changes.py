@@ -242,3 +242,10 @@ def test_a_plan_says_how_many_bytes_go_where() -> None:
     assert all(move.instead_of == "n1" for move in plan.moves)
     assert difference(before, before).changes_nothing
     assert not plan.changes_nothing
+
+
+def test_a_replacement_without_a_zone_keeps_that_of_its_member() -> None:
+    zoned = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abca")], 3)
+    awaited = replace(zoned, "n4", {"n1", "n2", "n3"})
+    joined = join(awaited, here(4, "new"))
+    assert (joined.member("n4").zone, joined.replicas) == ("a", awaited.replicas)
