@@ -42,7 +42,7 @@ from allsource.node.http.queries import (
 from allsource.node.http.receipts import ReceiptSlot, receipt_key
 from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
 from allsource.storage.model import deletions, queries
-from allsource.storage.model.append import deletion_request
+from allsource.storage.model.append import AppendRequest, deletion_request
 from allsource.storage.model.errors import (
     AllsourceError,
     EventIdConflict,
@@ -265,9 +265,11 @@ class LabelRoutes(ServiceRoutes):
                 for timer in pending:
                     yield timer
 
-        async def remove(command: deletions.Deletion) -> None:
-            asked = deletion_request(command, new_event_id(), self.partitions)
+        async def append(asked: AppendRequest) -> None:
             await self.call(request, asked, AppendResult, left_ms())
+
+        async def remove(command: deletions.Deletion) -> None:
+            await append(deletion_request(command, new_event_id(), self.partitions))
 
         async def fetch(read: Search) -> Found:
             found = await self._fetch(request, left_ms, read, is_kept=False)
@@ -276,7 +278,7 @@ class LabelRoutes(ServiceRoutes):
         if slot is not None and (receipt := await slot.read()) is not None:
             return LabelErasure({}, is_restricted=receipt.outcome == Outcome.RESTRICTED)
         return await searches.erase_by_label(
-            search, self.partitions, fetch, timers(), remove, dry_run=dry_run
+            search, self.partitions, fetch, timers(), remove, dry_run=dry_run, append=append
         )
 
     async def _fetch(

@@ -390,17 +390,15 @@ class Client:
         Raises `AccessDenied` before the first change if the user may not erase one of them. The streams are
         then changed one at a time. If that stops, it raises `OutcomeUnknown`, and it is safe to repeat it.
         """
-        result = await searches.erase_by_label(
+        return await searches.erase_by_label(
             queries.find_read(labels),
             self._partition_count(),
             partial(paging.search_page, self._send),
             self.scan_timers(),
             partial(self._remove, timeout_s=None),
             dry_run=flag("dry_run", dry_run),
+            append=partial(self._append_reserved, timeout_s=None),
         )
-        if not dry_run:
-            await record_label_erasure(self)
-        return result
 
     async def retention(self, *, timeout_s: float | None = None) -> list[RetentionPolicy]:
         """Return the cluster's retention policies."""
@@ -1058,7 +1056,7 @@ async def store_timer_barriers(client: Client, tag: str | None) -> bool:
 
 
 async def record_label_erasure(client: Client) -> None:
-    """`searches.record_erasure`, also for an `erase --label` that finds nothing."""
+    """`searches.record_erasure`, for a repository and for an `erase --label` that finds nothing."""
     await searches.record_erasure(partial(client._append_reserved, timeout_s=None))
 
 

@@ -30,7 +30,7 @@ from urllib.parse import unquote
 from allsource.client import paging, unpacking
 from allsource.client.arguments import tls_context
 from allsource.client.calls import Call
-from allsource.client.client import Client
+from allsource.client.client import Client, record_label_erasure
 from allsource.client.cluster_map import read_address
 from allsource.client.feed import ClientFeed
 from allsource.client.ordered_scan import OrderedScan
@@ -59,6 +59,7 @@ from allsource.storage.model.queries import NO_LIMIT, Consistency, StreamsRead
 from allsource.storage.model.subscriptions import Selection, Span
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.subscriptions.ordered import Read
+from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import Feed
 
 SCHEME = "allsource"
@@ -233,6 +234,13 @@ class ClusterRepository(EventStreamRepository):
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
         return await self._link.send_append(request, partition)
+
+    async def erase_by_label(self, labels: Iterable[str], *, dry_run: bool = False) -> LabelErasure:
+        """Erase all events that have all the `labels`; see `Client.erase_by_label`."""
+        result = await super().erase_by_label(labels, dry_run=dry_run)
+        if not dry_run:
+            await record_label_erasure(self._link)
+        return result
 
     async def scavenge(self) -> ScavengeResult:
         """Raises `InvalidRequest`, which says what to do instead."""

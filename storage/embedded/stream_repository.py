@@ -582,6 +582,7 @@ class EventStreamRepository(ABC):
             self.scan_timers(),
             self._remove,
             dry_run=flag("dry_run", dry_run),
+            append=None,
         )
 
     async def _remove(self, command: deletions.Deletion, timeout_s: float | None = None) -> AppendResult:

@@ -52,6 +52,7 @@ PAGE_EVENTS = 1000
 
 Fetch: TypeAlias = Callable[[Search], Awaitable[Found]]
 """Reads one page."""
+Append: TypeAlias = Callable[[AppendRequest], Awaitable[object]]
 Remove: TypeAlias = Callable[[Deletion], Awaitable[object]]
 """Commits a deletion."""
 
@@ -123,9 +124,10 @@ async def erase_by_label(
     remove: Remove,
     *,
     dry_run: bool,
+    append: Append | None,
 ) -> LabelErasure:
     """Erase the events that `first` finds, one stream at a time, and cancel those of the pending `timers`
-    that have its labels.
+    that have its labels. `append` is for `record_erasure`, or None in a store that takes no imports.
 
     Nothing is erased until the search is complete and the user is known to have the grant for each stream.
     An erased event has no labels, so a repeated call finds exactly what an interrupted one has left.
@@ -165,11 +167,13 @@ async def erase_by_label(
             raise refusals[0]
     except AllsourceError as error:
         raise _incomplete(sum(erased.values()), sum(planned.values()), error) from error
+    if append is not None:
+        await record_erasure(append)
     is_covered = await erase_ended_timers(remove, partition_count)
     return LabelErasure(dict(sorted(erased.items())), is_restricted, pending.total(), not is_covered)
 
 
-async def record_erasure(append: Callable[[AppendRequest], Awaitable[object]]) -> None:
+async def record_erasure(append: Append) -> None:
     """Record the time of an erasure by label in a cluster. It has not found the events that were deleted by
     then, and an export may still have them. Raises `OutcomeUnknown`."""
 

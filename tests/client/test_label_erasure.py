@@ -2,8 +2,10 @@
 
 from unittest.mock import AsyncMock
 
+import aiohttp
 import pytest
 
+from allsource import open_repository
 from allsource.client import Client, MarkRefused, OutcomeUnknown, Unavailable
 from allsource.storage.model.deletions import LABEL_ERASURE_MARK
 from allsource.storage.subscriptions.searches import record_erasure
@@ -30,3 +32,16 @@ async def test_a_lost_move_is_repeated():
 async def test_a_failure_does_not_claim_that_nothing_was_erased():
     with pytest.raises(OutcomeUnknown, match="safe to repeat"):
         await record_erasure(AsyncMock(side_effect=Unavailable("no leader")))
+
+
+@pytest.mark.parametrize("through", ["http", "repository"])
+async def test_the_other_interfaces_record_it(through):
+    with MemoryNode(partitions=2) as node:
+        if through == "http":
+            async with aiohttp.ClientSession(node.http, headers={"X-Allsource-Clock": "1000"}) as http:
+                assert (await http.post("/v1/erasures", json={"labels": ["customer:7"]})).status == 200
+        else:
+            async with open_repository(f"allsource://{node.address}?secret={node.secret}") as events:
+                await events.erase_by_label(["customer:7"])
+        async with node.client() as client:
+            assert (await client.read_mark(0, LABEL_ERASURE_MARK)).position
