@@ -22,10 +22,11 @@ CRASHED = "members crashed while they handled it"
 """Part of the error of an event that was parked for crashes. A link cannot have a key for that, because
 release 0.2 rejects unknown keys."""
 HELD_UP = "an earlier event of its stream is parked"
+WHOLE_BATCH = "its whole batch was parked; only the error of a single event is stored"
 LOST = "parked before a restore, which lost the error"
 REMOVED = "the error was removed, because its event was erased or deleted"
 _REMOVED_CRASH = f"{CRASHED}; {REMOVED}"
-_WITHOUT_QUOTATIONS = frozenset(("", CRASHED, HELD_UP, LOST, REMOVED, _REMOVED_CRASH))
+_WITHOUT_QUOTATIONS = frozenset(("", CRASHED, HELD_UP, WHOLE_BATCH, LOST, REMOVED, _REMOVED_CRASH))
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 

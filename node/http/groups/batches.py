@@ -23,6 +23,7 @@ from allsource.client.consuming.retry import RetryAbandoned
 from allsource.node.http.errors import BatchLost
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
+from allsource.storage.model.stored_errors import WHOLE_BATCH
 
 Outcome: TypeAlias = Literal["ack", "retry", "park"]
 
@@ -215,6 +216,8 @@ class Batches:
             handled, failed = events[:index], [events[index]]
         else:
             handled, failed = [], events if outcome == "park" or len(events) == 1 else []
+        if len(failed) > 1:  # an error goes with its event, and this one may quote any of them
+            reason = WHOLE_BATCH
         for call, event in handled:
             self._record_handled(call, event)
             if event is call.events[-1]:

@@ -911,3 +911,12 @@ async def test_a_node_that_stops_gracefully_stores_the_positions_of_its_members(
         await nodes.stop("n1")
         async with aiohttp.ClientSession(url_of(nodes, "n2")) as http:
             assert data_of(await (await join(http)).next()) == [2, 3]
+
+
+async def test_the_error_of_a_parked_batch_is_stored_with_none_of_its_events(client, http):
+    await fill(client, "s-1", "Bob", "Ada")
+    member = await join(http)
+    await member.send("park", await member.next(), error="cannot bill Ada")
+    first, second = await until_parked(client, 2)
+    assert "whole batch" in first.error
+    assert "Ada" not in first.error + second.error
