@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from allsource.node.cut import CutParticipant
@@ -16,8 +16,10 @@ from allsource.node.http.backups import LogPage
 from allsource.node.replica.member import ServingNode
 from allsource.storage.interface import Storage
 from allsource.storage.model.clock import AHEAD_MAX_US
+from allsource.storage.model.deletions import record_of
 from allsource.storage.model.errors import Corrupt, Unavailable
 from allsource.storage.model.history import pairs_of
+from allsource.storage.model.log import StreamSlice
 from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.scavenge import pending_barrier, progress_of, rewritten_as_of
 
@@ -55,6 +57,7 @@ class Backups:
         try:
             records = self._storage.records(partition, first, last, PAGE_BYTES) if first <= last else []
             pending = self._first_pending(partition)
+            keeps_errors = member.stored_errors.is_refused or self._awaits_errors(partition)
         except Corrupt as error:
             member.driver.quarantine(partition, error)
             raise Unavailable(f"this replica is corrupt: {error.message}", partition=partition) from error
@@ -67,6 +70,7 @@ class Backups:
             (max(self._wall_us(), log.last_timestamp_us), commit + 1)
             if pending is None
             else (pending[0], min(pending[1], commit + 1)),
+            keeps_errors,
         )
 
     def _first_pending(self, partition: int) -> tuple[int, int] | None:
@@ -81,14 +85,27 @@ class Backups:
     def _first_pending_deletion(self, partition: int) -> tuple[int, int] | None:
         """The timestamp and index of the first deletion record whose data is still in the log. The
         timestamp is 0 if a gap has replaced that record, and the index is then that of the next one."""
-        storage = self._storage
-        if not storage.has_deletions:
-            return None
-        stream = deletions_stream(partition, storage.partition_count)
-        version = progress_of(storage, partition).cleared + 1
-        for piece in storage.slices(partition, stream, version, forward=True, slices_max=1):
+        version, pieces = self._pending_slices(partition)
+        for piece in pieces:
             return piece.timestamp_us if piece.first_version == version else 0, piece.index
         return None
+
+    def _awaits_errors(self, partition: int) -> bool:
+        """Whether the first pending record removes stored errors. Their events were deleted earlier."""
+        for piece in self._pending_slices(partition)[1]:
+            (entry,) = self._storage.entries_at(partition, [piece.index])
+            records = entry.events_of(entry.located_parts()[piece.part])
+            return any(record_of(each.data, each.metadata)[1].errors_only for each in records)
+        return False
+
+    def _pending_slices(self, partition: int) -> tuple[int, Sequence[StreamSlice]]:
+        """The version of the first pending deletion record, and at most one slice from there."""
+        storage = self._storage
+        if not storage.has_deletions:
+            return 1, ()
+        stream = deletions_stream(partition, storage.partition_count)
+        version = progress_of(storage, partition).cleared + 1
+        return version, storage.slices(partition, stream, version, forward=True, slices_max=1)
 
     async def completed(self, age_s: float) -> None:
         """Remember a complete backup of the cluster as it was `age_s` ago."""

@@ -38,6 +38,8 @@ from allsource.node.http.backups import LogPage
 from allsource.storage.model.entry import GAP, Entry, decode_entry, make_gap
 from allsource.storage.model.errors import AllsourceError, Corrupt, InvalidRequest, Unavailable
 from allsource.storage.model.history import history_at, lineage_of
+from allsource.storage.model.partition import GROUPS
+from allsource.storage.model.stored_errors import error_in
 from allsource.storage.model.times import rfc3339
 
 SEGMENT_BYTES = 16 << 20
@@ -357,7 +359,7 @@ class _Copy:
                 self._progress(sum(entry.count for entry in new), self._indexes_read / self._indexes_wanted)
                 end = LogEnd.at(new[-1], history_at(lineage_of(page.lineage), new[-1].index))
                 entries += new
-                cleared.append(page.cleared_before)
+                cleared.append(_cleared_before(page, new))
                 size += sum(len(entry.record) for entry in new)
             if entries and (size >= SEGMENT_BYTES or end.index >= last):
                 times, indexes = zip(*cleared, strict=True)
@@ -387,6 +389,17 @@ class _Copy:
         """Wait for the manifest that is being written, so that it cannot replace a later one."""
         if self._saving is not None:
             await asyncio.shield(self._saving)
+
+
+def _cleared_before(page: LogPage, entries: list[Entry]) -> tuple[int, int]:
+    errors = (
+        error_in(event.type, event.data)
+        for entry in entries
+        for located in entry.located_parts()
+        if located.part.stream.startswith(GROUPS)
+        for event in entry.events_of(located)
+    )
+    return (0, 0) if page.keeps_errors and any(errors) else page.cleared_before
 
 
 def _continues(end: LogEnd, page: LogPage, entries: list[Entry]) -> bool:

@@ -124,8 +124,18 @@ def deleted_since(manifests: Iterable[Manifest]) -> int | None:
             cut = manifest.taken_us, manifest.end(partition).index
             ahead = [period for segment in log for period in segment.ahead]
             logs.setdefault(partition, []).extend(
-                (segment, _clean_before(segment, manifest.id, cut, ahead)) for segment in log
+                # The files of the full backup limit the time of any deletion after them.
+                (
+                    segment,
+                    _clean_before(segment, manifest.id, cut, ahead if segment.cut == log[0].cut else []),
+                )
+                for segment in log
             )
+    segments = [segment for listed in logs.values() for segment, _ in listed]
+    if any(any(each.deletion) for each in segments) and (0, 0) in {
+        each.cleared_before for each in segments
+    }:
+        return 0  # a stored error can quote an event of another partition
     times = []
     for listed in logs.values():
         if deletions := [segment.deletion for segment, _ in listed if any(segment.deletion)]:

@@ -22,6 +22,10 @@ from allsource.storage.model.times import rfc3339
 from allsource.storage.rocksdb.restoring import Restore
 
 _ENTRIES_AT_ONCE = 1000
+_PASSED_OVER = (
+    "backup {0} is not used, because a clock went back after it. If its time was right, pass --backup {0},"
+    " which may have data that was scavenged later"
+)
 _SKEW_US_MAX = 60_000_000
 """A record that is dated this much after its backup shows that a clock was wrong."""
 _STREAMS_NAMED = 10
@@ -48,10 +52,14 @@ class BackupRestore(Restore):
         self._progress = progress
         self._events_read = 0
         self.warnings: list[str] = []
+        self._passed_over = ""
+        """The first backup that reaches the point, if a wrong clock may have dated it."""
         ids = archive.complete(backup_id)
         if backup_id is None and (lost := archive.lost()):
             raise Corrupt(f"the manifest of the newest backup, {lost[-1]}, is missing; {_ADVICE}")
         self.manifest = manifest = self._choose([backup_id] if backup_id else ids, until_us)
+        if self._passed_over:
+            self.warnings.append(_PASSED_OVER.format(self._passed_over))
         partitions = range(len(manifest.logs))
         self.source = Format(manifest.cluster_id, "", "", len(partitions), manifest.taken)
         self.origin = f"backup {manifest.id} of cluster {manifest.cluster_id!r}"
@@ -92,7 +100,7 @@ class BackupRestore(Restore):
                 with suppress(Corrupt):
                     manifest = self._archive.manifest(backup_id)
                     if chosen and _may_be_dated_ahead(chosen, manifest):
-                        chosen = None
+                        self._passed_over, chosen = self._passed_over or chosen.id, None
                     if not chosen and min(_newest_us(manifest), manifest.taken_us) > until_us:
                         chosen = manifest
             if chosen:
@@ -152,6 +160,7 @@ class BackupRestore(Restore):
             f" {rfc3339(until_us)}: {'; '.join(findings.values())}"
         )
         if not rewind_groups:
+            problem += f"; {_PASSED_OVER.format(self._passed_over)}" if self._passed_over else ""
             raise InvalidRequest(
                 f"{problem}. Restore a whole backup, or pass --rewind-groups so that consumer groups write"
                 " their outputs again. If no group stored outputs in that period, pass --no-rewind-groups"

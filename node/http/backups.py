@@ -45,6 +45,8 @@ class LogPage(msgspec.Struct):
     """See `scavenge.rewritten_as_of`."""
     cleared_before: tuple[int, int] = (0, 0)
     """A timestamp and an index. The records hold no data that was deleted before them."""
+    keeps_errors: bool = True
+    """Whether the stored errors of groups may still quote such data, as in release 0.4."""
 
 
 class BackupDone(msgspec.Struct, forbid_unknown_fields=True):

@@ -82,6 +82,11 @@ class StoredErrors:
         self._due_streams: dict[str, int] = {}
         """The streams that have new failures or retries, each with the first new version."""
 
+    @property
+    def is_refused(self) -> bool:
+        """Whether the cluster cannot remove errors now, because a node may run release 0.4."""
+        return self._refusal() is not None
+
     def poll(self) -> None:
         """Start a round if one is due."""
         pause_us = PAUSE_US if self._storage.has_deletions else IDLE_PAUSE_US

@@ -1,5 +1,6 @@
-"""`backup prune` and `restore --until` after a clock was ahead."""
+"""`backup prune` and `restore --until` where timestamps mislead, as after a clock was ahead."""
 
+import asyncio
 import time
 from contextlib import contextmanager
 from unittest.mock import patch
@@ -9,15 +10,17 @@ import structlog
 from msgspec.structs import replace
 
 from allsource.cli.backup.manifest import BACKUPS
-from allsource.client import NewEvent
+from allsource.client import Backoff, NewEvent
 from allsource.config.load import load_settings
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.groups import mark_of_group
+from allsource.storage.model.errors import UpgradeRequired
+from allsource.storage.model.groups import mark_of_group, parked_stream
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.times import rfc3339
 from tests.node.members import until
 from tests.support.backups import Site
 from tests.support.trading import PARTITIONS, running
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.long
 
@@ -54,6 +57,8 @@ def prune(site, before):
 async def test_prune_does_not_trust_a_partition_that_is_dated_ahead(site, case):
     with ahead(HOUR):
         await site.fill(1, "s")
+    storage = site.nodes.running["n1"].parts.storage
+    await until(lambda: storage.mark_names(partition_of("s", PARTITIONS), "clock:ahead/", "", 1))
     before = now()
     await site.backup()
     await site.client.erase("s")
@@ -156,8 +161,11 @@ async def test_a_later_backup_shows_that_an_earlier_one_is_dated_ahead(site):
     moment = now()
     with ahead(2 * HOUR):
         await site.backup()
+    advice = f"--backup {site.archive.ids()[0]}"
+    assert advice in site.restore("--until", moment)[1]
     status, said = site.restore("--until", moment, "--rewind-groups")
     assert status == 0, said
+    assert advice in said["warnings"][0]
     assert said["events"] == 3
 
 
@@ -181,3 +189,38 @@ async def test_until_refuses_a_time_between_two_events_that_follow_the_mark(site
     with ahead(2 * HOUR):
         await site.backup()
     assert "--rewind-groups" in site.restore("--until", rfc3339(first.timestamp_us))[1]
+
+
+@pytest.mark.parametrize("case", ["refused", "not scavenged"])
+async def test_prune_does_not_vouch_for_the_stored_error_of_an_erased_event(site, case):
+    errors = site.nodes.running["n1"].parts.participation.member.stored_errors
+
+    @site.client.consumer("g", poison="park", retry=Backoff(attempts=1))
+    async def member(event, context):
+        if event.version == 2:
+            raise ValueError("no such customer")
+
+    await site.fill(2, "s")
+    working = asyncio.create_task(member.run())
+    async with (
+        asyncio.timeout(DEADLINE_S),
+        site.client.subscribe(
+            stream=parked_stream("g", partition_of("s", PARTITIONS), PARTITIONS)
+        ) as links,
+    ):
+        await anext(aiter(links))
+    member.stop()
+    await working
+    with patch.object(errors, "_refusal", lambda: UpgradeRequired("a node runs 0.4")):
+        await site.client.erase("s")
+        erased_at = now()
+        site.scavenge()
+        await site.backup()
+    if case == "not scavenged":
+        await errors.remove_now()
+        await site.backup(full=True)
+    assert prune(site, erased_at) == 1
+    await errors.remove_now()
+    site.scavenge()
+    await site.backup(full=True)
+    assert prune(site, erased_at) == 0
