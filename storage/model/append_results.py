@@ -277,9 +277,9 @@ def settles(error: AllsourceError, request: object) -> bool:
 def is_permanent(error: AllsourceError, request: object) -> bool:
     """Whether every later attempt is rejected too, such as a delayed duplicate of this request.
 
-    It cannot succeed if it expects a version or tag number that has been passed, has a condition that an
-    event matches or that names another history, moves a mark backward, or uses ids that belong to other
-    content.
+    It cannot succeed if it expects a version or tag number that has been passed or is never reached, has a
+    condition that an event matches or that names another history, moves a mark backward, or uses ids that
+    belong to other content.
     """
     if isinstance(error, ConditionFailed):
         # Otherwise the tag can still reach the condition's `after`.
@@ -288,7 +288,8 @@ def is_permanent(error: AllsourceError, request: object) -> bool:
         expected, actual = error.details.get("expected"), error.details.get("actual")
         if expected == "no_stream":
             expected = 0
-        return isinstance(expected, int) and isinstance(actual, int) and expected < actual
+        is_passed = isinstance(expected, int) and isinstance(actual, int) and expected < actual
+        return is_passed or expected == NEVER_MET
     if isinstance(error, MarkRefused):
         return isinstance(request, AppendRequest)
     return isinstance(error, EventIdConflict)

@@ -37,6 +37,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.storage.model.chunks import PLAIN, Chunk, unpack_chunks
 from allsource.storage.model.errors import NotOwner, Overloaded, ShuttingDown
 from allsource.storage.model.events import BINARY
+from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.partition import partition_of
 from tests.client.fake_node import SECRET, FakeCluster, FakeNode
 from tests.support.refusals import refuse_with, swallow
@@ -379,7 +380,12 @@ async def test_a_call_lost_once_and_rejected_later_stays_unknown(
 
 @pytest.mark.parametrize(
     ("expected", "stored", "error"),
-    [(3, 5, WrongExpectedVersion), ("no_stream", 1, WrongExpectedVersion), (7, 5, OutcomeUnknown)],
+    [
+        (3, 5, WrongExpectedVersion),
+        ("no_stream", 1, WrongExpectedVersion),
+        (NEVER_MET, 5, WrongExpectedVersion),
+        (7, 5, OutcomeUnknown),
+    ],
 )
 async def test_a_conflict_after_a_lost_attempt_counts_only_if_it_is_permanent(
     ready: Client, cluster: FakeCluster, expected: Any, stored: int, error: type[Exception]
@@ -389,7 +395,8 @@ async def test_a_conflict_after_a_lost_attempt_counts_only_if_it_is_permanent(
     owner = cluster.owner_of(partition_of("s"))
     held: list[Any] = []
     owner.service.meet = swallow(held)
-    call = asyncio.create_task(ready.append("s", event(), expected, timeout_s=0.4))
+    timeout_s = 0.4 if error is OutcomeUnknown else 60
+    call = asyncio.create_task(ready.append("s", event(), expected, timeout_s=timeout_s))
     await until(lambda: bool(held))
     await owner.kill()
     with pytest.raises(error):
