@@ -29,3 +29,9 @@ async def for_each(items: Collection[_T], act: Callable[[_T], Awaitable[None]]) 
     await asyncio.gather(*(work() for _ in range(min(len(items), IN_FLIGHT))))
     if errors:
         raise errors[0]
+
+
+def has_ended_elsewhere(task: asyncio.Task[None]) -> bool:
+    """Whether the task has ended with another event loop. One of the running loop may end in a shutdown."""
+    loop = task.get_loop()
+    return loop.is_closed() or (task.done() and loop is not asyncio.get_running_loop())

@@ -15,6 +15,7 @@ from time import monotonic
 
 from allsource.config.schema import Limits
 from allsource.storage.concurrency.event_loop import keep_running
+from allsource.storage.concurrency.tasks import has_ended_elsewhere
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.errors import AllsourceError, EventIdConflict, NotFound
 from allsource.storage.reading.timers import NEVER, QueuePage
@@ -52,7 +53,8 @@ class TimerFiring:
 
     def wake(self) -> None:
         """Look for timers that are due, because some were set."""
-        self.resume()
+        if self._task is not None and (self._task.done() or has_ended_elsewhere(self._task)):
+            self._task, self._changed = None, asyncio.Event()
         self._changed.set()
         if self._is_open and self._task is None:
             work = keep_running(self._repeat, "firing timers")
@@ -60,8 +62,7 @@ class TimerFiring:
 
     def resume(self) -> None:
         """Continue in the running event loop, if the task has ended with another."""
-        if self._task is not None and (self._task.done() or self._task.get_loop().is_closed()):
-            self._task, self._changed = None, asyncio.Event()
+        if self._task is not None and has_ended_elsewhere(self._task):
             self.wake()
 
     async def close(self) -> None:

@@ -18,6 +18,7 @@ from time import monotonic
 from typing import NamedTuple, TypeVar
 
 from allsource.storage.concurrency.event_loop import keep_running
+from allsource.storage.concurrency.tasks import has_ended_elsewhere
 from allsource.storage.concurrency.threads import in_thread
 from allsource.storage.interface import Storage
 from allsource.storage.model.answers import ScavengeResult as ScavengeResult
@@ -90,6 +91,8 @@ class ScavengeScheduler:
         self._callers = 0
         """How many callers wait for a run. A background run is not throttled while any do."""
         self._working_since = 0.0
+        self._due_s = 0.0
+        """When the next background run starts, even in another event loop; 0 if none is planned."""
 
     def window_start_us(self) -> int:
         """The time at which the deduplication window begins now."""
@@ -97,7 +100,7 @@ class ScavengeScheduler:
 
     def open(self, *, is_needed: bool) -> None:
         """Allow background runs, and start them if the store has policies or deletions."""
-        self._is_open, self._lock = True, asyncio.Lock()
+        self._is_open, self._lock, self._due_s = True, asyncio.Lock(), 0.0
         if is_needed:
             self.start()
 
@@ -110,7 +113,7 @@ class ScavengeScheduler:
 
     def resume(self) -> None:
         """Continue the background runs in the running event loop, if they have ended with another."""
-        if self._task is not None and (self._task.done() or self._task.get_loop().is_closed()):
+        if self._task is not None and has_ended_elsewhere(self._task):
             self._task, self._lock = None, asyncio.Lock()
             self.start()
 
@@ -140,11 +143,14 @@ class ScavengeScheduler:
 
     async def _repeat(self) -> None:
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            self._due_s = self._due_s or monotonic() + INTERVAL_S
+            await asyncio.sleep(self._due_s - monotonic())
             try:
                 await self._run(is_thorough=False)
             except AllsourceError as error:
                 _log.warning("scavenging failed, and is repeated in %g s: %s", INTERVAL_S, error)
+            finally:
+                self._due_s = 0.0
 
     async def _pause(self) -> None:
         worked_s = monotonic() - self._working_since

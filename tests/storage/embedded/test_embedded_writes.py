@@ -422,3 +422,26 @@ def test_scavenging_continues_in_the_next_loop(tmp_path, monkeypatch):
             asyncio.run(expire())
     finally:
         asyncio.run(events.__aexit__(None, None, None))
+
+
+def test_retention_runs_although_each_loop_is_shorter_than_its_interval(monkeypatch):
+    now_s = 0
+    monkeypatch.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 3600)
+    monkeypatch.setattr("allsource.storage.embedded.scavenging.monotonic", lambda: now_s)
+    events = asyncio.run(open_repository("memory://").__aenter__())
+
+    async def write():
+        await events.append("s", [NewEvent.json("T") for _ in range(2000)])
+        await asyncio.sleep(0)
+
+    async def expire():
+        await write()
+        async with asyncio.timeout(DEADLINE_S):
+            while (await events.stream_info("s")).first_version == 1:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        await events.__aexit__(None, None, None)
+
+    asyncio.run(events.set_retention([RetentionPolicy("s", max_count=1)]))
+    asyncio.run(write())
+    now_s = 3600
+    asyncio.run(expire())
