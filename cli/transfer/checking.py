@@ -240,6 +240,7 @@ class InputCheck:
         mark: InputMark,
         forgotten: Forgotten,
         *,
+        partitions: int,
         is_unused: bool,
         is_partial: bool,
         is_sorted: bool,
@@ -252,7 +253,7 @@ class InputCheck:
         self._reused: ReusedIds | None = None
         self._new_reader = new_reader
         self._reader = new_reader()
-        self._newest = newest
+        self._newest, self._partitions = newest, partitions
         self._mark = mark
         self._forgotten = forgotten
         self._marked_rows = 0
@@ -364,7 +365,7 @@ class InputCheck:
         if is_reserved(item.stream):  # that name may change, and so its partition
             return
         if (derivation := self._reader.derivation) is None:
-            self._reused = self._reused or ReusedIds(len(self._newest) or 1)
+            self._reused = self._reused or ReusedIds(self._partitions)
             self._reused.add([item])
         if self._newest:
             self._add_time(item)
@@ -384,7 +385,7 @@ class InputCheck:
                 f"its time {rfc3339(item.timestamp_us)} is in the future. Correct it, or the clock of this"
                 " machine"
             )
-        partition = partition_of(item.stream, len(self._newest))
+        partition = partition_of(item.stream, self._partitions)
         before = self._last.get(partition, item)
         if item.timestamp_us < before.timestamp_us and self._decrease is None:
             self._decrease = time_decreases(partition, before, item)
@@ -451,7 +452,7 @@ class InputCheck:
         if search.is_suspect and not self._in_export:
             self._suspects[stream] = []
         if self._newest and search.missing and not search.may_be_lost:
-            partition, first = partition_of(stream, len(self._newest)), search.missing[0]
+            partition, first = partition_of(stream, self._partitions), search.missing[0]
             try:
                 time_of_append(partition, first.time_us, self._newest[partition], self._latest_us)
             except InvalidRequest as error:

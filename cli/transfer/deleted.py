@@ -69,11 +69,13 @@ class _Missing:
     def __init__(self, destination: Destination, events: list[Stored], first_version: int) -> None:
         self._destination, self._events, self._first_version = destination, events, first_version
         self.parts: dict[bytes, StoredPart] | None = None
+        self.is_exact = True
 
     async def deleted_from(self, incoming: Stored) -> int:
         """If this event began a part, how many events that part has lost."""
         if self.parts is None:
             self.parts = await self._destination.parts_from(self._events)
+            self.is_exact = all(part.is_exact for part in self.parts.values())
         part = self.parts.get(incoming.event.id)
         return 0 if part is None else max(0, min(part.last + 1, self._first_version) - part.first)
 
@@ -295,7 +297,7 @@ class DeletedEvents:
             count = known
             if forgotten:
                 forgotten.found_deleted(incoming)
-        elif count > 0 and forgotten and forgotten.is_too_late(incoming):
+        elif count > 0 and forgotten and forgotten.disputes_count(incoming, is_exact=missing.is_exact):
             count = count if forgotten.counts_as_deleted(incoming, Verdict.DISPUTED) else 0
         elif count > 0:
             self._counted.add(incoming.stream)

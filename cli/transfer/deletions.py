@@ -59,6 +59,10 @@ _NOT_RECORDED = (
     "cannot record in a mark that streams such as {!r} keep their own events. Pass --behind to every later"
     " import, or it may delete them"
 )
+_ERASURE_NOT_RECORDED = (
+    "cannot record this erasure of deleted events, so --undelete could bring their data back from an older"
+    " file. Repeat the import with the role delete, when all nodes run release 0.5 or later"
+)
 _TOO_OLD = "a node runs a release before 0.5"
 _NO_GAP = "the import has not created the gap at their versions"
 _MarkKind = Literal["kept", "spared", "erased"]
@@ -77,7 +81,7 @@ async def stream_mark(destination: Destination, kind: _MarkKind, stream: str) ->
 
     - `kept`, `spared`: the last that `--behind` has kept or `--undelete` has spared, although the input
       deletes it. A kept event is no copy, which an import without `--behind` must know.
-    - `erased`: the last deleted one that an imported erasure may concern.
+    - `erased`: the last deleted one that an imported erasure may concern (`ERASURE_MARKS`).
     """
     name = f"import:{kind}/{blake2b(stream.encode(), digest_size=12).hexdigest()}"
     with suppress(AccessDenied):
@@ -525,8 +529,9 @@ class Removing:
 
     async def record_unmatched(self, removal: Removal) -> None:
         """After `apply`, record if the input's erasures may concern events that the cluster has deleted."""
-        if last := self._unmatched.pop(removal.stream, 0):
-            await self._record("erased", removal, last)
+        last = self._unmatched.pop(removal.stream, 0)
+        if last and not await self._record("erased", removal, last):
+            note(f"allsource: {removal.place}: {_ERASURE_NOT_RECORDED}")
 
     async def _record(self, kind: _MarkKind, removal: Removal, version: int) -> bool:
         """Advance the `stream_mark` to this version. Returns False if the cluster rejects that."""

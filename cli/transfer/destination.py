@@ -84,6 +84,8 @@ class StoredPart(NamedTuple):
     first: int
     last: int
     timestamp_us: int
+    is_exact: bool = True
+    """False if later parts of the append may be included, whose ids were not asked for."""
 
 
 class Destination:
@@ -190,8 +192,9 @@ class Destination:
         found, at = {}, 0
         while at < len(items):
             if (part := await self.part_from(items[at])) is not None:
-                found[items[at].event.id] = part
-                at += part.last - part.first
+                has_version = bool(items[at].version)  # without one, each row may begin a part
+                found[items[at].event.id] = part._replace(is_exact=has_version)
+                at += part.last - part.first if has_version else 0
             at += 1
         return found
 

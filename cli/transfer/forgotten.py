@@ -112,7 +112,7 @@ class _Stream:
     """The ids of the first missing rows that are newer than `until_us`."""
 
     def decide(self, stored: Collection[bytes]) -> None:
-        """Give the new rows their verdicts. `stored` has the stream's ids and their copy keys."""
+        """Give the new rows their verdicts. `stored` has the stream's ids in order, and their copy keys."""
         rows = list(map(_Row._make, _ROW.iter_unpack(self.rows)))
         self.rows.clear()
         present = {
@@ -124,8 +124,7 @@ class _Stream:
         # Some files begin with their newest rows, so a row's place counts only together with its time.
         low_us, high_us = sorted((self.until_us, rows[first].time_us))
         earlier = {at for at in range(first) if rows[at].time_us <= high_us}
-        # During the window, the cluster should know the id of a deleted row.
-        by_place = Verdict.PROBABLY_DELETED if self.has_forgotten else Verdict.DISPUTED
+        by_place = self._before(rows[first], stored)
         for at, row in enumerate(rows):
             if row.id in stored:
                 self.present_us = min(self.present_us, row.time_us)
@@ -140,6 +139,12 @@ class _Stream:
                 self.verdicts[row.id] = by_place if fits else Verdict.UNDECIDED
             elif (verdict := self._without_proof(row, at < last)) is not Verdict.NEW or at < last:
                 self.verdicts[row.id] = verdict
+
+    def _before(self, present: _Row, stored: Collection[bytes]) -> Verdict:
+        """The verdict on the rows before the first present one. During the window, the cluster should know
+        their ids. If the stream has an older event than that row, they can be late ones."""
+        is_first = present.id == next(iter(stored), b"") or present.number <= self.imported_rows
+        return Verdict.PROBABLY_DELETED if self.has_forgotten and is_first else Verdict.DISPUTED
 
     def _without_proof(self, row: _Row, precedes_present: bool) -> Verdict:
         has_room = self.explained < self.lost
@@ -229,6 +234,10 @@ class Forgotten:
     def is_too_late(self, item: Stored) -> bool:
         """Whether an event that has its `verdict` is dated after all that its stream has lost."""
         return item.stream in self.streams and item.event.id in self.streams[item.stream].late
+
+    def disputes_count(self, item: Stored, *, is_exact: bool) -> bool:
+        """Whether an event may be new, although the count of a deleted part includes it."""
+        return self.is_too_late(item) or (not is_exact and item.stream in self.streams)
 
     def found_deleted(self, item: Stored) -> None:
         """Its id shows that this event is deleted. If it is too late for that, the times prove nothing."""

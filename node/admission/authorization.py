@@ -39,7 +39,7 @@ from allsource.node.admission.users import User
 from allsource.storage.model.append import deletion_in
 from allsource.storage.model.append_fields import Grant, options_in
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.deletions import LABEL_ERASURE_MARK
+from allsource.storage.model.deletions import ERASURE_MARKS
 from allsource.storage.model.errors import AccessDenied, InvalidRequest
 from allsource.storage.model.finding import Scope
 from allsource.storage.model.groups import group_owning, owner_of_mark
@@ -123,8 +123,8 @@ def _append_to(rights: Rights, stream: str) -> MissingGrant | None:
 def _move_mark(rights: Rights, name: str) -> MissingGrant | None:
     if name.startswith(RECEIPT_MARKS) and "admin" not in rights.roles:
         return MissingGrant("admin")
-    if name == LABEL_ERASURE_MARK:
-        return None if "delete" in rights.roles else MissingGrant("delete")
+    if name.startswith(ERASURE_MARKS) and "delete" in rights.roles:
+        return None
     owner = owner_of_mark(name)
     return None if rights.consume.covers(owner) else MissingGrant("consume", "mark or group", owner)
 
@@ -281,6 +281,8 @@ def _read_tag(rights: Rights, request: ReadTag) -> MissingGrant | None:
 
 
 def _read_mark(rights: Rights, request: ReadMark) -> MissingGrant | None:
+    if request.name.startswith(ERASURE_MARKS) and rights.roles & {"append", "delete"}:
+        return None
     owner = owner_of_mark(request.name)
     if "ops" in rights.roles or rights.consume.covers(owner):
         return None

@@ -61,7 +61,9 @@ _STATE_RANGES_MAX = 10 * RANGES_MAX
 COMMAND_BYTES_MAX = 64 << 10
 TYPES = {"truncate": "$StreamTruncated", "delete": "$StreamDeleted", "erase": "$EventsErased"}
 """The event type of each operation's record."""
-LABEL_ERASURE_MARK = "import:label-erasure"
+ERASURE_MARKS = "import:erased/"
+"""The prefix of the marks that record erasures which may have missed deleted events."""
+LABEL_ERASURE_MARK = f"{ERASURE_MARKS}by-label"
 """In partition 0, its position is the time of the last erasure by label, for `import --undelete`."""
 SKIP_MAX = 10**18
 """The highest version to which a stream can skip. It leaves room below `entry.NUMBERS_END`."""

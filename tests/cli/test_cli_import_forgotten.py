@@ -6,6 +6,7 @@ from uuid import UUID
 
 import pytest
 
+from allsource.storage.model.partition import partition_of
 from tests.support.imports import Commands, event, lines, refused, remove
 from tests.support.transfers import Node, starting
 
@@ -330,9 +331,10 @@ def test_a_new_row_before_stored_ones_is_not_skipped(in_window):
 
 def test_a_node_that_looks_up_one_id_at_a_time_suffices(in_window, monkeypatch):
     monkeypatch.setattr("allsource.storage.model.append_results._answer_to_probe", lambda *_: {})
-    assert in_window.load(only_ids(1, 2, 3))[0] == 0
+    assert in_window.load(only_ids(1, 2, 3, 4, 5))[0] == 0
     remove(in_window, "delete")
-    assert (in_window.load(only_ids(2, 3, 4), "--skip-deleted")[0], in_window.data()) == (0, [4])
+    assert "--assume-new" in refused(in_window, only_ids(2, 6), "--skip-deleted")
+    assert (in_window.load(only_ids(2, 5, 6, 7), "--skip-deleted")[0], in_window.data()) == (0, [6, 7])
 
 
 def test_rows_that_repeat_far_apart_are_stored_once(in_window, monkeypatch):
@@ -346,3 +348,19 @@ def test_a_file_may_use_an_id_in_two_streams(in_window):
     text = only_ids(*range(1, 1001)) + lines(event(5, "other", id=str(UUID(int=5))))
     for _ in range(2):
         assert (in_window.load(text)[0], in_window.data("other")) == (0, [5])
+
+
+def test_a_late_row_is_not_taken_for_one_that_was_deleted_long_ago(cli):
+    assert cli.load(only_ids(1, 2))[0] == 0
+    forget(cli, "truncate", 3)
+    assert cli.load(only_ids(10, 12))[0] == 0
+    assert "--assume-new" in refused(cli, only_ids(11, 12), "--skip-deleted")
+
+
+def test_an_id_is_indexed_in_each_partition_that_has_it(tmp_path, capsys):
+    other = next(name for name in "abcdefgh" if partition_of(name, 2) != partition_of("s", 2))
+    with Node(partitions=2) as node:
+        cli = Commands(node, tmp_path, capsys)
+        assert cli.load(only_ids(1, 2) + lines(event(2, other, id=str(UUID(int=2)))))[0] == 0
+        remove(cli, "delete")
+        assert (cli.load(only_ids(2, 3), "--skip-deleted")[0], cli.data()) == (0, [3])

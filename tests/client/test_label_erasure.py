@@ -18,9 +18,9 @@ async def test_only_a_user_who_may_delete_records_it(tmp_path, role):
     grants = [grant("read", streams="*"), grant(role, streams="order-*")]
     users = write_users(tmp_path / "users.yaml", listed("user", grants))
     with MemoryNode(partitions=2, users_file=users) as node:
-        async with node.client() as admin, Client(node.address, secret=token_of("user").text) as user:
+        async with Client(node.address, secret=token_of("user").text) as user:
             await user.erase_by_label(["customer:7"])
-            assert bool((await admin.read_mark(0, LABEL_ERASURE_MARK)).position) == (role == "delete")
+            assert bool((await user.read_mark(0, LABEL_ERASURE_MARK)).position) == (role == "delete")
 
 
 async def test_a_lost_move_is_repeated():

@@ -896,6 +896,33 @@ async def import_csv(world: World) -> None:
     await start_members(world, running)
 
 
+@step(1, stream=STREAMS)
+async def import_overlap(world: World, stream: str) -> None:
+    """Import rows, delete them, and import a file that repeats some of them. Only its new row is stored."""
+    model, file = world.model, world.directory / "rows.csv"
+    only_if(model.streams.get(stream, Stream()).state != "closed" and not world.wrong_clock)
+    only_if(model.suspended or not model.policies)
+    events = [new_event(world, TYPES[0], world.random.randbytes(16)) for _ in range(4)]
+
+    async def load(listed: list[NewEvent], new: list[NewEvent]) -> None:
+        rows = [f"{stream},{e.type},{UUID(bytes=e.id)},base64,{b64encode(e.data).decode()}" for e in listed]
+        file.write_text("\n".join(["stream,type,id,encoding,data", *rows]))
+        first = model.streams.get(stream, Stream()).version + 1
+        text = (await world.run("import", file, "--skip-deleted", "--assume-new", stream)).text
+        found = (await world.client.read_stream(stream, from_version=first)).events
+        require([row.id for row in found] == [one.id for one in new], f"{len(new)} rows are new: {text}")
+        for row in found:
+            place = row.partition, row.position, world.now_us(), world.step
+            stored = Stored(row.id, stream, row.version, row.type, row.data, *place)
+            model.events[stored.key], model.streams[stream] = stored, Stream(row.version)
+
+    running = await stop_members(world)
+    await load(events[:3], events[:3])
+    await truncate(world, stream, 0)
+    await load(events[1:], events[3:])
+    await start_members(world, running)
+
+
 def without_events(file: Path) -> str:
     """The header, the cursors and the timers of an export, if it exists."""
     lines = file.read_text().splitlines(keepends=True) if file.exists() else []

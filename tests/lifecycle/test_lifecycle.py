@@ -32,7 +32,8 @@ EVERY_STEP = parse("""
     resume_policies(); delete_group('search'); move_partitions(1); migrate(); subscribe('orders');
     react(); subscribe('ordered'); migrate(True); subscribe('ordered'); subscribe('ordered');
     schedule('order-2', 'set cancel', 5, False); cancel_timer('log-1'); pass_time();
-    take_seat('order-b-{hall}', 'delete'); apply_to_new_machines()
+    take_seat('order-b-{hall}', 'delete'); remove_policy(0); import_overlap('log-2');
+    apply_to_new_machines()
 """)
 
 
