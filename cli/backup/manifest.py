@@ -123,18 +123,14 @@ def deleted_since(manifests: Iterable[Manifest]) -> int | None:
         for partition, log in enumerate(manifest.logs):
             cut = manifest.taken_us, manifest.end(partition).index
             ahead = [period for segment in log for period in segment.ahead]
-            logs.setdefault(partition, []).extend(
+            for segment in log:
                 # The files of the full backup limit the time of any deletion after them.
-                (
-                    segment,
-                    _clean_before(segment, manifest.id, cut, ahead if segment.cut == log[0].cut else []),
-                )
-                for segment in log
-            )
+                periods = ahead if segment.cut == log[0].cut else []
+                clean_us = _clean_before(segment, manifest.id, cut, periods)
+                logs.setdefault(partition, []).append((segment, clean_us))
     segments = [segment for listed in logs.values() for segment, _ in listed]
-    if any(any(each.deletion) for each in segments) and (0, 0) in {
-        each.cleared_before for each in segments
-    }:
+    has_deletions = any(any(each.deletion) for each in segments)
+    if has_deletions and any(each.cleared_before == (0, 0) for each in segments):
         return 0  # a stored error can quote an event of another partition
     times = []
     for listed in logs.values():

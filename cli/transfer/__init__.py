@@ -14,7 +14,7 @@
   `text_encodings` finds the stream names that another `--encoding` has read (pure).
 - `forgotten` finds the deleted rows whose ids the cluster no longer knows.
 - `export_mark` records how far an export is imported.
-- `reused_ids` finds the ids that an export has twice, and `seen_rows` the rows that other input repeats.
+- `reused_ids` finds the ids that an input has twice, and `seen_rows` the rows that it repeats.
 - `causes` stores an export in the order of causes and effects.
 - `events` turns imported objects into events with ids, and `completeness` detects missing lines (pure).
 - `foreign` finds the stream, type and time in other programs' objects, and `suggestions` the options for

@@ -308,11 +308,8 @@ class Removing:
         stream, destination = command.stream, self._destination
         pending = await destination.timers(stream)
         others = {name for name, timer in pending.items() if timer.event.id not in removal.later_timers}
-        if (
-            others
-            and (await stream_mark(self._destination, "spared", stream)).position
-            >= removal.state.deleted_at
-        ):
+        spared = (await stream_mark(destination, "spared", stream)).position if others else 0
+        if others and spared >= removal.state.deleted_at:
             copies = await destination.retrying(
                 possible_copies, destination.client, destination.partitions, list(pending.values())
             )
@@ -368,10 +365,8 @@ class Removing:
         # `--behind` can store an event at its original version after the stream's own ones.
         was_kept = head.first_version <= last_deleted and is_repeated
         if head.first_version <= last_deleted and (removal.is_inferred or not removal.earlier):
-            was_kept |= (
-                head.first_version
-                <= (await stream_mark(self._destination, "kept", removal.stream)).position
-            )
+            kept = await stream_mark(self._destination, "kept", removal.stream)
+            was_kept |= head.first_version <= kept.position
         if was_kept or not await self._has_in_place(removal, head, uncut, last_deleted):
             raise _other_events(removal.stream, head, last_deleted)
         if spans_gap:

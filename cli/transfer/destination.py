@@ -133,10 +133,8 @@ class Destination:
 
     async def window_start_us(self) -> int:
         """When the deduplication window began. Release 0.4 does not report its length."""
-        view, default_ms = (
-            await self.retrying(self.client.cluster),
-            ScavengeSettings().deduplication_window_ms,
-        )
+        view = await self.retrying(self.client.cluster)
+        default_ms = ScavengeSettings().deduplication_window_ms
         window_ms: int = view.get("deduplication_window_ms", default_ms)
         return time.time_ns() // 1000 - 1000 * window_ms
 
