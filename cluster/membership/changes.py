@@ -95,6 +95,8 @@ def join(now: ClusterMap, node: Member, replication_factor: int = 1) -> ClusterM
             f"the data directory of {node.id} was removed from the cluster in version {version} of the "
             "cluster map, and cannot rejoin: start the node with an empty one"
         )
+    if not node.zone:  # its file may be from before the zones were applied
+        node = changed(node, zone=(known or now.member(node.machine) or node).zone)
     if known is None:
         joining = changed(node, state=MemberState.JOINING)
         return _next(now, [*others, joining], max(now.replication_factor, replication_factor))
@@ -103,7 +105,7 @@ def join(now: ClusterMap, node: Member, replication_factor: int = 1) -> ClusterM
             f"{node.id} belongs to the cluster with another data directory. If that directory is "
             f"permanently lost, let this node replace it: allsource cluster replace {node.id}"
         )
-    arrived = changed(node, state=known.state, zone=node.zone or known.zone)  # its file may be older
+    arrived = changed(node, state=known.state)
     if arrived == known:
         return now
     if (arrived.zone, arrived.machine) != (known.zone, known.machine):

@@ -249,3 +249,10 @@ def test_a_replacement_without_a_zone_keeps_that_of_its_member() -> None:
     awaited = replace(zoned, "n4", {"n1", "n2", "n3"})
     joined = join(awaited, here(4, "new"))
     assert (joined.member("n4").zone, joined.replicas) == ("a", awaited.replicas)
+
+
+def test_a_new_process_without_a_zone_gets_that_of_its_machine() -> None:
+    zoned = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abca")], 3)
+    joined = join(zoned, changed(here(5), machine="n1"))
+    assert joined.member("n5").zone == "a"
+    assert all(len({joined.member(name).zone for name in joined.nodes_of(p)}) == 3 for p in range(32))
