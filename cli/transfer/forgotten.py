@@ -267,7 +267,8 @@ class Forgotten:
             if not (self._has_warned or self._assumptions.new_events):
                 self._warn(
                     f"{item.place}: {_doubt(stream, verdict, item)}. Such events count as new, also in"
-                    " other streams. If they were imported before, remove them again"
+                    " other streams. If they were imported before, remove them again, and repeat any"
+                    " erasure by label"
                 )
             self._has_warned = True
             return False
