@@ -115,6 +115,11 @@ class Manifest(msgspec.Struct):
         )
 
 
+def periods_in(log: Iterable[Segment]) -> set[tuple[int, int]]:
+    """The `periods_ahead` of a partition's segments."""
+    return {period for segment in log for period in segment.ahead}
+
+
 def deleted_since(manifests: Iterable[Manifest]) -> int | None:
     """The time from which on deleted data may remain in these backups, or 0 if it is unknown. None if they
     hold no data of any deletion that one of them contains."""
@@ -122,10 +127,10 @@ def deleted_since(manifests: Iterable[Manifest]) -> int | None:
     for manifest in manifests:
         for partition, log in enumerate(manifest.logs):
             cut = manifest.taken_us, manifest.end(partition).index
-            ahead = [period for segment in log for period in segment.ahead]
+            ahead = periods_in(log)
             for segment in log:
                 # The files of the full backup limit the time of any deletion after them.
-                periods = ahead if segment.cut == log[0].cut else []
+                periods = ahead if segment.cut == log[0].cut else set()
                 clean_us = _clean_before(segment, manifest.id, cut, periods)
                 logs.setdefault(partition, []).append((segment, clean_us))
     segments = [segment for listed in logs.values() for segment, _ in listed]
@@ -145,7 +150,7 @@ def deleted_since(manifests: Iterable[Manifest]) -> int | None:
 
 
 def _clean_before(
-    segment: Segment, backup_id: str, cut: tuple[int, int], ahead: list[tuple[int, int]]
+    segment: Segment, backup_id: str, cut: tuple[int, int], ahead: set[tuple[int, int]]
 ) -> int:
     """The time of `cleared_before` by the operator's clock, or 0 if a clock was ahead by an unknown amount.
     `backup_id`, `cut` and the partition's periods `ahead` are those of a backup that lists the segment."""

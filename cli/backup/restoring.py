@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import islice, takewhile
 
 from allsource.cli.backup.archive import Archive, describe_archived
-from allsource.cli.backup.manifest import LogEnd, Manifest, Segment
+from allsource.cli.backup.manifest import LogEnd, Manifest, Segment, periods_in
 from allsource.cli.backup.stores import Archived
 from allsource.cli.numbers import ranges
 from allsource.storage.files.format import Format
@@ -404,12 +404,8 @@ def _may_be_dated_ahead(earlier: Manifest, later: Manifest) -> bool:
     return earlier.taken_us > later.taken_us or any(
         clock_us < earlier.taken_us
         for old, log in zip(earlier.logs, later.logs, strict=False)
-        for clock_us, _ in _periods(log) - _periods(old)
+        for clock_us, _ in periods_in(log) - periods_in(old)
     )
-
-
-def _periods(log: list[Segment]) -> set[tuple[int, int]]:
-    return {period for segment in log for period in segment.ahead}
 
 
 def _newest_us(manifest: Manifest) -> int:

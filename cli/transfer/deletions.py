@@ -460,8 +460,7 @@ class Removing:
         """The commands for a stream in which the input's events may be anywhere."""
         stream, state = removal.stream, removal.state
         originals = await self._originals(removal, head, is_repeated=is_repeated)
-        matched = INTACT.with_erased(merged((at, at) for at in originals.values()))
-        if all(matched.blanks_all(*span) for span in state.erased):
+        if not state.erased or _covers(originals.values(), state.erased):
             self._unmatched.pop(stream, None)
         deleted = range(min(head.version, state.first_version - 1), head.first_version - 1, -1)
         if (
@@ -554,6 +553,11 @@ class Removing:
                 if not event.erased:
                     return commands
         return []
+
+
+def _covers(versions: Iterable[int], ranges: Ranges) -> bool:
+    covered = INTACT.with_erased(merged((at, at) for at in versions))
+    return all(covered.blanks_all(*span) for span in ranges)
 
 
 def _other_events(stream: str, head: Head, last_deleted: int) -> StreamMismatch:

@@ -201,7 +201,8 @@ class Forgotten:
 
         async def read(partition: int) -> None:
             records = (await destination.records(partition)).records
-            lost_earlier = await destination.lost_until(partition, start_us) if records else {}
+            has_recent = bool(records) and records[-1].timestamp_us > start_us
+            lost_earlier = await destination.lost_until(partition, start_us) if has_recent else {}
             first_erased: dict[str, int] = {}
             for each in records:
                 for low, _ in each.state.erased[:1] + each.erased_deleted[:1]:
@@ -210,8 +211,9 @@ class Forgotten:
                 if (lost := record.state.first_version - 1) and not record.state.forever:
                     flags = bool(record.state.deleted_at), first_erased.get(name, NUMBER_MAX) <= lost
                     assumed = self._assumptions.of(name), name in named
+                    has_forgotten = not has_recent or name in lost_earlier
                     self.streams[name] = _Stream(
-                        name, lost, record.timestamp_us, *flags, *assumed, name in lost_earlier
+                        name, lost, record.timestamp_us, *flags, *assumed, has_forgotten
                     )
 
         with suppress(AccessDenied):  # `DeletedEvents` reports that

@@ -106,15 +106,15 @@ class ScavengeScheduler:
 
     def start(self) -> None:
         """Start the background runs, unless they are started or not allowed."""
-        self.resume()
+        if self._task is not None and has_ended_elsewhere(self._task):
+            self._task, self._lock = None, asyncio.Lock()
         if self._is_open and self._task is None:
             work = keep_running(self._repeat, "scavenging")
             self._task = asyncio.create_task(work, context=Context())  # not the caller's trace or batch
 
     def resume(self) -> None:
         """Continue the background runs in the running event loop, if they have ended with another."""
-        if self._task is not None and has_ended_elsewhere(self._task):
-            self._task, self._lock = None, asyncio.Lock()
+        if self._task is not None:
             self.start()
 
     async def close(self) -> None:
