@@ -128,7 +128,9 @@ class AppendRequest(NamedTuple):
     which the condition's tuple does not hold. `repeated_timers` has the streams and names of
     those `timers` that a batch handler may have set with some of its events (`subscriptions.outputs`).
     `cause` is set if a handler makes the changes of timers. `remembered` is for an import's deletion.
-    If the `receipt` is stored, a request for one stream gets the rejection that it records.
+    If the `receipt` is stored, a request for one stream gets the rejection that it records. With a
+    `marks_history`, the marks move only in that history. With `matches_expired`, the ids that the partition
+    has kept beyond the deduplication window count as used.
     """
 
     parts: tuple[AppendPart, ...]
@@ -149,6 +151,8 @@ class AppendRequest(NamedTuple):
     cause: _OptionalCause = None
     remembered: _OptionalRemembered = None
     receipt: _OptionalReceipt = None
+    marks_history: _OptionalNatural = None
+    matches_expired: bool = False
 
     def data_bytes(self) -> int:
         """The size of the events of its parts on the wire, in bytes. `append_fields` sizes the rest."""

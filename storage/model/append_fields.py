@@ -172,6 +172,8 @@ FIELDS = {
     # Its parts need a deletion that skips versions, and its time a `timestamp_us`. Those need the grants.
     "remembered": Field(_of_remembered, None, protocol_3="import the ids of deleted events"),
     "receipt": Field(None, None, is_conditional=True, protocol_3="recognize a rejected request"),
+    "marks_history": Field(None, None, is_conditional=True, protocol_3="check the history of marks"),
+    "matches_expired": Field(None, None, is_conditional=True, protocol_3="look up expired ids"),
 }
 assert tuple(FIELDS) == AppendRequest._fields, "each field of an append needs a row, in the same order"
 

@@ -70,6 +70,7 @@ from allsource.storage.model.entry import (
 from allsource.storage.model.errors import (
     ConditionFailed,
     EventIdConflict,
+    HistoryChanged,
     InvalidRequest,
     MarkRefused,
     Rejected,
@@ -162,7 +163,7 @@ def decide(
     """Return the append with its versions, or the reason not to write it. `checked` is the result of
     `check_append`. `may_skip`: the caller writes the `skipped_versions` of a deletion. `checked_to` is
     that of an earlier decision which was `Unfinished`."""
-    if (known := _earliest_known(checked, log)) is not None:
+    if (known := _earliest_known(request, checked, log)) is not None:
         return DuplicateIds(known)
     has_guards = (
         request.marks or request.expected_tag != ANY or request.checks or request.condition is not None
@@ -201,14 +202,16 @@ def decide(
     return NewAppend(Append(tuple(decided), request.marks), tuple(data))
 
 
-def _earliest_known(checked: Sequence[CheckedEvents], log: DecisionLog) -> Place | None:
-    """The earliest append within the deduplication window that has the first id of one of the parts."""
+def _earliest_known(
+    request: AppendRequest, checked: Sequence[CheckedEvents], log: DecisionLog
+) -> Place | None:
+    """The earliest append that has the first id of one of the parts, unless its ids count as unused."""
     known: Place | None = None
     expired: Place | None = None
     for _, first_id, _ in checked:
         place = log.place_of_append(first_id)
         if place is not None and place != expired and (known is None or place < known):
-            if log.has_expired(place):
+            if not request.matches_expired and log.has_expired(place):
                 expired = place
             else:
                 known = place
@@ -395,6 +398,8 @@ def _unknown(parts: Sequence[DeletedPart], version: int, log: DecisionLog) -> li
 
 def _decide_marks(request: AppendRequest, log: DecisionLog) -> DuplicateIds | ExpectationFailed | None:
     """None if every mark may be moved."""
+    if request.marks_history is not None and request.marks_history != log.history():
+        return ExpectationFailed(HistoryChanged("the marks are of another history; nothing was written"), 0)
     stored = [log.mark(mark.name) for mark in request.marks]
     if not request.parts and all(
         before is not None and before[:2] == mark[1:]

@@ -148,17 +148,29 @@ def has_events(events: object) -> bool:
     return isinstance(events, str | bytes) or not isinstance(events, Sequence) or len(events) > 0
 
 
+class MarksIn(list[tuple[str, int, int]]):
+    """Marks whose positions were read in this history. In another, they raise `HistoryChanged`."""
+
+    def __init__(self, history: int, marks: Iterable[tuple[str, int, int]]) -> None:
+        super().__init__(marks)
+        self.history = history
+
+
+def _history_of(marks: object) -> int | None:
+    return marks.history if isinstance(marks, MarksIn) else None
+
+
+_AFTER_PARTS = AppendRequest(())[1:]
+
+
 def append_of(
     parts: tuple[AppendPart, ...], expected_tag: int | None, marks: Iterable[tuple[str, int, int]]
 ) -> AppendRequest:
     """Build an append of these parts. `partition_of_append` checks that they share a partition."""
     if expected_tag is None and marks == ():  # the common case
-        return new_tuple(
-            AppendRequest,
-            (parts, ANY, (), -1, None, 0, (), None, (), (), (), None, None, None, (), None, None, None),
-        )
+        return new_tuple(AppendRequest, (parts,) + _AFTER_PARTS)  # noqa: RUF005 (faster than unpacking)
     tag = ANY if expected_tag is None else whole_number("expected_tag", expected_tag, 0)
-    request = AppendRequest(parts, tag, marks_of(marks))
+    request = AppendRequest(parts, tag, marks_of(marks), marks_history=_history_of(marks))
     if tag != ANY:
         check_expected_tag(request)
     return request
@@ -177,7 +189,7 @@ def marks_alone(partition: int, marks: Iterable[tuple[str, int, int]], partition
     moved = marks_of(marks)
     if not moved:
         raise InvalidRequest("marks is empty: name at least one")
-    return AppendRequest((), ANY, moved, partition)
+    return AppendRequest((), ANY, moved, partition, marks_history=_history_of(marks))
 
 
 def marks_of(marks: Iterable[tuple[str, int, int]]) -> tuple[Mark, ...]:

@@ -351,12 +351,13 @@ class GroupControl:
         """Skip every event up to a position, such as one on which the handler fails. A group that is
         already past it does not move. Parked events stay, unless they are deleted. Raises `InvalidRequest`
         if the partition has no such position yet."""
-        newest = await self._ends.newest(EventSource("partition", self._checked(partition)))
+        writer = await self._writer(self._checked(partition))
+        newest = await self._ends.newest(EventSource("partition", partition))
         if whole_number("position", position) > newest:
             raise InvalidRequest(
                 f"partition {partition} ends at position {newest}: later positions cannot be skipped"
             )
-        await self._move(partition, position, only_forward=True)
+        await self._move(writer, partition, position, only_forward=True)
         await self._notify_members()
 
     async def _notify_members(self) -> None:
@@ -365,7 +366,12 @@ class GroupControl:
         with suppress(WrongExpectedVersion):  # a concurrent pause or resume has notified them too
             await self._record(PAUSED if share.paused else RESUMED, share.version)
 
-    async def _move(self, partition: int, position: int, *, only_forward: bool = False) -> None:
+    async def _writer(self, partition: int) -> GroupStore:
+        """The store for a position that is read next. A subclass whose writes can outlast the cluster's
+        nodes binds them to the partition's history."""
+        return self._store
+
+    async def _move(self, writer: GroupStore, partition: int, position: int, *, only_forward: bool) -> None:
         """Set a partition's mark, retrying if a member moves it concurrently."""
         name, generation = mark_of_group(self.name), 0
         while True:
@@ -385,9 +391,9 @@ class GroupControl:
             ]
             with suppress(MarkRefused):
                 if only_forward:
-                    await self._retry(partial(self._store.move_marks, partition, marks))
+                    await self._retry(partial(writer.move_marks, partition, marks))
                     return
-                if await self._move_and_unpark(partition, marks):
+                if await self._move_and_unpark(writer, partition, marks):
                     return
 
     async def _skipped_range(self, partition: int, old: int, new: int, generation: int) -> list[Mark]:
@@ -404,7 +410,7 @@ class GroupControl:
             return []
         return [Mark(name, end, generation) for name, end in zip(names, ends, strict=True)]
 
-    async def _move_and_unpark(self, partition: int, marks: list[Mark]) -> bool:
+    async def _move_and_unpark(self, writer: GroupStore, partition: int, marks: list[Mark]) -> bool:
         """Move the marks, of which the first is the position. The same append takes the events after it off
         the lists of parked and discarded events, because they are delivered again. Returns False if the
         move must be repeated for further events."""
@@ -419,10 +425,10 @@ class GroupControl:
         ]
         if links:
             with suppress(WrongExpectedVersion):  # the plain move then stops the member that parks events
-                append = partial(self._store.append, self._links(partition), links, letters.version)
+                append = partial(writer.append, self._links(partition), links, letters.version)
                 await self._retry(partial(append, marks=marks))
                 return len(links) == len(later)
-        await self._retry(partial(self._store.move_marks, partition, marks))
+        await self._retry(partial(writer.move_marks, partition, marks))
         return not links
 
     async def _has_parked(self, partition: int, until: int) -> bool:

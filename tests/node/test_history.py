@@ -17,7 +17,7 @@ import structlog
 
 from allsource.cli.app import run
 from allsource.cli.control.ports import free_ports
-from allsource.client import HandlerFailed, HistoryChanged, NewEvent, SqliteTable
+from allsource.client import Backoff, HandlerFailed, HistoryChanged, NewEvent, SqliteTable
 from allsource.client.consuming import consumer as consumer_module
 from allsource.config.load import load_settings
 from allsource.node.consumer_groups import coordinator
@@ -260,6 +260,72 @@ async def test_a_member_that_outlives_a_recovery_skips_no_new_event(store):
         await write(client.append, "new", 3)
         released.set()
         await until(lambda: handled.count("new") >= 3)
+
+
+class Delay:
+    """Holds back a client's writes that have a chosen mark, as an outage would."""
+
+    def __init__(self, client, is_chosen):
+        self.began, self._ends, self._arrived = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        send = client._append
+
+        async def delayed(dispatcher, request, *rest, **named):
+            if self._ends.is_set() or not any(map(is_chosen, request.marks)):
+                return await send(dispatcher, request, *rest, **named)
+            self.began.set()
+            await self._ends.wait()
+            try:
+                return await send(dispatcher, request, *rest, **named)
+            finally:
+                self._arrived.set()
+
+        client._append = delayed
+
+    async def end_after_recovery(self, store, client):
+        await until(self.began.is_set)
+        await store.go_back()
+        await write(client.append, "new", 5)
+        self._ends.set()
+        await until(self._arrived.is_set)
+
+
+@pytest.mark.parametrize("store", ["recover"], indirect=True)
+@pytest.mark.parametrize("delayed", ["position", "parking"])
+async def test_a_write_of_a_member_that_arrives_after_a_recovery_skips_no_new_event(store, delayed):
+    handled, released = [], asyncio.Event()
+    async with store.nodes.client() as client, Running() as running:
+
+        @client.consumer("billing", prefix="order-", retry=Backoff(attempts=1), poison="park")
+        async def handle(event, context):
+            handled.append(event.json())
+            if handled == ["lost"] * 3:
+                if delayed == "parking":
+                    raise ValueError
+                await released.wait()
+
+        name = "group/billing" if delayed == "position" else "group/billing/parking"
+        delay = Delay(client, lambda mark: len(handled) == 3 and mark.name == name)
+        await store.save()
+        await write(client.append, "lost", 3)
+        running.start(handle)
+        await delay.end_after_recovery(store, client)
+        released.set()
+        await until(lambda: handled.count("new") >= 5)
+        assert await client.group("billing").parked() == []
+
+
+@pytest.mark.parametrize("store", ["recover"], indirect=True)
+@pytest.mark.parametrize("change", [("reset", "end"), ("skip", 0, 4)], ids=str)
+async def test_a_change_of_a_group_that_arrives_after_a_recovery_is_rejected(store, change):
+    await store.save()
+    async with store.nodes.client() as client:
+        await write(client.append, "lost", 3)
+        delay = Delay(client, lambda mark: True)
+        changing = asyncio.create_task(getattr(client.group("billing"), change[0])(*change[1:]))
+        await delay.end_after_recovery(store, client)
+        with pytest.raises(HistoryChanged):
+            await changing
+        assert (await client.read_mark(0, "group/billing")).position == 0
 
 
 @pytest.mark.parametrize("store", ["recover"], indirect=True)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+from allsource.client.consuming.bound_store import BoundStore
 from allsource.client.consuming.outbox_wait import OutboxAppend, OutboxWait
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Access
@@ -16,7 +17,7 @@ from allsource.client.consuming.waiting import Appended, Wait
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import describe_value, seconds
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import InvalidRequest, MarkRefused
+from allsource.storage.model.errors import HistoryChanged, InvalidRequest, MarkRefused
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.groups import (
     DELETED,
@@ -95,9 +96,15 @@ class ConsumerGroup(GroupControl):
         await self.pause()
         return True
 
+    async def _writer(self, partition: int) -> BoundStore:
+        writer = BoundStore(self._access, partition, HistoryChanged)
+        await writer.bind()
+        return writer
+
     async def _reset(self, partition: int, start: Start, *, only_forward: bool) -> None:
+        writer = await self._writer(partition)
         first = await first_of(self._access.feed, EventSource("partition", partition), start)
-        await self._move(partition, first - 1, only_forward=only_forward)
+        await self._move(writer, partition, first - 1, only_forward=only_forward)
 
     async def has_table(self) -> bool:
         """Whether the group's members keep their position in a table."""

@@ -11,7 +11,8 @@ events, or the group has `on_deleted="raise"` and reached deleted events, so the
 the failure is raised.
 
 A forced recovery of the partition also ends the claim as lost: what this member has handled may no longer
-exist, so it must not move the mark there. The next claim starts from the mark that the recovery has kept.
+exist, so the node rejects its writes (`bound_store`). The next claim starts from the mark that the recovery
+has kept.
 
 If the cluster is unreachable during a release, the next member repeats whatever could not be recorded.
 """
@@ -27,6 +28,7 @@ from typing import Any
 
 from allsource.client.consuming.attempts import AHEAD as AHEAD
 from allsource.client.consuming.attempts import Attempts, redact, was_removed
+from allsource.client.consuming.bound_store import BoundStore
 from allsource.client.consuming.claim import (
     AlreadyStarted,
     Claim,
@@ -141,7 +143,8 @@ class PartitionWorker:
         self._stage_bytes = stage_bytes(options.prefetch_bytes, access.feed.partition_count)
         self._queued = self._queued_bytes = 0
         self._dequeued = asyncio.Event()
-        self._access, self._store, self._feed = access, access.store, access.feed
+        self._access, self._feed = access, access.feed
+        self._store = BoundStore(access, partition, PartitionLost)
         self._options = options
         self.source = EventSource("partition", partition)
         self._links = parked_stream(options.group, partition, access.feed.partition_count)
@@ -161,7 +164,7 @@ class PartitionWorker:
         self._table: RetryingTable | None = None
         self._last_commit = LastCommit()
         self._reports = RetryReports(
-            access.store, options.group, partition, access.feed.partition_count, self._retry_text
+            self._store, options.group, partition, access.feed.partition_count, self._retry_text
         )
 
     @property
@@ -206,7 +209,7 @@ class PartitionWorker:
         except Unavailable:  # the client is closed
             raise
         except (HandlerFailed, Rejected) as failure:
-            await record_failure(self._store, self._options.group, self.source.partition, failure)
+            await record_failure(self._access.store, self._options.group, self.source.partition, failure)
             raise
         finally:
             self._reports.close()
@@ -334,7 +337,7 @@ class PartitionWorker:
     async def _claimed(self, *, only_new: bool = False, continues: bool = True) -> Claim:
         """With `continues`, a deleted group has had members ever since, so its "end" is the deletion."""
         options, partition = self._options, self.source.partition
-        self.lineage = await persist(lambda: self._feed.lineage(self.source), self._given_up)
+        self.lineage = await persist(self._store.bind, self._given_up)
         table = options.table
         if table is not None:
             table = self._table = RetryingTable(
@@ -535,7 +538,6 @@ class PartitionWorker:
             return
 
         async def move() -> None:
-            self.check_history(current_history(await self._feed.lineage(self.source, self.lineage)))
             if position > self._marked:
                 await self._before_mark(position)
             await self._store.move_marks(self.source.partition, marks)

@@ -20,6 +20,7 @@ from allsource.client.consuming.log import LOG
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import ConsumerStore
+from allsource.client.errors import PartitionLost
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, MarkRefused, Unavailable
 from allsource.storage.model.events import Event, NewEvent
@@ -96,7 +97,7 @@ class RetryReports:
                 continue
             try:
                 await self._write(oldest)
-            except (MarkRefused, Unavailable):  # the partition is lost, or the client is closed
+            except (MarkRefused, PartitionLost, Unavailable):  # the last means that the client is closed
                 return
             except AllsourceError as error:
                 LOG.get().warning("group %s: a retry was not recorded: %r", self._group, error)

@@ -281,7 +281,14 @@ def test_every_sample_survives_the_translation() -> None:
         has_timers = isinstance(request, AppendRequest) and (request.timers or request.firing)
         has_timers = has_timers or any(
             getattr(request, field, ())
-            for field in ("fired_timers", "repeated_timers", "cause", "remembered", "receipt")
+            for field in (
+                "fired_timers",
+                "repeated_timers",
+                "cause",
+                "remembered",
+                "receipt",
+                "marks_history",
+            )
         )
         is_new = has_timers or isinstance(request, FindEvents | FindEventId | ReadTimers | ReadDeleted)
         if is_new or getattr(request, "query", None) is not None:
