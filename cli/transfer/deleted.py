@@ -71,12 +71,14 @@ class _Missing:
         self.parts: dict[bytes, StoredPart] | None = None
         self.is_exact = True
 
-    async def deleted_from(self, incoming: Stored) -> int:
-        """If this event began a part, how many events that part has lost."""
+    async def deleted_from(self, incoming: Stored, known: dict[bytes, StoredPart]) -> int:
+        """If this event began a part, how many events that part has lost. The `known` parts need no
+        lookup."""
         if self.parts is None:
-            self.parts = await self._destination.parts_from(self._events)
+            others = [each for each in self._events if each.event.id not in known]
+            self.parts = await self._destination.parts_from(others)
             self.is_exact = all(part.is_exact for part in self.parts.values())
-        part = self.parts.get(incoming.event.id)
+        part = known.get(incoming.event.id) or self.parts.get(incoming.event.id)
         return 0 if part is None else max(0, min(part.last + 1, self._first_version) - part.first)
 
 
@@ -281,7 +283,11 @@ class DeletedEvents:
         if state is INTACT or (self.by_version and incoming.stream not in self._renumbered):
             return False
         forgotten = self.forgotten
-        verdict = forgotten.verdict(incoming, content.ids, content.first_us) if forgotten else None
+        verdict = (
+            await forgotten.verdict(self._destination, incoming, content.ids, content.first_us)
+            if forgotten
+            else None
+        )
         is_proven = verdict is Verdict.DELETED if verdict else precedes_present
         if incoming.place.line <= self.imported_lines or is_proven:
             return True
@@ -293,7 +299,8 @@ class DeletedEvents:
         follows_counted = incoming.stream in self._counted
         self._counted.discard(incoming.stream)
         is_doubtful = count >= 0 or verdict not in (None, Verdict.NEW) or missing.parts is not None
-        if is_doubtful and (known := await missing.deleted_from(incoming)):
+        parts = forgotten.deleted_parts(incoming.stream) if forgotten else {}
+        if (is_doubtful or parts) and (known := await missing.deleted_from(incoming, parts)):
             count = known
             if forgotten:
                 forgotten.found_deleted(incoming)

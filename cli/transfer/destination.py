@@ -33,7 +33,7 @@ from allsource.client import (
 )
 from allsource.config.schema import ScavengeSettings
 from allsource.storage.model.answers import removals_of
-from allsource.storage.model.append import AppendRequest, deletion_request
+from allsource.storage.model.append import AppendRequest, append_part, deletion_request
 from allsource.storage.model.append_fields import UNDATED_US
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deleted_parts import Remembered
@@ -86,6 +86,8 @@ class StoredPart(NamedTuple):
     timestamp_us: int
     is_exact: bool = True
     """False if later parts of the append may be included, whose ids were not asked for."""
+    forgotten: int = 0
+    """After a lookup of expired ids: the stream's last version whose id the cluster may have removed."""
 
 
 class Destination:
@@ -162,11 +164,21 @@ class Destination:
 
     async def parts_from(self, items: Sequence[Stored]) -> dict[bytes, StoredPart]:
         """By id, the parts that these events of one stream have begun, even deleted ones."""
+        found = await self.parts_with(items[0].stream, [item.event.id for item in items]) if items else {}
+        return await self._appends_from(items) if found is None else found
+
+    async def parts_with(
+        self, stream: str, ids: Sequence[bytes], *, expired: bool = False
+    ) -> dict[bytes, StoredPart] | None:
+        """The stream's parts that begin with these ids, or None if a node of release 0.4 cannot tell. With
+        `expired`, also those that the cluster has kept beyond the deduplication window."""
         found: dict[bytes, StoredPart] = {}
-        left, size = list({item.event.id: None for item in reversed(items)}), _PAGE
+        left, size = list(dict.fromkeys(reversed(ids))), _PAGE
         while asked := left[-size:]:
             try:
-                conflict = await self._conflict(items[0].stream, asked)
+                conflict = await self._conflict(stream, asked, expired=expired)
+            except UpgradeRequired:
+                return None
             except (InvalidRequest, AccessDenied):  # the cluster's limits may be lower
                 if not (size := len(asked) // 2):
                     break  # the real append reports an error with its line
@@ -175,9 +187,11 @@ class Destination:
                 left[-size:], size = [], min(2 * size, _PAGE)
                 continue
             if not (begun := {asked[at]: versions for at, *versions in conflict.get("begun", ())}):
-                return await self._appends_from(items)
+                return None
             found |= {
-                event_id: StoredPart(first, last, conflict["timestamp_us"])
+                event_id: StoredPart(
+                    first, last, conflict["timestamp_us"], True, conflict.get("forgotten", 0)
+                )
                 for event_id, (first, last) in begun.items()
                 if first
             }
@@ -277,11 +291,14 @@ class Destination:
                 return start
         return None
 
-    async def _conflict(self, stream: str, ids: Sequence[bytes]) -> dict[str, Any] | None:
+    async def _conflict(
+        self, stream: str, ids: Sequence[bytes], *, expired: bool = False
+    ) -> dict[str, Any] | None:
         """The details about the earliest append in which one of these distinct ids began a part."""
-        parts = [(stream, [NewEvent("?", b"0", id=event_id)], NEVER_MET) for event_id in ids]
+        parts = tuple(append_part(stream, NewEvent("?", b"0", id=each), NEVER_MET) for each in ids)
+        request = AppendRequest(parts, matches_expired=expired)
         try:
-            await self.retrying(self.client.append_many, parts, timeout_s=CALL_S)
+            await self.retrying(self.client._append_reserved, request, CALL_S)
         except EventIdConflict as conflict:
             return conflict.details
         except (WrongExpectedVersion, StreamDeleted):

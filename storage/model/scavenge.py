@@ -136,6 +136,15 @@ def cleared_of(store: ScavengeStore, partition: int) -> int:
     return cleared if barrier is None else min(cleared, barrier.position - 1)
 
 
+def forgotten_of(store: ScavengeStore, partition: int, stream: str) -> int:
+    """The last version of the stream whose id this replica may have removed, or 0. Raises `Corrupt`."""
+    if not (version := progress_of(store, partition).forgotten):
+        return 0
+    records = deletions_stream(partition, store.partition_count)
+    found = store.slices(partition, records, version, forward=True, slices_max=1)
+    return state_at(store, partition, stream, found[0].index)[0].first_version - 1 if found else 0
+
+
 def rewritten_as_of(store: ScavengeStore, partition: int) -> int:
     """The `bound` of the newest run that rewrote an entry here, or 0. A copy of the log that ends before
     this index may lack the records that justify a rewrite."""

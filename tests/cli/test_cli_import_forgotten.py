@@ -6,11 +6,26 @@ from uuid import UUID
 
 import pytest
 
+from allsource.client import Client, UpgradeRequired
 from allsource.storage.model.partition import partition_of
 from tests.support.imports import Commands, event, lines, refused, remove
 from tests.support.transfers import Node, starting
 
 AS_IN_0_4 = "--index=first"
+
+
+@pytest.fixture(autouse=True)
+def no_expired_ids(monkeypatch):
+    """These streams are so short that the cluster keeps all their ids (`test_cli_import_expired.py`). It
+    refuses to look them up, as release 0.4 does."""
+    append = Client._append_reserved
+
+    async def as_released(client, request, timeout_s):
+        if request.matches_expired:
+            raise UpgradeRequired("a node does not know this field")
+        return await append(client, request, timeout_s)
+
+    monkeypatch.setattr(Client, "_append_reserved", as_released)
 
 
 @pytest.fixture

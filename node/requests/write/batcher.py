@@ -133,7 +133,15 @@ class Batcher:
         self._wall_us = wall_us
         self._scheduler = scheduler
         self._responder = Responder(
-            driver, entries, queue, self._rate, instruments, retry=retry, now_us=now_us, scheduler=scheduler
+            driver,
+            store,
+            entries,
+            queue,
+            self._rate,
+            instruments,
+            retry=retry,
+            now_us=now_us,
+            scheduler=scheduler,
         )
         self._backlogs: dict[int, PendingAppends] = {}
         self._open: list[PendingAppends] = []
