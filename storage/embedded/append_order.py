@@ -23,6 +23,8 @@ class AppendOrder:
         self._gate: asyncio.Event | None = None
         """The newest gate, until it is open and everyone has passed it."""
         self._waiting = 0
+        self._abandoned: dict[asyncio.Event, asyncio.Event] = {}
+        """By a closed gate, the next one if that opens with it. A task could end with its event loop."""
 
     @property
     def is_clear(self) -> bool:
@@ -45,7 +47,7 @@ class AppendOrder:
             if before is None or before.is_set():
                 self._open(gate)
             else:  # this append has failed or is cancelled, and the later ones must still wait
-                asyncio.create_task(before.wait()).add_done_callback(lambda _: self._open(gate))
+                self._abandoned[before] = gate
 
     async def _pass(self, gate: asyncio.Event | None) -> None:
         if gate is not None:
@@ -59,6 +61,9 @@ class AppendOrder:
 
     def _open(self, gate: asyncio.Event) -> None:
         gate.set()
+        while gate in self._abandoned:
+            gate = self._abandoned.pop(gate)
+            gate.set()
         self._clear()
 
     def _clear(self) -> None:

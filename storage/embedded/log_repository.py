@@ -249,6 +249,7 @@ class LogRepository(EventStreamRepository):
         size, is_packed = wire_bytes(request), all(map(_chunks_of, request.parts))
         if not is_packed or size >= LARGE_APPEND_BYTES:
             storage = self._storage
+            self._sync.check_loop()
             # The caller may reuse its list meanwhile.
             events = [some if isinstance(some, EventBatch) else tuple(some) for some in events]
             valid = await self._order.prepare(self._validated_in_steps(request, events))
@@ -258,6 +259,7 @@ class LogRepository(EventStreamRepository):
         if size >= COMPRESS_FROM and self._compresses:
             request = compressed(request)
         if not self._order.is_clear:
+            self._sync.check_loop()
             await self._order.wait()
         return await self._append_valid(partition, request, checked)
 
@@ -285,7 +287,9 @@ class LogRepository(EventStreamRepository):
         return partition, request, checked
 
     async def _append_own(self, request: AppendRequest) -> AppendResult:
-        await self._order.wait()
+        if not self._order.is_clear:
+            self._sync.check_loop()
+            await self._order.wait()
         return await super()._append_own(request)
 
     async def _append(

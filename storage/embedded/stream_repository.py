@@ -35,6 +35,7 @@ from typing import Any, ClassVar, Self
 from allsource.config import compat
 from allsource.config.schema import Limits
 from allsource.storage.embedded import paging
+from allsource.storage.embedded.append_order import PartitionTurns
 from allsource.storage.embedded.firing import TimerFiring
 from allsource.storage.embedded.scavenging import (
     DEDUPLICATION_WINDOW_S,
@@ -164,6 +165,8 @@ class EventStreamRepository(ABC):
         self._stored_us = 0
         """The highest timestamp that this object has read from its store, or written to it."""
         self._clock = HybridClock(monotonic)
+        self._policy_turns = PartitionTurns()
+        """Keeps the changes of policies in call order, although each reads the policies first."""
         self._scavenger = ScavengeScheduler(
             self._scavenge, self._policies, lambda: self._clock_us(), deduplication_window_s
         )
@@ -627,7 +630,7 @@ class EventStreamRepository(ABC):
         `WrongExpectedVersion` if the policies have changed since.
         """
         new, known = policies_of(policies), None if replacing is None else policies_of(replacing)
-        async with self._call(timeout_s, writes=True):
+        async with self._call(timeout_s, writes=True), self._policy_turns.take(0):
             stored = await self._stored_policies()
             stored.check(known)
             # A program may set them at every start, so only a change is stored.

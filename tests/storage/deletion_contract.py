@@ -598,6 +598,14 @@ class DeletionContract:
         await events.set_retention([])
         assert list(await events.retention()) == []
 
+    async def test_concurrent_changes_of_policies_keep_their_order(
+        self, events: EventStreamRepository
+    ) -> None:
+        await asyncio.gather(
+            events.set_retention([RetentionPolicy("log-", max_count=3)]), events.set_retention([])
+        )
+        assert list(await events.retention()) == []
+
     async def test_scavenging_applies_the_policies(
         self, backend: RepositoryBackend, scavenge: Scavenge
     ) -> None:

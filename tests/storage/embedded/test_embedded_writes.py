@@ -7,6 +7,7 @@ import threading
 from collections.abc import Sequence
 from contextlib import ExitStack
 from datetime import timedelta
+from functools import partial
 from itertools import count
 from socket import socketpair
 
@@ -30,7 +31,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.model.times import as_datetime
-from tests.waiting import DEADLINE_S, block_calls
+from tests.waiting import DEADLINE_S, block_calls, until
 
 
 class Disk(MemoryStorage):
@@ -445,3 +446,29 @@ def test_retention_runs_although_each_loop_is_shorter_than_its_interval(monkeypa
     asyncio.run(write())
     now_s = 3600
     asyncio.run(expire())
+
+
+def test_a_loop_that_ends_with_large_appends_in_flight_blocks_no_later_one():
+    async def interrupted():
+        large = [events.append(f"s{n}", [event() for _ in range(2000)]) for n in range(20)]
+        await asyncio.gather(events.append("a", event(), 7), *large)
+
+    events = asyncio.run(open_repository("memory://").__aenter__())
+    with pytest.raises(WrongExpectedVersion):
+        asyncio.run(interrupted())
+    assert not asyncio.run(events.append("a", event(), 0, timeout_s=DEADLINE_S)).duplicate
+    asyncio.run(events.__aexit__(None, None, None))
+
+
+async def test_a_second_loop_does_not_wait_behind_a_large_append(disk, monkeypatch):
+    begun, go_on = block_calls(monkeypatch, log_repository, "compress_chunks")
+    async with LogRepository(lambda: disk) as events:
+        large = asyncio.create_task(events.append("a", [NewEvent.json("T", "x" * 300_000)]))
+        await until(begun.is_set)
+        try:
+            for write in (partial(events.append, "a", event()), partial(events.delete, "a")):
+                with pytest.raises(InvalidRequest):
+                    await asyncio.to_thread(asyncio.run, write(timeout_s=DEADLINE_S))
+        finally:
+            go_on.set()
+        await large
