@@ -34,6 +34,8 @@ class Planned(NamedTuple):
     seconds: float
     bytes_per_s: int
     """Each node's rate limit for reading data for new replicas."""
+    without_zone: Sequence[str] = ()
+    """The members whose zone the change removes."""
 
     @classmethod
     def of(
@@ -42,7 +44,9 @@ class Planned(NamedTuple):
         """Plan the change from `before` to `after`, using the data sizes in the statuses."""
         plan, sizes = difference(before, after), sizes_in(statuses)
         seconds = plan.bytes_of_one_sender(sizes) / bytes_per_s
-        return cls(plan, after, plan.bytes(sizes), seconds, bytes_per_s)
+        zoned = {member.id for member in before.members if member.zone}
+        without_zone = [member.id for member in after.members if member.id in zoned and not member.zone]
+        return cls(plan, after, plan.bytes(sizes), seconds, bytes_per_s, without_zone)
 
     def rows(self) -> list[list[str]]:
         """A row for each node, before and after."""
@@ -90,14 +94,19 @@ class Planned(NamedTuple):
 
     def warnings(self) -> list[str]:
         """What the operator must know about the result."""
+        zones = f"the file removes the zone of {', '.join(self.without_zone)}, so one zone may get a quorum"
+        warnings = [zones] if self.without_zone else []
         if self.failures_survived:
-            return []
+            return warnings
         cause = (
             "a partition with 1 replica is unavailable while its node is down, and is lost with its disk"
             if self._fewest_replicas == 1
             else "a partition with 2 replicas accepts no writes while either of its nodes is down"
         )
-        return [f"the resulting cluster survives no failure: {cause}. Surviving one takes 3 replicas"]
+        return [
+            *warnings,
+            f"the resulting cluster survives no failure: {cause}. Surviving one takes 3 replicas",
+        ]
 
     def as_json(self) -> dict[str, Any]:
         """The plan as JSON."""

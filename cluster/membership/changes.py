@@ -95,8 +95,9 @@ def join(now: ClusterMap, node: Member, replication_factor: int = 1) -> ClusterM
             f"the data directory of {node.id} was removed from the cluster in version {version} of the "
             "cluster map, and cannot rejoin: start the node with an empty one"
         )
-    if not node.zone:  # its file may be from before the zones were applied
-        node = changed(node, zone=(known or now.member(node.machine) or node).zone)
+    # Its file may be from before the zones were applied or corrected.
+    first = now.member(node.machine) if node.machine != node.id else None
+    node = changed(node, zone=(first.zone if first else "") or node.zone or (known or node).zone)
     if known is None:
         joining = changed(node, state=MemberState.JOINING)
         return _next(now, [*others, joining], max(now.replication_factor, replication_factor))

@@ -55,6 +55,8 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.partition import AUDIT_STREAM
 
+PARTITIONS_ON_LOOP = 32
+"""The event loop computes the maps of up to this many partitions itself."""
 ATTEMPTS_MAX = 20
 """How often a change is recomputed after losing a race with another change."""
 STEP_EVERY_S = 1.0
@@ -105,6 +107,7 @@ class Controller:
         self._highest_generation = highest_generation
         self._submit = submit
         self._reconciler = reconciler
+        self._computing = asyncio.Lock()
         self._began_with = reconciler.map
         self._groups = groups
         self.living = living
@@ -143,7 +146,7 @@ class Controller:
                     map_version=newest.version,
                 )
             base = recovery.above_logs(newest, self._highest_generation)
-            changed = make(base)
+            changed = await self._computed(make, base)
             if changed == base:
                 return newest
             self._check_addresses(base, changed)
@@ -154,6 +157,13 @@ class Controller:
                 self._reconciler.heard(changed)
                 return changed
         raise MapChanged("the cluster map keeps changing; nothing was changed, try again")
+
+    async def _computed(self, make: Change, base: ClusterMap) -> ClusterMap:
+        """Assigning 1,024 partitions takes seconds, so a thread does that. Only `_settle` is not pure."""
+        if base.partitions <= PARTITIONS_ON_LOOP or make == self._settle:
+            return make(base)
+        async with self._computing:  # each further thread would compete with the loop for the GIL
+            return await asyncio.to_thread(make, base)
 
     def _is_as_planned(self, newest: ClusterMap, expected: int) -> bool:
         """Whether a change was planned for this map. Storing the founding map does not count as a

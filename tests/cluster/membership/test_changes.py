@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from allsource.cli.members.report import Planned
 from allsource.cluster.membership.changes import (
     apply,
     by_id,
@@ -251,8 +252,16 @@ def test_a_replacement_without_a_zone_keeps_that_of_its_member() -> None:
     assert (joined.member("n4").zone, joined.replicas) == ("a", awaited.replicas)
 
 
-def test_a_new_process_without_a_zone_gets_that_of_its_machine() -> None:
+@pytest.mark.parametrize("in_file", ["", "b"])
+def test_a_new_process_gets_the_zone_of_its_machine(in_file: str) -> None:
     zoned = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abca")], 3)
-    joined = join(zoned, changed(here(5), machine="n1"))
+    joined = join(zoned, changed(here(5), machine="n1", zone=in_file))
     assert joined.member("n5").zone == "a"
     assert all(len({joined.member(name).zone for name in joined.nodes_of(p)}) == 3 for p in range(32))
+
+
+def test_a_plan_warns_if_an_older_file_removes_zones() -> None:
+    zoned = apply(founded(1, 2, 3), [*map(node, (1, 2, 3), "abc")], 3)
+    assert Planned.of(zoned, zoned, [], 1).warnings() == []
+    (warning,) = Planned.of(zoned, apply(zoned, [*map(node, (1, 2, 3))], 3), [], 1).warnings()
+    assert "n1, n2, n3" in warning

@@ -152,6 +152,17 @@ async def test_a_change_is_appended_after_the_version_it_was_based_on() -> None:
     assert len(case.versions) == 1
 
 
+async def test_the_loop_runs_while_a_large_map_is_computed(monkeypatch) -> None:
+    monkeypatch.setattr("allsource.node.reconcile.controller.PARTITIONS_ON_LOOP", 0)
+    loop = asyncio.get_running_loop()
+
+    def slowly(now):
+        asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result(60)
+        return joined(now)
+
+    assert (await Case().controller.change(slowly)).member("n4")
+
+
 async def test_the_reconciler_is_notified_of_maps_that_were_read_or_written() -> None:
     """The node's own replica of the control partition may be the corrupt one."""
     case = Case()
