@@ -7,6 +7,7 @@
     archive      the backups at one destination: lists, verifies and prunes them
     copying      takes a backup
     restoring    chooses a backup and a restore point, for `allsource restore`
+    unhandled    finds the consumer groups that need events which a restore would leave out
     command      the subcommands
 
 `copying` explains how a backup stays consistent, and `archive` how commands share a destination.

@@ -9,6 +9,7 @@ from itertools import islice, takewhile
 from allsource.cli.backup.archive import Archive, describe_archived
 from allsource.cli.backup.manifest import LogEnd, Manifest, Segment, periods_in
 from allsource.cli.backup.stores import Archived
+from allsource.cli.backup.unhandled import groups_in, groups_that_need
 from allsource.cli.numbers import ranges
 from allsource.storage.files.format import Format
 from allsource.storage.model.entry import GAP, Entry, NewAppend
@@ -90,6 +91,31 @@ class BackupRestore(Restore):
             for entry in self._restored(partition):
                 later.read_restored(entry)
         self.missing = sorted(gap for later in self._later.values() for gap in later.missing())
+        if self.missing:
+            self._check_groups(self._every_policy(known[-1]), undelete=undelete)
+
+    def _check_groups(self, policies: Policies, *, undelete: bool) -> None:
+        """Report the groups that need missing events, if retention waits for groups in those streams.
+        Without `undelete`, this raises `InvalidRequest`."""
+        existing = groups_in(entry for p in range(len(self._ends)) for entry in self._restored(p))
+        groups: set[str] = set()
+        for partition, later in self._later.items() if existing else ():
+            if missing := {
+                stream: deleted
+                for stream, deleted, _ in later.missing()
+                if deleted and (policy := policy_for(policies, stream)) and policy.wait_for_groups
+            }:
+                groups |= groups_that_need(
+                    existing, missing, self._restored(partition), self.point.horizon_us
+                )
+        problem = f"at that point, consumer group {_named([*groups])} had yet to handle events"
+        if groups and not undelete:
+            raise InvalidRequest(
+                f"{problem} that were truncated later. Pass --undelete to restore them, and resume"
+                " retention in the new cluster"
+            )
+        if groups:
+            self.warnings.append(f"{problem} that the backup lacks. Their outputs may be missing")
 
     def _choose(self, ids: list[str], until_us: int | None) -> Manifest:
         """An older backup is preferred for a point in time, because less of it was scavenged. Its logs and

@@ -47,14 +47,17 @@ from allsource.storage.model.groups import (
     group_of_stream,
     mark_of_group,
     parked_stream,
-    prefix_mark,
-    scope_mark,
 )
 from allsource.storage.model.history import unstamped
 from allsource.storage.model.partition import GROUPS, POLICY_STREAM, partition_of
-from allsource.storage.model.prefixes import PREFIXES_MAX
 from allsource.storage.model.retention import Policies, StoredPolicies, policy_for
-from allsource.storage.model.retention_plan import Expired, GroupPosition, RetentionPlanner, policies_at
+from allsource.storage.model.retention_plan import (
+    Expired,
+    GroupPosition,
+    RetentionPlanner,
+    policies_at,
+    position_in,
+)
 from allsource.storage.model.retention_sizes import RetentionLog
 from allsource.storage.subscriptions.group_records import apply_link, parked_event
 
@@ -160,18 +163,7 @@ class GroupPositions:
         )
 
     def _position(self, partition: int, group: str, bound: int) -> GroupPosition:
-        mark = self._store.mark(partition, mark_of_group(group), index_max=bound)
-        if mark is None:
-            return GroupPosition(group, 0)
-        scope = self._store.mark(partition, scope_mark(group), index_max=bound)
-        follows = scope.position if scope is not None and scope.generation == mark.generation else 0
-        prefixes = []
-        for number in range(PREFIXES_MAX):
-            prefix = self._store.mark(partition, prefix_mark(group, number), index_max=bound)
-            if prefix is None or prefix.generation != mark.generation:
-                break
-            prefixes.append(prefix.position)
-        return GroupPosition(group, mark.position, follows, mark.generation, prefixes=tuple(prefixes))
+        return position_in(lambda name: self._store.mark(partition, name, index_max=bound), group)
 
 
 class _Parked:

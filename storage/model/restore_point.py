@@ -187,6 +187,10 @@ class GroupRewind:
             else:
                 self._groups[group] = mark.position, mark
 
+    def positions(self) -> dict[str, int]:
+        """By group, the position from which it continues."""
+        return {group: position for group, (position, _) in self._groups.items()}
+
     def marks(self) -> dict[str, Mark]:
         """By group, the mark to append. A mark moves back only with a higher generation."""
         return {

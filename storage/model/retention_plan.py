@@ -16,9 +16,11 @@ from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletions import Deletion, state_at, truncation
-from allsource.storage.model.groups import is_in_scope
-from allsource.storage.model.log import StreamHead, StreamSlice
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.groups import is_in_scope, mark_of_group, prefix_mark, scope_mark
+from allsource.storage.model.log import MarkAt, StreamHead, StreamSlice
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
+from allsource.storage.model.prefixes import PREFIXES_MAX
 from allsource.storage.model.retention import Policies, RetentionPolicy, StoredPolicies, policy_for
 from allsource.storage.model.retention_sizes import PrefixSize, RetentionLog
 
@@ -47,6 +49,22 @@ class GroupPosition(NamedTuple):
     def follows(self, stream: str) -> bool:
         """Whether the group may need the events of this stream."""
         return any(is_in_scope(stream, scope) for scope in self.prefixes or (self.scope,))
+
+
+def position_in(mark_named: Callable[[str], Mark | MarkAt | None], group: str) -> GroupPosition:
+    """A group as a partition's marks describe it, without its parked events."""
+    mark = mark_named(mark_of_group(group))
+    if mark is None:
+        return GroupPosition(group, 0)
+    scope = mark_named(scope_mark(group))
+    follows = scope.position if scope is not None and scope.generation == mark.generation else 0
+    prefixes = []
+    for number in range(PREFIXES_MAX):
+        prefix = mark_named(prefix_mark(group, number))
+        if prefix is None or prefix.generation != mark.generation:
+            break
+        prefixes.append(prefix.position)
+    return GroupPosition(group, mark.position, follows, mark.generation, prefixes=tuple(prefixes))
 
 
 class Expired(NamedTuple):

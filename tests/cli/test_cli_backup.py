@@ -20,7 +20,7 @@ from allsource.cli.backup import copying
 from allsource.cli.backup.archive import id_after
 from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
 from allsource.cli.transfer.records import read_records
-from allsource.client import NewEvent
+from allsource.client import Backoff, NewEvent
 from allsource.config.load import load_settings
 from allsource.node import backups
 from allsource.storage.files.directory import RESTORING
@@ -31,6 +31,7 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.times import rfc3339
 from allsource.testing.node import MemoryNode
 from tests.support.backups import Site, events_of, logs_in, restore_write_by_write
+from tests.support.consumers import Running
 from tests.support.trading import PARTITIONS, after_billing, config, running, trading
 
 pytestmark = pytest.mark.long
@@ -629,6 +630,35 @@ async def test_retention_does_not_forbid_a_point_in_time(site):
     status, said = site.restore("--until", moment)
     assert (status, "--undelete" in said) == (2, True)
     await check("--until", moment, "--undelete", lacks=["m-lost"])
+
+
+@pytest.mark.parametrize("state", ["behind", "parked", "done", "elsewhere"])
+async def test_a_repeated_truncation_takes_no_event_that_a_restored_group_needs(site, state):
+    client = site.client
+    await client.set_retention([RetentionPolicy("m", max_count=100)])
+
+    @client.consumer(
+        "g", prefix="x" if state == "elsewhere" else "m", retry=Backoff(attempts=1), poison="park"
+    )
+    async def handle(event, context):
+        if state == "parked":
+            raise ValueError
+
+    appended = await client.append("m", NewEvent.json("T", 0))
+    async with Running() as members:
+        task = members.start(handle)
+        async with asyncio.timeout(60):
+            while not (await client.read_mark(appended.partition, mark_of_group("g"))).position:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        handle.stop()
+        await task
+    await site.fill(2, "m")
+    before, first = await events_of(client), await site.backup()
+    await client.truncate("m", before=2 if state in ("parked", "done") else 3)
+    await site.backup()
+    status, said = site.restore("--backup", first.manifest.id)
+    assert status == (2 if state in ("behind", "parked") else 0), said
+    assert await site.restored("--backup", first.manifest.id, "--undelete") == before
 
 
 async def test_machines_that_restore_one_node_each_write_the_same_logs(site):
