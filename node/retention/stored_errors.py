@@ -198,12 +198,12 @@ class StoredErrors:
         if self._due_partitions:
             streams.update(*await gather_all(map(self._listed, range(self._storage.partition_count))))
         for stream in sorted(streams):
-            is_gone: dict[tuple[int, int], bool] = {}  # a member that keeps failing repeats its event
+            is_gone: dict[tuple[int, int, str], bool] = {}  # a member that keeps failing repeats its event
             outdated = []
             first = 1 if self._due_partitions else self._due_streams[stream]
             async for version, stored in self._errors_of(stream, first):
                 if stream in self._due_streams or stored.partition in self._due_partitions:
-                    place = stored.partition, stored.position
+                    place = stored.partition, stored.position, stored.stream
                     if place not in is_gone:
                         is_gone[place] = await self._is_gone(stored)
                     outdated += [version] * is_gone[place]
@@ -235,8 +235,8 @@ class StoredErrors:
         page = await call(self._submit, ReadPartition(stored.partition, stored.position, 1), PartitionPage)
         for event in page.events():
             if event.position == stored.position:
-                return event.erased
-        return page.deleted > 0
+                return event.erased or event.stream != stored.stream  # a recovery has lost it
+        return page.deleted > 0 or stored.position > page.last_position
 
     async def _erase(self, stream: str, versions: list[int]) -> None:
         for start in range(0, len(versions), RANGES_MAX):

@@ -479,7 +479,7 @@ class GroupControl:
 
     async def _discard(self, event: ParkedEvent, letters: DeadLetters) -> DiscardedEvent:
         """The order of the links decides between this discard and a concurrent replay."""
-        links = self._links(event.partition)
+        links, writer = self._links(event.partition), await self._writer(event.partition)
         discard = discard_link(event.stream, event.position, event.version, event.type)
         which = f"{event.version} {event.stream}"
         request = [
@@ -490,7 +490,7 @@ class GroupControl:
             mark = await self._store.read_mark(event.partition, parking_mark(self.name))
             fence = discarding(self.name, mark.position, mark.generation)
             with suppress(MarkRefused):
-                await self._retry(partial(self._store.append, links, request, marks=[fence]))
+                await self._retry(partial(writer.append, links, request, marks=[fence]))
                 break
         async for link in self._store.stream(links, from_version=letters.version + 1):
             letters.apply(link)

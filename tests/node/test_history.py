@@ -23,6 +23,7 @@ from allsource.config.load import load_settings
 from allsource.node.consumer_groups import coordinator
 from allsource.node.replica import assembly
 from allsource.storage.model.history import ORIGIN
+from allsource.storage.model.partition import partition_of
 from allsource.storage.model.subscriptions import Selection, read_cursor, write_cursor
 from allsource.storage.repository import RocksDBEventStreamRepository
 from tests.support.consumers import Running
@@ -38,8 +39,8 @@ SELECTIONS = [{}, {"stream": STREAM}, {"tag": "t"}, {"prefix": "order-"}]
 class Store:
     """A single-node cluster that can be rolled back to a saved point."""
 
-    def __init__(self, directory, how):
-        self._directory, self._how = directory, how
+    def __init__(self, directory, how, partitions=1):
+        self._directory, self._how, self._partitions = directory, how, partitions
         self._ports = free_ports(2)
         self._file = self._write("first")
 
@@ -47,7 +48,12 @@ class Store:
         port, http_port = self._ports
         node = {"id": "n1", "host": "127.0.0.1", "port": port, "http_port": http_port, "data_dir": name}
         file = self._directory / f"{name}.yaml"
-        cluster = {"cluster_name": name, "secret": "not a secret", "partitions": 1, "nodes": [node]}
+        cluster = {
+            "cluster_name": name,
+            "secret": "not a secret",
+            "partitions": self._partitions,
+            "nodes": [node],
+        }
         file.write_text(json.dumps(cluster))
         return file
 
@@ -260,6 +266,54 @@ async def test_a_member_that_outlives_a_recovery_skips_no_new_event(store):
         await write(client.append, "new", 3)
         released.set()
         await until(lambda: handled.count("new") >= 3)
+
+
+@pytest.mark.parametrize("store", ["recover"], indirect=True)
+async def test_a_group_that_started_at_the_end_skips_nothing_if_a_recovery_loses_its_start(store):
+    handled, released = [], asyncio.Event()
+    async with store.nodes.client() as client, Running() as running:
+        await write(client.append, "old", 1)
+        await store.save()
+
+        @client.consumer("billing", prefix="order-", start="end")
+        async def handle(event, context):
+            handled.append(event.json())
+            await released.wait()
+
+        running.start(handle)
+        await until(lambda: handle.partitions)
+        await write(client.append, "lost", 1)
+        await until(lambda: handled)
+        await store.go_back()
+        await write(client.append, "new", 3)
+        released.set()
+        await until(lambda: handled == ["lost", "new", "new", "new"])
+
+
+@pytest.mark.parametrize("has_worked", [False, True])
+async def test_a_mark_elsewhere_tells_a_lost_group_from_a_new_one(tmp_path, has_worked):
+    store, handled = Store(tmp_path, "recover", partitions=2), []
+    name = next(n for n in map(str, range(99)) if partition_of(n, 2) == partition_of(f"$group/{n}", 2) == 0)
+    await store.start()
+    try:
+        await store.save()
+        await store.go_back()
+        async with store.nodes.client() as client, Running() as running:
+            if has_worked:
+                await client.move_marks(1, [(f"group/{name}", 0, 3)])
+            await client.append(name, NewEvent.json("T", "before"))
+
+            @client.consumer(name, start="end")
+            async def handle(event, context):
+                handled.append(event.json())
+
+            running.start(handle)
+            await until(lambda: handle.partitions)
+            await client.append(name, NewEvent.json("T", "after"))
+            await until(lambda: "after" in handled)
+            assert ("before" in handled) == has_worked
+    finally:
+        await store.nodes.stop()
 
 
 class Delay:

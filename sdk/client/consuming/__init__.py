@@ -11,6 +11,7 @@ consumer          keeps this process in the group, and takes the partitions that
 prefetch          bounds the events that a member has fetched and not handled
 partition_worker  handles one partition, from its `claim` to its release
 bound_store       keeps a delayed write from moving a mark after a restore
+lost_start        finds the start of a group whose mark a recovery has lost
 ordered_worker    passes the events of all partitions to their workers in one order
 attempts          retries the handler; parking keeps dead letters
 isolation         runs one handler call alone in the process, to find the event that crashes it

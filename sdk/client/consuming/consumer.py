@@ -21,6 +21,7 @@ from typing import Any, Generic, TypeVar
 from allsource.client.consuming.attempts import LastAttempt
 from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.log import LOG
+from allsource.client.consuming.lost_start import has_lost_its_stream
 from allsource.client.consuming.options import Context, Handle, Options, ParkingTable, ReplayContext, Table
 from allsource.client.consuming.ordered_worker import OrderedWorker
 from allsource.client.consuming.partition_worker import PartitionWorker
@@ -373,12 +374,13 @@ class Consumer(Generic[_H]):
 
     async def _outlives_deletion(self) -> bool:
         """Whether the group was deleted, and has other members that continue from there. Those of a paused
-        group hold no partitions, and show only by creating the group again."""
+        group hold no partitions, and show only by creating the group again. A recovery that has lost the
+        group's stream counts too."""
         store, group = self._access.store, self._options.group
         try:
             newest = (await store.read_stream(stream_of_group(group), limit=2, backward=True)).events
         except NotFound:
-            return False
+            return await has_lost_its_stream(self._access, group)
         wait_s = 0.0
         if [event.type for event in newest] == [DELETED, PAUSED]:
             wait_s = NOTICE_BEATS * BEAT_S - max(0.0, time.time() - newest[0].timestamp_us / 1e6)

@@ -40,6 +40,7 @@ from allsource.client.consuming.claim import (
 from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.log import LOG
+from allsource.client.consuming.lost_start import lost_start
 from allsource.client.consuming.options import Handle, Options, ParkingTable
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.prefetch import BoundedFeed, size_of, stage_bytes
@@ -338,6 +339,7 @@ class PartitionWorker:
         """With `continues`, a deleted group has had members ever since, so its "end" is the deletion."""
         options, partition = self._options, self.source.partition
         self.lineage = await persist(self._store.bind, self._given_up)
+        met_in = self._vitals.histories.setdefault(partition, current_history(self.lineage))
         table = options.table
         if table is not None:
             table = self._table = RetryingTable(
@@ -357,7 +359,14 @@ class PartitionWorker:
             # The deletion has appended this link to the partition, atomically with its marks.
             is_fixed = continues and options.start == "end"
             deletion = await newest_deletion(self._store, self._links) if is_fixed else None
-            return await begin() if deletion is None else deletion.position
+            if deletion is not None:
+                return deletion.position
+            lost = (
+                await lost_start(self._access, options.group, self.source, self.lineage, met_in)
+                if is_fixed
+                else None
+            )
+            return await begin() if lost is None else lost
 
         take = partial(claim, self._store, options.group, partition, table, begin, options.selection.prefix)
         take = partial(take, lineage=self.lineage, begin_new=begin_new)

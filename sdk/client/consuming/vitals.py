@@ -167,6 +167,8 @@ class Vitals:
         self.outages = OutageLog(options.group)
         self.database = Database(probed or options.table, options.group)
         self.losses = Losses()
+        self.histories: dict[int, int] = {}
+        """By partition, the history in which the member first met it."""
 
     async def watch(self, troubles: Callable[[], Awaitable[dict[int, AllsourceError]]]) -> None:
         """Run the checks until cancelled. For `troubles`, see `OutageLog.tick`."""

@@ -140,3 +140,13 @@ async def test_other_records_and_the_sign_of_a_crash_stay():
         for command in (Deletion("erase", LINKS), Deletion("truncate", LINKS, before=2)):
             request = deletion_request(command, new_event_id(), PARTITIONS)
             assert isinstance(await cluster.ask("n1", request), InvalidRequest)
+
+
+async def test_the_error_of_an_event_that_a_recovery_has_lost_goes_too():
+    async with Cluster(3, replication_factor=1) as cluster:
+        await append(cluster, STREAM, "T", 1, 2)
+        reused = failure(2, "pin 2222") | {"stream": "lost"}
+        await append(cluster, FAILURES, FAILED, reused, failure(99, "pin 9999"), failure(2, "stays"))
+        await ask(cluster, REMOVALS["erase"]())
+        await remove_now(cluster)
+        assert [each["error"] for each in await records(cluster, FAILURES)] == [REMOVED, REMOVED, "stays"]
