@@ -2,8 +2,8 @@
 
 A deleted event cannot be read, so other evidence must tell it from a new one. In an export of whole
 streams, that is its version. In other input, it is an earlier import of its line, a later event of the
-input that the stream still has, or its id, which the cluster knows for the deduplication window. After
-that window, `forgotten` decides.
+input that the stream still has, or its id, which the cluster knows for the deduplication window, or for
+good (`kept_ids`). Without any of these, `forgotten` decides.
 
 Versions are never reused, and the id would count as a retry. An event therefore comes back as a *copy*: at
 the end of its stream, with an id that is derived from the original one.
@@ -24,6 +24,7 @@ from allsource.cli.transfer.destination import Destination, StoredPart, StreamMi
 from allsource.cli.transfer.forgotten import Forgotten, Verdict
 from allsource.cli.transfer.later_lines import LaterLines
 from allsource.cli.transfer.lines import Stored
+from allsource.cli.transfer.repeats import is_derived
 from allsource.client import AccessDenied, Event, NewEvent
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletions import INTACT, LABEL_ERASURE_MARK, DeletionState
@@ -71,14 +72,12 @@ class _Missing:
         self.parts: dict[bytes, StoredPart] | None = None
         self.is_exact = True
 
-    async def deleted_from(self, incoming: Stored, known: dict[bytes, StoredPart]) -> int:
-        """If this event began a part, how many events that part has lost. The `known` parts need no
-        lookup."""
+    async def deleted_from(self, incoming: Stored) -> int:
+        """If this event began a part, how many events that part has lost."""
         if self.parts is None:
-            others = [each for each in self._events if each.event.id not in known]
-            self.parts = await self._destination.parts_from(others)
+            self.parts = await self._destination.parts_from(self._events)
             self.is_exact = all(part.is_exact for part in self.parts.values())
-        part = known.get(incoming.event.id) or self.parts.get(incoming.event.id)
+        part = self.parts.get(incoming.event.id)
         return 0 if part is None else max(0, min(part.last + 1, self._first_version) - part.first)
 
 
@@ -283,11 +282,7 @@ class DeletedEvents:
         if state is INTACT or (self.by_version and incoming.stream not in self._renumbered):
             return False
         forgotten = self.forgotten
-        verdict = (
-            await forgotten.verdict(self._destination, incoming, content.ids, content.first_us)
-            if forgotten
-            else None
-        )
+        verdict = forgotten.verdict(incoming, content.ids, content.first_us) if forgotten else None
         is_proven = verdict is Verdict.DELETED if verdict else precedes_present
         if incoming.place.line <= self.imported_lines or is_proven:
             return True
@@ -299,8 +294,8 @@ class DeletedEvents:
         follows_counted = incoming.stream in self._counted
         self._counted.discard(incoming.stream)
         is_doubtful = count >= 0 or verdict not in (None, Verdict.NEW) or missing.parts is not None
-        parts = forgotten.deleted_parts(incoming.stream) if forgotten else {}
-        if (is_doubtful or parts) and (known := await missing.deleted_from(incoming, parts)):
+        may_be_kept = self._destination.keeps_ids or not is_derived(incoming.event.id)
+        if (is_doubtful or may_be_kept) and (known := await missing.deleted_from(incoming)):
             count = known
             if forgotten:
                 forgotten.found_deleted(incoming)
@@ -310,10 +305,21 @@ class DeletedEvents:
             self._counted.add(incoming.stream)
         elif follows_counted and forgotten:
             forgotten.check_after_counted(incoming)
-        if count <= 0 and forgotten and forgotten.counts_as_deleted(incoming, verdict):
+        if (
+            count <= 0
+            and forgotten
+            and not self._would_be_known(incoming)
+            and forgotten.counts_as_deleted(incoming, verdict)
+        ):
             return True
         self._deleted_next[incoming.stream] = count - 1 if count > 0 else -1
         return count > 0
+
+    def _would_be_known(self, incoming: Stored) -> bool:
+        """Whether the cluster would have this row's id if it had been imported. An exported event can be
+        within a part."""
+        has_own_id = not (incoming.version or is_derived(incoming.event.id))
+        return has_own_id and incoming.stream in self._destination.with_kept_ids
 
     async def with_free_id(self, incoming: Stored) -> Stored | None:
         """A copy of an event whose id the cluster has rejected, if a deleted event has that id, such as one

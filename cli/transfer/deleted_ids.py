@@ -7,15 +7,17 @@ import has them when it skips their versions (`deletions`).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
 from allsource.cli.output import note
 from allsource.cli.transfer.destination import CALL_S, Destination
 from allsource.cli.transfer.lines import DeletedEventsLine
-from allsource.client import Client, Event
+from allsource.client import AccessDenied, Client, Event
 from allsource.cluster.protocol.requests import DeletedPage, ReadDeleted
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.errors import UpgradeRequired
+from allsource.storage.model.partition import KEPT_IDS_MARK
 from allsource.storage.model.prefixes import prefix_fields
 from allsource.storage.model.subscriptions import Cursor, EventSource, Selection
 
@@ -23,6 +25,10 @@ _LEFT_OUT = (
     "allsource: the ids of deleted events are left out, because a node runs a release before 0.5. After an"
     " import, a consumer group may store its deleted outputs again. To include the ids, upgrade all nodes"
     " and export into a new file"
+)
+_KEPT = (
+    "allsource: this cluster keeps the ids of imported events. If later imports into the new cluster may"
+    " repeat these events, import this file with --keep-ids"
 )
 
 
@@ -33,6 +39,14 @@ class DeletedIds:
         self._cluster = Destination(client, partitions)
         self._selection = selection
         self._has_warned = False
+
+    async def advise(self, sources: Iterable[EventSource]) -> None:
+        """Say how to carry over the ids that the cluster keeps, because no line tells which they are."""
+        with suppress(AccessDenied):
+            for source in sources:
+                if (await self._cluster.mark(source.partition, KEPT_IDS_MARK)).position:
+                    note(_KEPT)
+                    return
 
     async def between(self, start: Cursor, end: Cursor, events: Sequence[Event]) -> list[DeletedEventsLine]:
         """The lines for a batch with these events. One of them may have been deleted since it was read."""

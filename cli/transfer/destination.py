@@ -17,6 +17,7 @@ from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.records import DeletionRecords, read_records, read_timer_record
 from allsource.client import (
     AccessDenied,
+    AppendResult,
     Client,
     Event,
     EventIdConflict,
@@ -48,6 +49,10 @@ CALL_S = 30.0
 """The client's timeout. A slow disk needs several seconds for 32 concurrent large appends."""
 _PAUSE_S = 0.5
 _PAGE = 1000
+_IDS_NOT_KEPT = (
+    "allsource: a node may run a release before 0.5, so the cluster will forget the ids of these events"
+    " once they are deleted and the deduplication window has passed"
+)
 
 _Answer = TypeVar("_Answer")
 _Arguments = ParamSpec("_Arguments")
@@ -86,8 +91,6 @@ class StoredPart(NamedTuple):
     timestamp_us: int
     is_exact: bool = True
     """False if later parts of the append may be included, whose ids were not asked for."""
-    forgotten: int = 0
-    """After a lookup of expired ids: the stream's last version whose id the cluster may have removed."""
 
 
 class Destination:
@@ -96,7 +99,23 @@ class Destination:
     def __init__(self, client: Client, partitions: int) -> None:
         self.client = client
         self.partitions = partitions
-        self._waits = False
+        self.keeps_ids = self.finds_kept_ids = False
+        """Whether appends, and lookups, use the ids that outlast the deduplication window (`kept_ids`)."""
+        self.with_kept_ids: set[str] = set()
+        """The streams that began with such ids, as far as lookups have shown."""
+        self._waits = self._has_warned = False
+
+    async def append(self, request: AppendRequest, *, is_lookup: bool = False) -> AppendResult:
+        """Send an append or a lookup, with `keeps_ids` if the cluster supports that."""
+        send = self.client._append_reserved
+        if self.finds_kept_ids if is_lookup else self.keeps_ids:
+            with suppress(UpgradeRequired):
+                return await self.retrying(send, request._replace(keeps_ids=True), CALL_S)
+        done = await self.retrying(send, request, CALL_S)
+        if self.keeps_ids and not (self._has_warned or done.duplicate):
+            self._has_warned = True
+            note(_IDS_NOT_KEPT)
+        return done
 
     async def head(self, stream: str) -> Head | None:
         """None if the stream is deleted forever."""
@@ -164,21 +183,11 @@ class Destination:
 
     async def parts_from(self, items: Sequence[Stored]) -> dict[bytes, StoredPart]:
         """By id, the parts that these events of one stream have begun, even deleted ones."""
-        found = await self.parts_with(items[0].stream, [item.event.id for item in items]) if items else {}
-        return await self._appends_from(items) if found is None else found
-
-    async def parts_with(
-        self, stream: str, ids: Sequence[bytes], *, expired: bool = False
-    ) -> dict[bytes, StoredPart] | None:
-        """The stream's parts that begin with these ids, or None if a node of release 0.4 cannot tell. With
-        `expired`, also those that the cluster has kept beyond the deduplication window."""
         found: dict[bytes, StoredPart] = {}
-        left, size = list(dict.fromkeys(reversed(ids))), _PAGE
+        left, size = list({item.event.id: None for item in reversed(items)}), _PAGE
         while asked := left[-size:]:
             try:
-                conflict = await self._conflict(stream, asked, expired=expired)
-            except UpgradeRequired:
-                return None
+                conflict = await self._conflict(items[0].stream, asked)
             except (InvalidRequest, AccessDenied):  # the cluster's limits may be lower
                 if not (size := len(asked) // 2):
                     break  # the real append reports an error with its line
@@ -187,11 +196,9 @@ class Destination:
                 left[-size:], size = [], min(2 * size, _PAGE)
                 continue
             if not (begun := {asked[at]: versions for at, *versions in conflict.get("begun", ())}):
-                return None
+                return await self._appends_from(items)
             found |= {
-                event_id: StoredPart(
-                    first, last, conflict["timestamp_us"], True, conflict.get("forgotten", 0)
-                )
+                event_id: StoredPart(first, last, conflict["timestamp_us"])
                 for event_id, (first, last) in begun.items()
                 if first
             }
@@ -291,17 +298,16 @@ class Destination:
                 return start
         return None
 
-    async def _conflict(
-        self, stream: str, ids: Sequence[bytes], *, expired: bool = False
-    ) -> dict[str, Any] | None:
+    async def _conflict(self, stream: str, ids: Sequence[bytes]) -> dict[str, Any] | None:
         """The details about the earliest append in which one of these distinct ids began a part."""
         parts = tuple(append_part(stream, NewEvent("?", b"0", id=each), NEVER_MET) for each in ids)
-        request = AppendRequest(parts, matches_expired=expired)
         try:
-            await self.retrying(self.client._append_reserved, request, CALL_S)
+            await self.append(AppendRequest(parts), is_lookup=True)
         except EventIdConflict as conflict:
             return conflict.details
-        except (WrongExpectedVersion, StreamDeleted):
+        except (WrongExpectedVersion, StreamDeleted) as unknown:
+            if unknown.details.get("keeps_ids"):
+                self.with_kept_ids.add(stream)
             return None
         return {}
 
@@ -320,7 +326,10 @@ class Destination:
         command = msgspec.structs.replace(command, expected=0 if head.deleted_at else head.version)
         request = deletion_request(command, new_event_id(), self.partitions)
         request = request._replace(timestamp_us=timestamp_us or None, remembered=remembered)
-        await self.retrying(self.client._append_reserved, request, CALL_S)
+        if remembered is not None and remembered.parts:
+            await self.append(request)
+        else:
+            await self.retrying(self.client._append_reserved, request, CALL_S)
 
     async def retrying(
         self,

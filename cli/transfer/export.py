@@ -421,6 +421,7 @@ class Export:
         cursor, size, ends = events.cursor, 0, time.monotonic() + SECTION_S
         barriers = dict(self._barriers)
         ids = DeletedIds(client, header.partitions, self._selection)
+        await ids.advise(self._selection.sources(header.partitions) if header.has_whole_streams else ())
 
         def write(text: bytes, *, is_last: bool = False) -> None:
             nonlocal size, ends, is_open

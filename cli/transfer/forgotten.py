@@ -1,10 +1,9 @@
 """Finds the events of an input that the cluster has deleted, if neither versions nor known ids show that.
 
-A stream loses its oldest events, and the cluster forgets most of their ids after the deduplication window.
-If the stream has a later event of the input, the missing ones before it are deleted. Otherwise the first
-missing events are *in doubt*: as many as the stream has lost, if they are old enough. An import never skips
-those on its own. It stops if the input has expired events (`overlap`), or if storing them could undo a
-user's deletion or erasure, and else it warns.
+A stream loses its oldest events, and the cluster forgets their ids after the deduplication window. If the
+stream has a later event of the input, the missing ones before it are deleted. Otherwise the first missing
+events are *in doubt*: as many as the stream has lost, if they are old enough. An import never skips
+those on its own. It stops if storing them could undo a user's deletion or erasure, and else it warns.
 """
 
 from __future__ import annotations
@@ -19,9 +18,8 @@ from itertools import dropwhile
 from typing import NamedTuple
 
 from allsource.cli.transfer.deletions import copy_key
-from allsource.cli.transfer.destination import Destination, StoredPart, StreamMismatch, at_line
+from allsource.cli.transfer.destination import Destination, StreamMismatch, at_line
 from allsource.cli.transfer.lines import Stored
-from allsource.cli.transfer.overlap import Overlap, overlap_of
 from allsource.client import AccessDenied
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -99,8 +97,8 @@ class _Stream:
     assumed: Verdict
     is_named: bool
     """Whether the assumption has its own name. A prefix does not override evidence."""
-    expired: int
-    """How many events it had lost when the deduplication window began."""
+    has_forgotten: bool
+    """Whether it had lost events when the deduplication window began."""
     imported_rows: int = 0
     """See `Forgotten`."""
     rows: bytearray = field(default_factory=bytearray)
@@ -112,22 +110,21 @@ class _Stream:
     """The earliest time of the rows so far that the stream has."""
     late: set[bytes] = field(default_factory=set)
     """The ids of the first missing rows that are newer than `until_us`."""
-    deleted: dict[bytes, StoredPart] = field(default_factory=dict)
-    """By id, the deleted parts that the rows have begun."""
 
-    def decide(self, rows: Sequence[_Row], stored: Collection[bytes]) -> None:
-        """Give new rows their verdicts. `stored` has the stream's ids in order, and their copy keys."""
+    def decide(self, stored: Collection[bytes]) -> None:
+        """Give the new rows their verdicts. `stored` has the stream's ids in order, and their copy keys."""
+        rows = list(map(_Row._make, _ROW.iter_unpack(self.rows)))
+        self.rows.clear()
         present = {
             at for at, row in enumerate(rows) if row.id in stored or copy_key(self.name, row.id) in stored
         }
         first = min(present, default=0) if self.present_us == NUMBER_MAX else 0
         last = max(present, default=0)
-        deleted = {at: self.deleted[row.id] for at, row in enumerate(rows) if row.id in self.deleted}
-        last_derived = max((at for at in (*present, *deleted) if rows[at].is_derived), default=0)
+        last_derived = max((at for at in present if rows[at].is_derived), default=0)
         # Some files begin with their newest rows, so a row's place counts only together with its time.
         low_us, high_us = sorted((self.until_us, rows[first].time_us))
         earlier = {at for at in range(first) if rows[at].time_us <= high_us}
-        by_place = self._before(rows[first], stored, follows_deleted=min(deleted, default=first) < first)
+        by_place = self._before(rows[first], len(earlier), stored)
         for at, row in enumerate(rows):
             if row.id in stored:
                 self.present_us = min(self.present_us, row.time_us)
@@ -142,38 +139,13 @@ class _Stream:
                 self.verdicts[row.id] = by_place if fits else Verdict.UNDECIDED
             elif (verdict := self._without_proof(row, at < last)) is not Verdict.NEW or at < last:
                 self.verdicts[row.id] = verdict
-        if overlap := overlap_of([row.time_us for row in rows], deleted, present, self.expired, self.lost):
-            for at, row in enumerate(rows):
-                if at not in present and at not in deleted and self.may_have_had(row):
-                    self.verdicts[row.id] = self._beside(overlap, at, row)
 
-    def may_have_had(self, row: _Row) -> bool:
-        """Whether the row is old enough to be a lost event."""
-        return row.time_us <= self.until_us + _ZONE_US
-
-    def _beside(self, overlap: Overlap, at: int, row: _Row) -> Verdict:
-        """The verdict on a row with an unknown id, in an input that has deleted events."""
-        verdict = self.verdicts.get(row.id, Verdict.NEW)
-        if verdict is Verdict.DELETED:
-            return verdict
-        if len(self.deleted) >= self.lost and not (row.is_derived and self.has_erasures):
-            return Verdict.NEW
-        if not overlap.ends_before(at, row.time_us):
-            is_confirmed = overlap.is_in_order and verdict is Verdict.PROBABLY_DELETED
-            return verdict if is_confirmed or not overlap.has_expired else Verdict.DISPUTED
-        if verdict is Verdict.NEW:
-            return verdict
-        if verdict in (Verdict.PROBABLY_DELETED, Verdict.DISPUTED):
-            return Verdict.DISPUTED
-        return Verdict.PROBABLY_NEW if overlap.has_end and not self.has_erasures else Verdict.UNDECIDED
-
-    def _before(self, present: _Row, stored: Collection[bytes], *, follows_deleted: bool) -> Verdict:
-        """The verdict on the rows before the first present one. During the window, the cluster should know
-        their ids. They can be late ones if the stream has an older event than that row, and the newest
-        ones if neither a time nor a known id shows the order."""
-        is_first = present.id == next(iter(stored), b"") and (follows_deleted or present.time_us)
-        is_likely = is_first or present.number <= self.imported_rows
-        return Verdict.PROBABLY_DELETED if self.expired and is_likely else Verdict.DISPUTED
+    def _before(self, present: _Row, count: int, stored: Collection[bytes]) -> Verdict:
+        """The verdict on `count` rows before the first present one. During the window, the cluster should
+        know their ids. They can be late ones, unless they fill the stream's lost versions exactly."""
+        is_whole = count == self.lost and present.id == next(iter(stored), b"")
+        is_likely = is_whole or present.number <= self.imported_rows
+        return Verdict.PROBABLY_DELETED if self.has_forgotten and is_likely else Verdict.DISPUTED
 
     def _without_proof(self, row: _Row, precedes_present: bool) -> Verdict:
         has_room = self.explained < self.lost
@@ -187,7 +159,7 @@ class _Stream:
             is_suspect = self.has_erasures and row.time_us and not row.is_derived
             return Verdict.UNDECIDED if is_suspect else Verdict.NEW
         is_likely = self.is_deleted or row.number <= self.imported_rows or self.assumed is Verdict.DELETED
-        if self.has_erasures or may_be_reordered or (self.expired and is_likely):
+        if self.has_erasures or may_be_reordered or (self.has_forgotten and is_likely):
             return Verdict.UNDECIDED
         # During the window, the cluster still lacks the ids of edited rows, and of those within a part.
         return (
@@ -199,11 +171,11 @@ class _Stream:
         if len(self.late) >= self.lost:
             return Verdict.NEW
         self.late.add(row.id)
-        if self.explained >= self.lost or not self.may_have_had(row):
+        if self.explained >= self.lost or row.time_us > self.until_us + _ZONE_US:
             return Verdict.NEW
         if (
             row.number <= self.imported_rows
-            and self.expired
+            and self.has_forgotten
             and not self.explained
             and (self.is_deleted or self.has_erasures)
         ):
@@ -240,8 +212,10 @@ class Forgotten:
                 if (lost := record.state.first_version - 1) and not record.state.forever:
                     flags = bool(record.state.deleted_at), first_erased.get(name, NUMBER_MAX) <= lost
                     assumed = self._assumptions.of(name), name in named
-                    expired = lost_earlier.get(name, 0) if has_recent else lost
-                    self.streams[name] = _Stream(name, lost, record.timestamp_us, *flags, *assumed, expired)
+                    has_forgotten = not has_recent or name in lost_earlier
+                    self.streams[name] = _Stream(
+                        name, lost, record.timestamp_us, *flags, *assumed, has_forgotten
+                    )
 
         with suppress(AccessDenied):  # `DeletedEvents` reports that
             await for_each(partitions, read)
@@ -250,28 +224,15 @@ class Forgotten:
         """Take the next event of one of the `streams`, with its number in the input, and its time or 0."""
         self.streams[item.stream].rows += _ROW.pack(item.event.id, number, time_us, is_derived)
 
-    async def verdict(
-        self, destination: Destination, item: Stored, stored: Collection[bytes], first_us: int
-    ) -> Verdict | None:
+    def verdict(self, item: Stored, stored: Collection[bytes], first_us: int) -> Verdict | None:
         """The verdict on a missing event, if it has one. `stored` is as in `_Stream.decide`, and `first_us`
         is the time of the stream's first remaining event."""
         if (stream := self.streams.get(item.stream)) is None:
             return None
         if stream.rows:
             stream.until_us, stream.imported_rows = min(stream.until_us, first_us), self.imported_rows
-            rows = list(map(_Row._make, _ROW.iter_unpack(stream.rows)))
-            stream.rows.clear()
-            ids = [row.id for row in rows if row.id not in stored and stream.may_have_had(row)]
-            parts = await destination.parts_with(item.stream, ids, expired=True) or {}
-            stream.deleted |= {key: part for key, part in parts.items() if part.first <= stream.lost}
-            # The window may have been shorter, and the leader's clock may differ.
-            stream.expired = max([stream.expired, *(part.forgotten for part in parts.values())])
-            stream.decide(rows, stored)
+            stream.decide(stored)
         return stream.verdicts.get(item.event.id)
-
-    def deleted_parts(self, stream: str) -> dict[bytes, StoredPart]:
-        """By id, the deleted parts that `verdict` has looked up."""
-        return self.streams[stream].deleted if stream in self.streams else {}
 
     def is_too_late(self, item: Stored) -> bool:
         """Whether an event that has its `verdict` is dated after all that its stream has lost."""
@@ -301,10 +262,12 @@ class Forgotten:
             return False
         stream = self.streams[item.stream]
         has_evidence = verdict in (Verdict.PROBABLY_DELETED, Verdict.DISPUTED)
+        if verdict is Verdict.PROBABLY_DELETED and (
+            stream.has_erasures or stream.assumed is not Verdict.NEW
+        ):
+            return True
         if stream.assumed is Verdict.NEW and (stream.is_named or not has_evidence):
             return False
-        if verdict is Verdict.PROBABLY_DELETED and stream.assumed is not Verdict.NEW:
-            return True
         if verdict is Verdict.PROBABLY_NEW:
             if not (self._has_warned or self._assumptions.new_events):
                 self._warn(
@@ -332,7 +295,8 @@ class Forgotten:
 
 def _doubt(stream: _Stream, verdict: Verdict | None, first: Stored) -> str:
     later = dropwhile(lambda each: each != first.event.id, stream.verdicts)
-    count = sum(stream.verdicts[each] is verdict for each in later)
+    asked = verdict, Verdict.UNDECIDED, Verdict.DISPUTED  # one assumption decides on all of these
+    count = sum(stream.verdicts[each] in asked for each in later)
     return (
         f"stream {stream.name!r} has deleted events, and no id shows whether they include"
         f" {pluralize(count, 'event') if count else 'events'} of the input from here on"

@@ -97,6 +97,7 @@ class _StoringOptions(TypedDict):
     behind: bool
     unverified: NotRequired[bool]
     index: NotRequired[Index]
+    keep_ids: NotRequired[bool | None]
 
 
 class Import:
@@ -451,6 +452,7 @@ class Import:
         )
         self._storings.append(storing)
         if header is not None:
+            storing.expect_own_ids()
             self._forgotten = self._new_forgotten()
             self._input_mark = InputMark(Reading(), warn, keep_times=self._keep_times)
             if not storing.deleted.by_version:
@@ -502,6 +504,8 @@ class Import:
         self._completeness.event()
         if event is not None:
             part.add(event)
+            if self._reader.derivation is None:
+                part.storing.expect_own_ids()
             if not part.storing.deleted.by_version:
                 self._note_row(record, event.stream)
             self._note_forgotten(event, record, fields, in_export=part.header is not None)

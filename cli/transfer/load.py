@@ -91,6 +91,12 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
     default="auto",
     help="Which ids to index, to recognize deleted events and handlers' outputs. first is the fastest.",
 )
+@click.option(
+    "--keep-ids/--forget-ids",
+    default=None,
+    help="Whether the cluster keeps the events' ids after it has deleted them, so that no later import"
+    " stores them again. By default it does, except for derived ids and an export of whole streams.",
+)
 @click.option("--encoding", metavar="NAME", callback=_text_encoding, help="The encoding, if not Unicode.")
 def load(
     target: Target,
@@ -130,6 +136,8 @@ def load(
     """
     given = FieldOptions(*map(options.pop, FieldOptions._fields))
     given.check()
+    if options["keep_ids"] and options["index"] == "first":
+        raise click.UsageError("--keep-ids needs every id indexed: drop --index first")
     options["undelete"] |= options["unverified"]
     skip_deleted |= bool(options["assume_deleted"])
     options["assumptions"] = Assumptions(*map(options.pop, ("assume_deleted", "assume_new", "new_events")))

@@ -56,7 +56,7 @@ from allsource.storage.model.expected import Expectation
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import is_reserved, partition_of
-from allsource.storage.model.times import as_datetime
+from allsource.storage.model.queries import append_request
 
 APPEND_EVENTS_MAX = 1000
 """Each event may be for a different stream, and an append names at most 1,024 streams."""
@@ -117,6 +117,7 @@ class Storing:
         unverified: bool = False,
         skip_deleted: bool = False,
         index: Index = "auto",
+        keep_ids: bool | None = None,
     ) -> None:
         self.new = 0
         """How many events were stored now, without the `undeleted` ones."""
@@ -135,6 +136,8 @@ class Storing:
         self.renumbers = behind or undelete or not whole
         """Whether events may be stored at other versions than in the input."""
         self._destination = destination = Destination(client, partitions)
+        destination.keeps_ids, destination.finds_kept_ids = bool(keep_ids), keep_ids is not False
+        self._keeps_own_ids = keep_ids is None and index != "first" and (behind or not whole)
         self.deleted = DeletedEvents(
             destination,
             by_version=whole and not behind,
@@ -167,6 +170,11 @@ class Storing:
     def undeleted_count(self) -> int:
         """How many events came back."""
         return sum(run.events for runs in self.undeleted.values() for run in runs)
+
+    def expect_own_ids(self) -> None:
+        """The input has ids that are not derived. They are kept by default, unless versions identify its
+        events. A derived id is a hash of data, which must not outlast a deletion."""
+        self._destination.keeps_ids |= self._keeps_own_ids
 
     async def store(self, items: Iterable[Stored | Removal]) -> None:
         """Store the events and deletions durably. Raises `StreamMismatch`, or the cluster's error for one,
@@ -257,9 +265,9 @@ class Storing:
         while events:
             parts = self._parts(events, index)
             try:
-                timestamp = as_datetime(events[0].timestamp_us) if events[0].timestamp_us else None
-                done = await self._destination.retrying(
-                    self._client.append_many, parts, timestamp=timestamp, timeout_s=CALL_S
+                request = append_request("parts", parts, None, (), None, compress=self._client._compress)
+                done = await self._destination.append(
+                    request._replace(timestamp_us=events[0].timestamp_us or None)
                 )
             except (InvalidRequest, AccessDenied, StreamDeleted) as error:
                 events = await self._append_first_half(events, error)

@@ -187,12 +187,22 @@ def judge(call: Call, error: AllsourceError, node_id: str) -> RetryAction:
             return RetryAction.LATER if call.may_have_happened else RetryAction.SETTLE
         case Unavailable():
             return RetryAction.LATER
+        case UpgradeRequired() if call.may_have_happened and _has_older_form(call.request):
+            return RetryAction.UNKNOWN
         case AccessDenied() | UpgradeRequired() if call.may_have_happened:
             return RetryAction.LATER  # a grant was revoked or an older node leads: that proves nothing
         case WrongExpectedVersion() | WrongExpectedTag() | ConditionFailed() | MarkRefused():
             return _after_conflict(call, error)
         case _:
             return RetryAction.SETTLE
+
+
+def _has_older_form(request: object) -> bool:
+    """Whether the caller can repeat this request without the field that release 0.4 lacks. Waiting for a
+    newer leader would only delay that."""
+    if not isinstance(request, AppendRequest):
+        return False
+    return request.marks_history is not None or request.keeps_ids
 
 
 def _after_conflict(call: Call, error: AllsourceError) -> RetryAction:

@@ -24,6 +24,7 @@ Modules
     append         the request to append, and the checks that it is well formed
     decision       decides whether an append is accepted, and with which versions
     append_results the result of an append or of its retry
+    kept_ids       the ids of imported events, which outlast the deduplication window
     receipts       the stored rejections of keyed requests
     deletions      truncating, deleting and erasing: the commands, and their effect on readers
     erasure_archive the erased versions that no longer fit into a deletion record

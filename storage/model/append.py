@@ -49,6 +49,7 @@ from allsource.storage.model.part_labels import (
 )
 from allsource.storage.model.partition import (
     DELETIONS,
+    KEPT_IDS_MARK,
     POLICY_STREAM,
     SYSTEM_PREFIX,
     check_name,
@@ -129,8 +130,7 @@ class AppendRequest(NamedTuple):
     those `timers` that a batch handler may have set with some of its events (`subscriptions.outputs`).
     `cause` is set if a handler makes the changes of timers. `remembered` is for an import's deletion.
     If the `receipt` is stored, a request for one stream gets the rejection that it records. With a
-    `marks_history`, the marks move only in that history. With `matches_expired`, the ids that the partition
-    has kept beyond the deduplication window count as used.
+    `marks_history`, the marks move only in that history. For `keeps_ids`, see `kept_ids`.
     """
 
     parts: tuple[AppendPart, ...]
@@ -152,7 +152,7 @@ class AppendRequest(NamedTuple):
     remembered: _OptionalRemembered = None
     receipt: _OptionalReceipt = None
     marks_history: _OptionalNatural = None
-    matches_expired: bool = False
+    keeps_ids: bool = False
 
     def data_bytes(self) -> int:
         """The size of the events of its parts on the wire, in bytes. `append_fields` sizes the rest."""
@@ -432,7 +432,7 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, is_system: b
     if size > limits.append_bytes_max:
         raise too_many_bytes(limits.append_bytes_max, size)
     if request.marks:
-        check_marks(request.marks)
+        _check_moves(request)
     if request.remembered is not None:
         check_remembered(request.remembered, deletion_in(request), limits.append_bytes_max)
     if _unchecked_tag(request) != ANY:
@@ -441,6 +441,12 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, is_system: b
         check_condition(request.condition, [part.stream for part in request.parts])
     if request.timers or request.cancelled_timers or request.fired_timers is not None:
         _check_timer_changes(request, limits)
+
+
+def _check_moves(request: AppendRequest) -> None:
+    check_marks(request.marks)
+    if request.keeps_ids:
+        raise InvalidRequest("an append that keeps its ids cannot move marks")
 
 
 def _check_timer_changes(request: AppendRequest, limits: AppendLimits) -> None:
@@ -468,6 +474,8 @@ def check_marks(marks: Sequence[tuple[Any, object, object]]) -> None:
             raise InvalidRequest(
                 f"mark {name!r}: names that begin with {SYSTEM_PREFIX} are reserved; choose another name"
             )
+        if name == KEPT_IDS_MARK:
+            raise InvalidRequest(f"mark {name!r} is reserved; choose another name")
         for what, number in (("position", position), ("generation", generation)):
             if type(number) is not int or not 0 <= number <= NUMBER_MAX:
                 raise InvalidRequest(

@@ -173,7 +173,7 @@ FIELDS = {
     "remembered": Field(_of_remembered, None, protocol_3="import the ids of deleted events"),
     "receipt": Field(None, None, is_conditional=True, protocol_3="recognize a rejected request"),
     "marks_history": Field(None, None, is_conditional=True, protocol_3="check the history of marks"),
-    "matches_expired": Field(None, None, is_conditional=True, protocol_3="look up expired ids"),
+    "keeps_ids": Field(None, None, is_conditional=True, protocol_3="keep the ids of deleted events"),
 }
 assert tuple(FIELDS) == AppendRequest._fields, "each field of an append needs a row, in the same order"
 

@@ -80,6 +80,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import JSON
 from allsource.storage.model.expected import ANY, is_met, show_expected
+from allsource.storage.model.kept_ids import keeping
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.part_labels import (
@@ -88,6 +89,7 @@ from allsource.storage.model.part_labels import (
 from allsource.storage.model.partition import (
     DELETIONS,
     DOT_SEGMENTS,
+    KEPT_IDS_MARK,
     SYSTEM_PREFIX,
     tag_of,
 )
@@ -105,8 +107,9 @@ class DecisionLog(TimerLog, Protocol):
         """Locate the append that has a part starting with this event, or return None."""
         ...
 
-    def has_expired(self, place: Place) -> bool:
-        """Whether all events of the append at `place` were deleted before the deduplication window."""
+    def has_expired(self, place: Place, unless_kept: bool = False) -> bool:
+        """Whether all events of the append at `place` were deleted before the deduplication window. With
+        `unless_kept`, an append that keeps its ids never expires (`kept_ids`)."""
         ...
 
     def head(self, stream: str) -> tuple[int, int]:
@@ -199,7 +202,8 @@ def decide(
             data.append(packed)
     if request.labels:
         decided = [with_content(p, p.chunks, own) for p, own in zip(decided, request.labels, strict=True)]
-    return NewAppend(Append(tuple(decided), request.marks), tuple(data))
+    marks = keeping(log.mark(KEPT_IDS_MARK)) if request.keeps_ids else request.marks
+    return NewAppend(Append(tuple(decided), marks), tuple(data))
 
 
 def _earliest_known(
@@ -211,7 +215,7 @@ def _earliest_known(
     for _, first_id, _ in checked:
         place = log.place_of_append(first_id)
         if place is not None and place != expired and (known is None or place < known):
-            if not request.matches_expired and log.has_expired(place):
+            if log.has_expired(place, request.keeps_ids):
                 expired = place
             else:
                 known = place
@@ -381,7 +385,9 @@ def skipped_versions(request: AppendRequest, log: DecisionLog) -> list[NewAppend
     number = log.tag(tag)[0] + 1 if tag else 0
     for first_version, count, first_id, types in sorted(parts):
         hollow = Part(stream, first_version, count, first_id, number, types, ())
-        appends.append(NewAppend(Append((hollow,)), ()))
+        is_kept = request.keeps_ids and types != (SKIPPED_TYPE,)
+        marks = keeping(log.mark(KEPT_IDS_MARK), len(appends)) if is_kept else ()
+        appends.append(NewAppend(Append((hollow,), marks), ()))
         number += count if tag else 0
     return appends
 

@@ -42,6 +42,8 @@ TIMER_MARKS = "$timers/"
 """The prefix of the marks that index timers (`model.timer_records`)."""
 RECEIPT_MARKS = "allsource:receipts/"
 """The prefix of the marks that hold the outcomes of requests over HTTP (`receipts`)."""
+KEPT_IDS_MARK = "allsource:kept-ids"
+"""Counts the appends whose ids outlast the deduplication window (`model.kept_ids`)."""
 POLICY_STREAM = "$retention"
 """The stream of the retention policies (`model.retention`). It is hashed like an application's stream."""
 _CONTROL_STREAMS = (CONTROL_STREAM, AUDIT_STREAM)

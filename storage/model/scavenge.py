@@ -12,7 +12,7 @@ are four passes, each with its own cursor (`ScavengeProgress`):
    archives erased versions (`erasure_archive`), or exports and restores need it (`deletions.replaces`). Two
    hollow parts of a stream stay: the first carries its creation time, and the last deleted one may carry
    its newest version and its tag's newest number. So does its last one before each fork (`history`), which
-   tells what the stream and its tag had reached there.
+   tells what the stream and its tag had reached there. An import can keep all its parts (`kept_ids`).
 3. **Prune.** A move of a mark is removed once a later move is committed. A consumer group's claims and
    resets stay (`groups.sets_position`).
 4. **Prune timers.** A timer record and its marks are removed once a later record of the stream is older
@@ -64,11 +64,13 @@ from allsource.storage.model.entry import (
     with_content,
 )
 from allsource.storage.model.groups import sets_position
+from allsource.storage.model.kept_ids import keeps_ids
 from allsource.storage.model.log import MarkAt, PartitionState, StreamSlice, forks_in, progress_key
 from allsource.storage.model.partition import (
     ARCHIVE_MARKS,
     DELETION_MARKS,
     DELETIONS,
+    KEPT_IDS_MARK,
     TIMER_MARKS,
     deletions_stream,
 )
@@ -83,7 +85,7 @@ from allsource.storage.model.timer_records import (
 
 STEP_BYTES = 32 << 10
 """The approximate memory of the entries that one step examines."""
-_UNPRUNED = (DELETION_MARKS, ARCHIVE_MARKS)
+_UNPRUNED = (DELETION_MARKS, ARCHIVE_MARKS, KEPT_IDS_MARK)
 _RECORDS_AT_ONCE = 32
 _SLICES_AT_ONCE = 256
 _INDEXES_MAX = 100_000
@@ -134,15 +136,6 @@ def cleared_of(store: ScavengeStore, partition: int) -> int:
     """`ScavengeProgress.cleared`, limited to the records before the `pending_barrier`."""
     cleared, barrier = progress_of(store, partition).cleared, pending_barrier(store, partition)
     return cleared if barrier is None else min(cleared, barrier.position - 1)
-
-
-def forgotten_of(store: ScavengeStore, partition: int, stream: str) -> int:
-    """The last version of the stream whose id this replica may have removed, or 0. Raises `Corrupt`."""
-    if not (version := progress_of(store, partition).forgotten):
-        return 0
-    records = deletions_stream(partition, store.partition_count)
-    found = store.slices(partition, records, version, forward=True, slices_max=1)
-    return state_at(store, partition, stream, found[0].index)[0].first_version - 1 if found else 0
 
 
 def rewritten_as_of(store: ScavengeStore, partition: int) -> int:
@@ -423,6 +416,7 @@ class Scavenge:
             mark
             for mark in append.marks
             if (stays and not mark.name.startswith(TIMER_MARKS))
+            or mark.name == KEPT_IDS_MARK
             or not self._is_superseded(mark.name, entry.index, ordinal)
             or (mark.name.startswith(DELETION_MARKS) and self._is_needed(entry, ordinal, located[0]))
         )
@@ -435,7 +429,10 @@ class Scavenge:
             gone = _hollow(parts[0]) if parts[0].first_version == 1 else filler(1)
             return NewAppend(append_with((gone,), marks, timers), ())
         # All or none, so that a retry gets the whole result.
-        if all(self._is_forgotten(part) and not self._ends_at_fork(part, entry.index) for part in parts):
+        forgotten = (
+            self._is_forgotten(part) and not self._ends_at_fork(part, entry.index) for part in parts
+        )
+        if not keeps_ids(marks) and all(forgotten):
             return NewAppend(append_with(tuple(filler(part.count) for part in parts), marks, timers), ())
         cleared = [_cleared(entry, each, self._state_of(each.part, self._current)) for each in located]
         data = tuple(packed for _, every in cleared for packed in every)

@@ -111,7 +111,7 @@ class _Log:
     def place_of_append(self, first_event_id: bytes) -> Place | None:
         return None if first_event_id in self.unused_ids else self.known
 
-    def has_expired(self, place: Place) -> bool:
+    def has_expired(self, place: Place, unless_kept: bool = False) -> bool:
         return False  # `Appending` forgets an expired append, and decides again
 
     def head(self, stream: str) -> tuple[int, int]:

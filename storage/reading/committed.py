@@ -13,6 +13,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.deletions import DeletionRecords, DeletionView
 from allsource.storage.model.entry import Part, Place, is_filler
+from allsource.storage.model.kept_ids import keeps_ids
 from allsource.storage.model.log import StreamHead, StreamSlice, TagSlice
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import deletions_stream
@@ -67,10 +68,15 @@ def is_until(piece: StreamSlice | TagSlice, time_us: int) -> bool:
 
 
 def was_deleted_by(
-    log: Storage, partition: int, place: Place, until_us: int, records: DeletionRecords
+    log: Storage,
+    partition: int,
+    place: Place,
+    until_us: int,
+    records: DeletionRecords,
+    unless_kept: bool = False,
 ) -> Pausing[bool]:
-    """Whether every event of the append at `place` was deleted at `until_us` or earlier. Raises
-    `Corrupt`.
+    """Whether every event of the append at `place` was deleted at `until_us` or earlier. With
+    `unless_kept`, False if it keeps its ids. Raises `Corrupt`.
 
     The ids of a deleted append identify a retry for the deduplication window. The index of ids cannot tell
     when that ends: each replica scavenges at its own pace, and a stream's first and last deleted parts keep
@@ -82,7 +88,10 @@ def was_deleted_by(
     if not (index := last_record_by(log, partition, until_us, place.index)):
         return False
     expired = DeletionView(log, partition, index, records)
-    for part in records.lookups.entry(place.index).appends[place.ordinal].parts:
+    append = records.lookups.entry(place.index).appends[place.ordinal]
+    if unless_kept and keeps_ids(append.marks):
+        return False
+    for part in append.parts:
         yield
         if not are_expired([part], expired, until_us):
             return False

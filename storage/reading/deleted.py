@@ -13,6 +13,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.deleted_parts import SKIPPED_TYPE, DeletedPart
 from allsource.storage.model.deletions import INTACT, DeletionView
 from allsource.storage.model.entry import Entry, Part, Place
+from allsource.storage.model.kept_ids import keeps_ids
 from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.prefixes import Prefix
 from allsource.storage.reading.committed import are_expired, last_record_by
@@ -98,7 +99,9 @@ class DeletedScan:
         if events <= 0 or part.types == (SKIPPED_TYPE,):
             return None
         has_expired = self._so_far.has_expired
-        if place not in has_expired:
+        if keeps_ids(found.entry.appends[found.ordinal].marks):
+            has_expired[place] = False
+        elif place not in has_expired:
             self._check_expiry(place, found.entry.appends[found.ordinal].parts)
         if self.is_paused or has_expired[place]:
             return None

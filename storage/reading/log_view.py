@@ -17,6 +17,7 @@ from allsource.storage.model.conditions import Matched, Unfinished
 from allsource.storage.model.deletions import DeletionRecords, DeletionState, bitmaps_of, head_of, record_in
 from allsource.storage.model.entry import Entry, NewAppend, Part, Place
 from allsource.storage.model.history import Lineage, current_history
+from allsource.storage.model.kept_ids import keeps_ids
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import DELETION_MARKS, tag_of
@@ -198,13 +199,24 @@ class LogView:
             place = self._indexes.place_of_append(self.partition, first_event_id)
         return place
 
-    def has_expired(self, place: Place) -> bool:
+    def has_expired(self, place: Place, unless_kept: bool = False) -> bool:
         """See `decision.DecisionLog.has_expired`."""
-        return self.has_deletions and finished(self.expiry(place))
+        return self.has_deletions and finished(self.expiry(place, unless_kept))
 
-    def expiry(self, place: Place) -> Pausing[bool]:
+    def expiry(self, place: Place, unless_kept: bool = False) -> Pausing[bool]:
         """`has_expired`, with a pause for each stream of that append."""
-        return was_deleted_by(self._indexes, self.partition, place, self._window_start_us(), self._records)
+        return was_deleted_by(
+            self._indexes, self.partition, place, self._window_start_us(), self._records, unless_kept
+        )
+
+    def began_with_kept_ids(self, stream: str) -> bool:
+        """Whether the stream has lost its first append, and that one keeps its ids."""
+        if not self.has_deletions or self.deletion(stream).first_version == 1:
+            return False
+        for first in self._indexes.slices(self.partition, stream, 1, forward=True, slices_max=1):
+            appends = self.lookups.entry(first.index).appends
+            return keeps_ids([append.marks for append in appends for _ in append.parts][first.part])
+        return False
 
     @property
     def has_deletions(self) -> bool:

@@ -6,7 +6,6 @@ from uuid import UUID
 
 import pytest
 
-from allsource.client import Client, UpgradeRequired
 from allsource.storage.model.partition import partition_of
 from tests.support.imports import Commands, event, lines, refused, remove
 from tests.support.transfers import Node, starting
@@ -15,17 +14,9 @@ AS_IN_0_4 = "--index=first"
 
 
 @pytest.fixture(autouse=True)
-def no_expired_ids(monkeypatch):
-    """These streams are so short that the cluster keeps all their ids (`test_cli_import_expired.py`). It
-    refuses to look them up, as release 0.4 does."""
-    append = Client._append_reserved
-
-    async def as_released(client, request, timeout_s):
-        if request.matches_expired:
-            raise UpgradeRequired("a node does not know this field")
-        return await append(client, request, timeout_s)
-
-    monkeypatch.setattr(Client, "_append_reserved", as_released)
+def no_kept_ids(monkeypatch):
+    """Imports keep no ids, like those of release 0.4. See also `test_cli_import_kept_ids.py`."""
+    monkeypatch.setattr("allsource.cli.transfer.storing.Storing.expect_own_ids", lambda self: None)
 
 
 @pytest.fixture
@@ -379,3 +370,19 @@ def test_an_id_is_indexed_in_each_partition_that_has_it(tmp_path, capsys):
         assert cli.load(only_ids(1, 2) + lines(event(2, other, id=str(UUID(int=2)))))[0] == 0
         remove(cli, "delete")
         assert (cli.load(only_ids(2, 3), "--skip-deleted")[0], cli.data()) == (0, [3])
+
+
+def test_new_rows_at_the_top_are_not_taken_for_deleted_ones(cli):
+    assert cli.load(only_ids(1, 2, 3))[0] == 0
+    forget(cli, "truncate", 3)
+    assert "--assume-new" in refused(cli, only_ids(4, 3), "--skip-deleted")
+
+
+def test_a_decision_on_new_rows_brings_no_erased_one_back(cli):
+    assert cli.load(only_ids(1, 2, 3))[0] == 0
+    remove(cli, "erase", [2])
+    forget(cli, "truncate", 3)
+    assert (cli.load(only_ids(1, 2, 3, 4), "--skip-deleted", "--assume-new", "s")[0], cli.data()) == (
+        0,
+        [3, 4],
+    )

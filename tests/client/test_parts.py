@@ -68,6 +68,8 @@ NOT_THERE = errors.WrongExpectedVersion("s", "exists", 0)
         (APPEND, False, errors.DiskFull("m"), RetryAction.LATER),
         (APPEND, False, errors.OutcomeUnknown("m"), RetryAction.LATER),
         (READ, False, errors.OutcomeUnknown("m"), RetryAction.LATER),
+        (APPEND._replace(marks_history=0), True, errors.UpgradeRequired("m"), RetryAction.UNKNOWN),
+        (APPEND._replace(keeps_ids=True), True, errors.UpgradeRequired("m"), RetryAction.UNKNOWN),
     ],
 )
 def test_error_classification(

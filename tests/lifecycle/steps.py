@@ -923,6 +923,9 @@ async def import_overlap(world: World, stream: str) -> None:
     running = await stop_members(world)
     await load(events[:3], events[:3])
     await truncate(world, stream, 0)
+    if world.cluster.is_complete and not model.timers:
+        await pass_time(world)  # beyond the deduplication window
+        world.seen["import that overlaps expired rows"] += 1
     await load(events[1:], events[3:])
     await start_members(world, running)
 

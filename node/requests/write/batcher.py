@@ -48,6 +48,8 @@ from allsource.storage.model.errors import (
     Overloaded,
     QueueFull,
     Unavailable,
+    UpgradeRequired,
+    WrongExpectedVersion,
 )
 from allsource.storage.model.lookups import STEP_WORK, LimitReached
 from allsource.storage.model.partition import DELETIONS, DOT_SEGMENTS, dot_segment_refused
@@ -133,15 +135,7 @@ class Batcher:
         self._wall_us = wall_us
         self._scheduler = scheduler
         self._responder = Responder(
-            driver,
-            store,
-            entries,
-            queue,
-            self._rate,
-            instruments,
-            retry=retry,
-            now_us=now_us,
-            scheduler=scheduler,
+            driver, entries, queue, self._rate, instruments, retry=retry, now_us=now_us, scheduler=scheduler
         )
         self._backlogs: dict[int, PendingAppends] = {}
         self._open: list[PendingAppends] = []
@@ -354,6 +348,7 @@ class Batcher:
                 decision = decide(request, checked, backlog.view, True, context.checked_to)
             if type(decision) is NewAppend and (context.user or decision.append.marks):
                 decision = self._completed(decision, request, context, backlog.view)
+            decision = self._keeping_ids(decision, backlog.view) if request.keeps_ids else decision
         except Corrupt as damage:
             self._driver.quarantine(partition, damage)
             self._retry(context)
@@ -412,6 +407,16 @@ class Batcher:
                 skipped_versions(request, view) if prepared is None else prepared.skipped(request)
             )
         return new
+
+    def _keeping_ids(self, decision: Decision, view: LogView) -> Decision:
+        """The decision on an append with `keeps_ids`. A replica of release 0.4 would remove them."""
+        if isinstance(decision, ExpectationFailed) and isinstance(decision.error, WrongExpectedVersion):
+            if view.began_with_kept_ids(decision.error.details["stream"]):
+                decision.error.details["keeps_ids"] = True
+        elif type(decision) is NewAppend and (too_early := self._archive_refusal()) is not None:
+            message = "ids can be kept only after every member is upgraded; nothing was written"
+            return ExpectationFailed(UpgradeRequired(message, **too_early.details), 0)
+        return decision
 
     def _decide_with_scan(
         self, backlog: PendingAppends, context: RequestContext, checked: list[CheckedEvents]

@@ -17,7 +17,6 @@ from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import Consensus, RequestContext
 from allsource.node.requests.queue import LockFreeEventQueue, ServiceRate
-from allsource.storage.interface import Storage
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append_results import result_of, result_of_retry
 from allsource.storage.model.decision import DuplicateIds
@@ -25,7 +24,6 @@ from allsource.storage.model.entry import Entry, NewAppend, Place, StoredAppend
 from allsource.storage.model.errors import AllsourceError, Corrupt
 from allsource.storage.model.history import ORIGIN, current_history, history_at, stamped
 from allsource.storage.model.packing import new_tuple
-from allsource.storage.model.scavenge import forgotten_of
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.log_view import LogView
 
@@ -183,7 +181,6 @@ class Responder:
     def __init__(
         self,
         driver: Consensus,
-        store: Storage,
         entries: RecentEntries,
         queue: LockFreeEventQueue[RequestContext],
         rate: ServiceRate,
@@ -195,7 +192,6 @@ class Responder:
     ) -> None:
         self._driver = driver
         self._replica = driver.replica
-        self._store = store
         self._entries = entries
         self._queue = queue
         self._rate = rate
@@ -325,9 +321,6 @@ class Responder:
                     # A conflict with what scavenging has removed would let a caller guess it.
                     stored = newer.stored(place.ordinal, history)
                     answer = result_of_retry(request, stored, newer.content(place.ordinal), unmade)
-                if request.matches_expired and request.parts and isinstance(answer, AllsourceError):
-                    stream = request.parts[0].stream
-                    answer.details["forgotten"] = forgotten_of(self._store, context.partition, stream)
             except Corrupt as error:
                 self._driver.quarantine(context.partition, error)
                 self._lose([context])

@@ -99,7 +99,7 @@ class _Prefetched:
 
     def fetch(self, request: AppendRequest, checked: Sequence[CheckedEvents]) -> Pausing[None]:
         view = self._view
-        yield from self._fetch_expiry([first_id for _, first_id, _ in checked])
+        yield from self._fetch_expiry([first_id for _, first_id, _ in checked], request.keeps_ids)
         if not all(self._expired.values()):  # it is a retry, so its streams do not matter
             return
         if request.remembered is not None:
@@ -110,15 +110,16 @@ class _Prefetched:
                 self._deleted[stream] = view.deletion(stream)
             yield
 
-    def _fetch_expiry(self, first_ids: Sequence[bytes]) -> Pausing[None]:
+    def _fetch_expiry(self, first_ids: Sequence[bytes], unless_kept: bool = False) -> Pausing[None]:
         for first_id in first_ids:
             place = self._view.place_of_append(first_id)
             if place is not None and place not in self._expired:
-                self._expired[place] = yield from self._view.expiry(place)
+                self._expired[place] = yield from self._view.expiry(place, unless_kept)
             yield
 
-    def has_expired(self, place: Place) -> bool:
-        return self._expired[place] if place in self._expired else self._view.has_expired(place)
+    def has_expired(self, place: Place, unless_kept: bool = False) -> bool:
+        expired = self._expired.get(place)
+        return self._view.has_expired(place, unless_kept) if expired is None else expired
 
     def head(self, stream: str) -> tuple[int, int]:
         return self._heads.get(stream) or self._view.head(stream)

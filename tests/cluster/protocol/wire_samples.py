@@ -215,7 +215,7 @@ REQUESTS: list[Request] = [
     AppendRequest((), remembered=Remembered((DeletedPart(4, 2, bytes(16), ("A", "B")),), 7)),
     ReadDeleted(3, 1, 9, "t", "o", ("oa", "ob")),
     AppendRequest((), receipt=ReceiptKey(7, 8, 9)),
-    AppendRequest((), marks_history=7, matches_expired=True),
+    AppendRequest((), marks_history=7, keeps_ids=True),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)

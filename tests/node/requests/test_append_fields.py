@@ -73,7 +73,7 @@ FIELDS = {
     "remembered": Field(Remembered((DeletedPart(1, 32, bytes(16), tuple(NAMES)),) * 9, 7), None, False),
     "receipt": Field(ReceiptKey(7, 8, 9), None, False),
     "marks_history": Field(7, None, False),
-    "matches_expired": Field(True, None, False),
+    "keeps_ids": Field(True, None, False),
 }
 
 

@@ -37,7 +37,7 @@ class PureLog:
     def place_of_append(self, first_event_id: bytes) -> Place | None:
         return self._ids.get(first_event_id)
 
-    def has_expired(self, place: Place) -> bool:
+    def has_expired(self, place: Place, unless_kept: bool = False) -> bool:
         return False
 
     def tag(self, tag: str) -> tuple[int, int]:
