@@ -305,21 +305,15 @@ class DeletedEvents:
             self._counted.add(incoming.stream)
         elif follows_counted and forgotten:
             forgotten.check_after_counted(incoming)
+        has_kept_ids = incoming.stream in self._destination.with_kept_ids
         if (
             count <= 0
             and forgotten
-            and not self._would_be_known(incoming)
-            and forgotten.counts_as_deleted(incoming, verdict)
+            and forgotten.counts_as_deleted(incoming, verdict, has_kept_ids=has_kept_ids)
         ):
             return True
         self._deleted_next[incoming.stream] = count - 1 if count > 0 else -1
         return count > 0
-
-    def _would_be_known(self, incoming: Stored) -> bool:
-        """Whether the cluster would have this row's id if it had been imported. An exported event can be
-        within a part."""
-        has_own_id = not (incoming.version or is_derived(incoming.event.id))
-        return has_own_id and incoming.stream in self._destination.with_kept_ids
 
     async def with_free_id(self, incoming: Stored) -> Stored | None:
         """A copy of an event whose id the cluster has rejected, if a deleted event has that id, such as one

@@ -110,6 +110,19 @@ class _Stream:
     """The earliest time of the rows so far that the stream has."""
     late: set[bytes] = field(default_factory=set)
     """The ids of the first missing rows that are newer than `until_us`."""
+    has_derived: bool = False
+    """Whether some of the rows have derived ids."""
+    has_known: bool = False
+    """Whether the cluster has recognized the id of one of the rows so far."""
+
+    def revised(self, verdict: Verdict | None, *, has_kept_ids: bool) -> Verdict | None:
+        """The verdict on a row whose id is unknown. A stream that began with kept ids can still lack some,
+        so the user decides if erased data is at stake."""
+        if has_kept_ids and not self.has_derived and verdict not in (None, Verdict.NEW):
+            is_at_stake = self.has_erasures and verdict is not Verdict.PROBABLY_NEW
+            return Verdict.UNDECIDED if is_at_stake else Verdict.NEW
+        # The cluster forgets older ids first.
+        return Verdict.DISPUTED if self.has_known and verdict is Verdict.PROBABLY_DELETED else verdict
 
     def decide(self, stored: Collection[bytes]) -> None:
         """Give the new rows their verdicts. `stored` has the stream's ids in order, and their copy keys."""
@@ -223,6 +236,7 @@ class Forgotten:
     def add(self, item: Stored, number: int, time_us: int, *, is_derived: bool) -> None:
         """Take the next event of one of the `streams`, with its number in the input, and its time or 0."""
         self.streams[item.stream].rows += _ROW.pack(item.event.id, number, time_us, is_derived)
+        self.streams[item.stream].has_derived |= is_derived
 
     def verdict(self, item: Stored, stored: Collection[bytes], first_us: int) -> Verdict | None:
         """The verdict on a missing event, if it has one. `stored` is as in `_Stream.decide`, and `first_us`
@@ -244,6 +258,8 @@ class Forgotten:
 
     def found_deleted(self, item: Stored) -> None:
         """Its id shows that this event is deleted. If it is too late for that, the times prove nothing."""
+        if item.stream in self.streams:
+            self.streams[item.stream].has_known = True
         if self.is_too_late(item):
             self.streams[item.stream].late.clear()
 
@@ -255,12 +271,15 @@ class Forgotten:
         if may_be_erased and not (item.version or self.is_too_late(item)):
             raise at_line(item.place, StreamMismatch(_AFTER_COUNTED.format(shlex.quote(item.stream))))
 
-    def counts_as_deleted(self, item: Stored, verdict: Verdict | None) -> bool:
+    def counts_as_deleted(
+        self, item: Stored, verdict: Verdict | None, *, has_kept_ids: bool = False
+    ) -> bool:
         """For an event whose id the cluster does not know. Raises `StreamMismatch` if the user must
         decide."""
-        if verdict in (None, Verdict.NEW):
+        stream = self.streams.get(item.stream)
+        verdict = stream.revised(verdict, has_kept_ids=has_kept_ids) if stream else None
+        if stream is None or verdict in (None, Verdict.NEW):
             return False
-        stream = self.streams[item.stream]
         has_evidence = verdict in (Verdict.PROBABLY_DELETED, Verdict.DISPUTED)
         if verdict is Verdict.PROBABLY_DELETED and (
             stream.has_erasures or stream.assumed is not Verdict.NEW

@@ -65,6 +65,7 @@ class ImportReport:
         for storing in self._storings:
             for warning in storing.removing.warnings():
                 warn(warning)
+        self._warn_of_ids()
         if edited := [place for storing in self._storings for place in storing.edited]:
             warn(
                 f"{min(edited)}: the cluster has this event's id with other content, and keeps that"
@@ -76,6 +77,15 @@ class ImportReport:
                 f" that ({pluralize(len(places), 'such event')}). A stored event cannot change: to correct"
                 " the versions, import into another cluster"
             )
+
+    def _warn_of_ids(self) -> None:
+        if count := sum(storing.not_kept for storing in self._storings):
+            warn(
+                f"an id occurs twice in a partition, so the cluster cannot keep the ids of"
+                f" {pluralize(count, 'event')}. After their deletion, another import may store them again"
+            )
+        if any(each.keep_ids and (self.passed or each.known or not each.new) for each in self._storings):
+            warn("--keep-ids does not apply to what an earlier import has stored without keeping ids")
 
     def missing(self) -> str:
         """The error if the cluster has deleted events that the input does not delete; else empty."""

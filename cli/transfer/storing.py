@@ -129,6 +129,9 @@ class Storing:
         """Those that differ only in their schema version, and do not count as `edited`."""
         self.undeleted: dict[str, list[Undeleted]] = {}
         self.undeleted_with_labels = 0
+        self.not_kept = 0
+        """How many ids were to be kept, but could not be indexed."""
+        self.keep_ids = keep_ids
         self.removed_from: set[str] = set()
         """The streams that the input's deletions have changed."""
         self.unindexed: set[Place] = set()
@@ -261,7 +264,9 @@ class Storing:
     async def _append(self, events: Sequence[Stored]) -> None:
         """Append the missing events, in one request if the size limit allows."""
         are_distinct = len({incoming.event.id for incoming in events}) == len(events)
-        index: Index = self._index if are_distinct else "first"
+        keeps_ids = self._destination.keeps_ids
+        index: Index = "first" if not are_distinct else "all" if keeps_ids else self._index
+        may_merge = not keeps_ids or any(incoming.version for incoming in events)
         while events:
             parts = self._parts(events, index)
             try:
@@ -275,7 +280,7 @@ class Storing:
                 events = await self._not_there(await self._sorted_again(events))
                 if self._parts(events, index) != parts:
                     continue
-                if self._parts(events, "first") != parts:  # the source can have an id twice
+                if may_merge and self._parts(events, "first") != parts:  # the source can have an id twice
                     index = "first"
                 else:  # it would fail again, as if an id is in another stream
                     cause = error if isinstance(error, EventIdConflict) else StreamMismatch(error.message)
@@ -294,6 +299,7 @@ class Storing:
                 if self._is_earlier_version(events[0], done):
                     raise at_line(events[0].place, StreamMismatch(_EARLIER_VERSION))
                 self._count(events, done)
+                self.not_kept += len(events) - len(parts) if keeps_ids else 0
                 return
 
     def _is_earlier_version(self, first: Stored, done: AppendResult) -> bool:

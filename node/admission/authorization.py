@@ -46,6 +46,7 @@ from allsource.storage.model.groups import group_owning, owner_of_mark
 from allsource.storage.model.partition import (
     DELETIONS,
     GROUPS,
+    KEPT_IDS_MARK,
     POLICY_STREAM,
     RECEIPT_MARKS,
     STREAM_ID_BYTES_MAX,
@@ -282,6 +283,8 @@ def _read_tag(rights: Rights, request: ReadTag) -> MissingGrant | None:
 
 def _read_mark(rights: Rights, request: ReadMark) -> MissingGrant | None:
     if request.name.startswith(ERASURE_MARKS) and rights.roles & {"append", "delete"}:
+        return None
+    if request.name == KEPT_IDS_MARK and "read" in rights.roles:  # for `export`
         return None
     owner = owner_of_mark(request.name)
     if "ops" in rights.roles or rights.consume.covers(owner):

@@ -210,12 +210,14 @@ class LogView:
         )
 
     def began_with_kept_ids(self, stream: str) -> bool:
-        """Whether the stream has lost its first append, and that one keeps its ids."""
+        """Whether the stream has lost its first append, and that one's entry keeps the id of each of
+        the stream's events."""
         if not self.has_deletions or self.deletion(stream).first_version == 1:
             return False
         for first in self._indexes.slices(self.partition, stream, 1, forward=True, slices_max=1):
             appends = self.lookups.entry(first.index).appends
-            return keeps_ids([append.marks for append in appends for _ in append.parts][first.part])
+            own = [(append, part) for append in appends for part in append.parts if part.stream == stream]
+            return all(keeps_ids(append.marks) and part.count == 1 for append, part in own)
         return False
 
     @property

@@ -47,16 +47,16 @@ def expire_six(cli, *options):
 @pytest.mark.parametrize("seed", range(8))
 def test_any_selection_of_rows_is_stored_once_whatever_is_removed_between_imports(cli, seed):
     random, rows, stored, lost = Random(seed), (undated, dated)[seed % 2], [], 0
+    options = ["--new-times", "--skip-deleted"]
     for turn in range(6):
         numbers = random.sample([*random.sample(range(7, 30), 8), turn + 1], 9)
-        status, printed = random.choice([cli.load, cli.pipe])(
-            rows(*numbers), "--new-times", "--skip-deleted"
-        )
+        status, printed = random.choice([cli.load, cli.pipe])(rows(*numbers), *options)
         stored += [n for n in numbers if n not in stored]
         assert (status, cli.data()) == (0, stored[lost:]), printed
         assert "no id shows" not in printed
         if random.random() < 0.4:
             remove(cli, "erase", [lost + 1])
+            options.append("--assume-new=*")
         lost = random.choice([len(stored), random.randint(lost + 1, len(stored))])
         expire(cli, *(("delete",) if lost == len(stored) and turn % 2 else ("truncate", lost + 1)))
 
@@ -115,3 +115,35 @@ def test_the_ids_move_to_another_cluster(cli, tmp_path, capsys):
 def test_no_client_moves_the_mark(cli):
     with cli.node.blocking_client() as client, pytest.raises(InvalidRequest):
         client.move_marks(0, [Mark(KEPT_IDS_MARK, 1, 1)])
+
+
+def generated(*numbers):
+    """Rows with versions, whose ids look like those of one append."""
+    return lines(*[event(n, id=str(UUID(int=7 << 76 | n)), version=n) for n in numbers])
+
+
+def test_each_id_of_a_generated_run_is_kept(cli):
+    assert cli.load(generated(*range(2, 22, 2)))[0] == 0
+    expire(cli, "delete")
+    assert (cli.load(generated(*range(2, 22)), "--skip-deleted")[0], cli.data()) == (0, [*range(3, 22, 2)])
+
+
+def test_the_user_decides_if_an_unknown_row_may_be_an_erased_one(cli):
+    assert (cli.load(undated(1))[0], cli.load(undated(2), "--forget-ids")[0]) == (0, 0)
+    remove(cli, "erase")
+    expire(cli, "delete")
+    assert "--assume-deleted" in refused(cli, undated(2), "--skip-deleted")
+
+
+def test_an_id_that_two_streams_share_is_never_left_out_in_silence(cli):
+    def other(number):
+        return lines(event(0, "other", id=str(UUID(int=number))))
+
+    assert "cannot keep" in cli.load(other(2) + undated(1, 2))[1]
+    assert cli.load(other(4))[0] == 0
+    assert (cli.load(undated(3, 4))[0], cli.data()) == (1, [1, 2, 3])
+
+
+def test_a_repeated_import_says_that_it_cannot_keep_earlier_ids(cli):
+    assert cli.load(undated(1), "--forget-ids")[0] == 0
+    assert "--keep-ids" in cli.load(undated(1), "--keep-ids")[1]
