@@ -98,6 +98,8 @@ def join(now: ClusterMap, node: Member, replication_factor: int = 1) -> ClusterM
     # Its file may be from before the zones were applied or corrected.
     first = now.member(node.machine) if node.machine != node.id else None
     node = changed(node, zone=(first.zone if first else "") or node.zone or (known or node).zone)
+    if node.zone:  # further processes of its machine may have joined before it
+        others = [changed(each, zone=node.zone) if each.machine == node.id else each for each in others]
     if known is None:
         joining = changed(node, state=MemberState.JOINING)
         return _next(now, [*others, joining], max(now.replication_factor, replication_factor))

@@ -265,3 +265,12 @@ def test_a_plan_warns_if_an_older_file_removes_zones() -> None:
     assert Planned.of(zoned, zoned, [], 1).warnings() == []
     (warning,) = Planned.of(zoned, apply(zoned, [*map(node, (1, 2, 3))], 3), [], 1).warnings()
     assert "n1, n2, n3" in warning
+
+
+@pytest.mark.parametrize("order", [(4, 5), (5, 4)])
+def test_a_replaced_machine_is_in_one_zone_whichever_process_joins_first(order) -> None:
+    now = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abcd")], 3)
+    now = replace(now, "n4", {"n1", "n2", "n3"})
+    for number in order:
+        now = join(now, changed(here(number, f"new{number}"), zone="a", machine="n4"))
+    assert {now.member(name).zone for name in ("n4", "n5")} == {"a"}
