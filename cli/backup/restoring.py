@@ -92,18 +92,26 @@ class BackupRestore(Restore):
                 later.read_restored(entry)
         self.missing = sorted(gap for later in self._later.values() for gap in later.missing())
         if self.missing:
-            self._check_groups(self._every_policy(known[-1]), undelete=undelete)
+            self._check_groups(known[-1], undelete=undelete)
 
-    def _check_groups(self, policies: Policies, *, undelete: bool) -> None:
+    def _check_groups(self, newest: Manifest, *, undelete: bool) -> None:
         """Report the groups that need missing events, if retention waits for groups in those streams.
         Without `undelete`, this raises `InvalidRequest`."""
+        history, end = (
+            self._policy_history(newest),
+            self._ends[partition_of(POLICY_STREAM, len(self._ends))],
+        )
+        since_point = history[max(0, sum(at_us <= end.timestamp_us for at_us, _ in history) - 1) :]
+
+        def waits(stream: str) -> bool:
+            policies = (policy_for(some, stream) for _, some in since_point)
+            return any(policy and policy.wait_for_groups for policy in policies)
+
         existing = groups_in(entry for p in range(len(self._ends)) for entry in self._restored(p))
         groups: set[str] = set()
         for partition, later in self._later.items() if existing else ():
             if missing := {
-                stream: deleted
-                for stream, deleted, _ in later.missing()
-                if deleted and (policy := policy_for(policies, stream)) and policy.wait_for_groups
+                stream: deleted for stream, deleted, _ in later.missing() if deleted and waits(stream)
             }:
                 groups |= groups_that_need(
                     existing, missing, self._restored(partition), self.point.horizon_us
@@ -111,8 +119,8 @@ class BackupRestore(Restore):
         problem = f"at that point, consumer group {_named([*groups])} had yet to handle events"
         if groups and not undelete:
             raise InvalidRequest(
-                f"{problem} that were truncated later. Pass --undelete to restore them, and resume"
-                " retention in the new cluster"
+                f"{problem} that were truncated later. Pass --undelete to restore those that the backup"
+                " holds, and resume retention in the new cluster"
             )
         if groups:
             self.warnings.append(f"{problem} that the backup lacks. Their outputs may be missing")
@@ -318,7 +326,8 @@ class BackupRestore(Restore):
                 if partition in scavenged
             }
         by_backup = {partition: self._read_later(partition, known, undelete) for partition in deleting}
-        policies = self._every_policy(known[-1]) if by_backup else ()
+        history = self._policy_history(known[-1]) if by_backup else []
+        policies = tuple({policy.prefix: policy for _, some in history for policy in some}.values())
         if by_users := [
             partition
             for partition, later in by_backup.items()
@@ -348,17 +357,15 @@ class BackupRestore(Restore):
                     later.read_later(entry, is_same_backup=is_same_backup)
         return later
 
-    def _every_policy(self, manifest: Manifest) -> Policies:
-        """All policies that the cluster ever had. A deletion record does not say who wrote it."""
-        return tuple(
-            {
-                policy.prefix: policy
-                for segment in manifest.logs[partition_of(POLICY_STREAM, len(manifest.logs))]
-                for entry in self._entries(segment)
-                for event in entry.events(POLICY_STREAM)
-                for policy in StoredPolicies.of(event).policies
-            }.values()
-        )
+    def _policy_history(self, manifest: Manifest) -> list[tuple[int, Policies]]:
+        """Each set of policies that the cluster has had, with its timestamp. A deletion record does not say
+        who wrote it."""
+        return [
+            (entry.timestamp_us, StoredPolicies.of(event).policies)
+            for segment in manifest.logs[partition_of(POLICY_STREAM, len(manifest.logs))]
+            for entry in self._entries(segment)
+            for event in entry.events(POLICY_STREAM)
+        ]
 
     @property
     def highest_copy(self) -> int:

@@ -655,6 +655,7 @@ async def test_a_repeated_truncation_takes_no_event_that_a_restored_group_needs(
     await site.fill(2, "m")
     before, first = await events_of(client), await site.backup()
     await client.truncate("m", before=2 if state in ("parked", "done") else 3)
+    await client.set_retention([RetentionPolicy("m", max_count=100, wait_for_groups=False)])
     await site.backup()
     status, said = site.restore("--backup", first.manifest.id)
     assert status == (2 if state in ("behind", "parked") else 0), said
