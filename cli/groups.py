@@ -316,22 +316,27 @@ def resume(target: Target, name: str) -> int:
     help="The new position. A date, or a time without a zone, is in UTC.",
 )
 @click.option("--partition", type=click.IntRange(0), help="Only this partition; all by default.")
+@click.option("--only-back", is_flag=True, help="Skip nothing: leave the positions before the new one.")
 @dry_run_option("the positions that would be moved")
 @yes_option
-def reset(target: Target, name: str, to: str, partition: int | None, dry_run: bool, yes: bool) -> int:
+def reset(
+    target: Target, name: str, *, to: str, partition: int | None, only_back: bool, dry_run: bool, yes: bool
+) -> int:
     """Move a group's position to repeat or skip events.
 
     Parked and discarded events after the new position are delivered again.
     """
     start = start_of(to, "--to")
+    to += " where it had passed that point" if only_back else ""
     if dry_run:
         return _preview(target, name, f"be reset to {to}", partition)
     if not yes:
-        confirm(f"Reset group {printable(name)} to {to}? Its handlers will repeat or skip events")
+        effect = "repeat" if only_back else "repeat or skip"
+        confirm(f"Reset group {printable(name)} to {to}? Its handlers will {effect} events")
 
     async def change(group: ConsumerGroup) -> list[ParkedEvent]:
         before = set(await group.parked())
-        await group.reset(start, partition)
+        await group.reset(start, partition, only_back=only_back)
         return [one for one in await group.parked() if one in before and partition in (None, one.partition)]
 
     left = _ask(target, name, change)

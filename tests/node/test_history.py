@@ -316,6 +316,16 @@ async def test_a_mark_elsewhere_tells_a_lost_group_from_a_new_one(tmp_path, has_
         await store.nodes.stop()
 
 
+@pytest.mark.parametrize("store", ["recover"], indirect=True)
+async def test_the_reset_after_a_recovery_skips_nothing(store):
+    async with store.nodes.client() as client:
+        await write(client.append, "old", 3)
+        await client.group("billing").skip(0, 2)
+        for start, position in (("end", 2), ("beginning", 0)):
+            await client.group("billing").reset(start, only_back=True)
+            assert (await client.read_mark(0, "group/billing")).position == position
+
+
 class Delay:
     """Holds back a client's writes that have a chosen mark, as an outage would."""
 

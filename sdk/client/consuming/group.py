@@ -66,9 +66,12 @@ class ConsumerGroup(GroupControl):
         events = Appended(partition, append.first_position, append.last_position, append.token)
         await wait_of(events).run(timeout_s, persist)
 
-    async def reset(self, start: Start = "beginning", partition: int | None = None) -> None:
+    async def reset(
+        self, start: Start = "beginning", partition: int | None = None, *, only_back: bool = False
+    ) -> None:
         """Move the group to `start`, in one partition or in all, to repeat or skip events. Parked and
-        discarded events from there on are delivered again, and earlier ones stay as they are. Raises
+        discarded events from there on are delivered again, and earlier ones stay as they are. With
+        `only_back`, the group stays where it is behind `start`, so it skips nothing. Raises
         `InvalidRequest` for a group with a table, unless `start` is "end"."""
         check_start(start)
         chosen = self._partitions if partition is None else [self._checked(partition)]
@@ -81,7 +84,10 @@ class ConsumerGroup(GroupControl):
             )
         is_paused_here = await self._pause_if_ordered()
         await asyncio.gather(
-            *[self._reset(partition, start, only_forward=has_table) for partition in chosen]
+            *[
+                self._reset(partition, start, only_forward=has_table, only_back=only_back)
+                for partition in chosen
+            ]
         )
         await (self.resume() if is_paused_here else self._notify_members())
 
@@ -101,9 +107,11 @@ class ConsumerGroup(GroupControl):
         await writer.bind()
         return writer
 
-    async def _reset(self, partition: int, start: Start, *, only_forward: bool) -> None:
+    async def _reset(self, partition: int, start: Start, *, only_forward: bool, only_back: bool) -> None:
         writer = await self._writer(partition)
         first = await first_of(self._access.feed, EventSource("partition", partition), start)
+        if only_back and (await writer.read_mark(partition, mark_of_group(self.name))).position < first:
+            return
         await self._move(writer, partition, first - 1, only_forward=only_forward)
 
     async def has_table(self) -> bool:

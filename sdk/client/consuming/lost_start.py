@@ -49,7 +49,7 @@ async def lost_start(
     except NotFound:
         return forks[-1].after
     position = await first_of(access.feed, source, created) - 1
-    return next((fork.after for fork in forks if fork.after >= position), position)
+    return next((fork.after for fork in forks if fork.after >= position), forks[-1].after)
 
 
 def _recoveries(lineage: Lineage) -> Lineage:

@@ -339,7 +339,7 @@ class PartitionWorker:
         """With `continues`, a deleted group has had members ever since, so its "end" is the deletion."""
         options, partition = self._options, self.source.partition
         self.lineage = await persist(self._store.bind, self._given_up)
-        met_in = self._vitals.histories.setdefault(partition, current_history(self.lineage))
+        self._vitals.histories.setdefault(partition, current_history(self.lineage))
         table = options.table
         if table is not None:
             table = self._table = RetryingTable(
@@ -356,17 +356,9 @@ class PartitionWorker:
             return await first_of(self._feed, self.source, options.start) - 1
 
         async def begin_new() -> int:
-            # The deletion has appended this link to the partition, atomically with its marks.
-            is_fixed = continues and options.start == "end"
-            deletion = await newest_deletion(self._store, self._links) if is_fixed else None
-            if deletion is not None:
-                return deletion.position
-            lost = (
-                await lost_start(self._access, options.group, self.source, self.lineage, met_in)
-                if is_fixed
-                else None
-            )
-            return await begin() if lost is None else lost
+            fixed = await self._fixed_end() if continues and options.start == "end" else None
+            self._vitals.starts[partition] = await begin() if fixed is None else fixed
+            return self._vitals.starts[partition]
 
         take = partial(claim, self._store, options.group, partition, table, begin, options.selection.prefix)
         take = partial(take, lineage=self.lineage, begin_new=begin_new)
@@ -384,6 +376,17 @@ class PartitionWorker:
             if claimed.position > newest:
                 raise ahead_of_store(options.group, partition, claimed.position, newest)
         return claimed
+
+    async def _fixed_end(self) -> int | None:
+        """The "end" of a group whose position a deletion has removed, or a recovery has lost."""
+        partition, vitals = self.source.partition, self._vitals
+        # The deletion has appended this link to the partition, atomically with its marks.
+        deletion = await newest_deletion(self._store, self._links)
+        group, met_in = self._options.group, vitals.histories[partition]
+        lost = await lost_start(self._access, group, self.source, self.lineage, met_in)
+        if deletion is None:
+            return lost
+        return max(deletion.position, min(lost or 0, vitals.starts.get(partition, 0)))
 
     async def _check_new(self) -> None:
         """Raise `HandlerFailed` if a restore may have lost the position, and `start` could be after it."""

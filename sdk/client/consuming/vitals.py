@@ -169,6 +169,8 @@ class Vitals:
         self.losses = Losses()
         self.histories: dict[int, int] = {}
         """By partition, the history in which the member first met it."""
+        self.starts: dict[int, int] = {}
+        """By partition, the start that the member has last determined for its group."""
 
     async def watch(self, troubles: Callable[[], Awaitable[dict[int, AllsourceError]]]) -> None:
         """Run the checks until cancelled. For `troubles`, see `OutageLog.tick`."""
