@@ -117,6 +117,15 @@ def join(now: ClusterMap, node: Member, replication_factor: int = 1) -> ClusterM
     return _with_members(now, [*others, arrived])
 
 
+def awaits_zone(now: ClusterMap, node: Member, living: Collection[str]) -> bool:
+    """Whether a further process must wait for its machine's first one, which is down and has another zone
+    in the map. The machine may have moved, and its process would vote for the wrong zone."""
+    first, known = now.member(node.machine), now.member(node.id)
+    if first is None or first.id == node.id or (known and known.replica_id == node.replica_id):
+        return False
+    return len({"", node.zone, first.zone}) == 3 and (is_awaited(first) or first.id not in living)
+
+
 def leave(now: ClusterMap, node: str) -> ClusterMap:
     """Start draining a member. `settle` removes it once the others have all its partitions."""
     member = _member(now, node)

@@ -333,6 +333,11 @@ async def _join(controller: Controller, asked: Newcomer) -> ClusterMap:
             f"number cannot change: correct the config file of {asked.id}"
         )
     newcomer = _member(asked, asked.replica_id)
+    if changes.awaits_zone(controller.map, newcomer, controller.living()):
+        raise NoOwner(
+            f"{asked.id} has another zone than {newcomer.machine}, the first process of its machine, which"
+            " is down: start or replace that one first"
+        )
     return await controller.change(
         partial(changes.join, node=newcomer, replication_factor=asked.replication_factor)
     )

@@ -12,6 +12,7 @@ import pytest
 from allsource.cli.members.report import Planned
 from allsource.cluster.membership.changes import (
     apply,
+    awaits_zone,
     by_id,
     founding_map,
     is_awaited,
@@ -274,3 +275,11 @@ def test_a_replaced_machine_is_in_one_zone_whichever_process_joins_first(order) 
     for number in order:
         now = join(now, changed(here(number, f"new{number}"), zone="a", machine="n4"))
     assert {now.member(name).zone for name in ("n4", "n5")} == {"a"}
+
+
+@pytest.mark.parametrize(
+    ("zone", "living", "waits"), [("a", (), True), ("a", ("n4",), False), ("d", (), False), ("", (), False)]
+)
+def test_a_process_in_another_zone_waits_for_the_first_of_its_machine(zone, living, waits) -> None:
+    now = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abcd")], 3)
+    assert awaits_zone(now, changed(here(5), zone=zone, machine="n4"), living) == waits
