@@ -110,8 +110,11 @@ class ConsumerGroup(GroupControl):
     async def _reset(self, partition: int, start: Start, *, only_forward: bool, only_back: bool) -> None:
         writer = await self._writer(partition)
         first = await first_of(self._access.feed, EventSource("partition", partition), start)
-        if only_back and (await writer.read_mark(partition, mark_of_group(self.name))).position < first:
-            return
+        if only_back:  # it moves in any case, because a member may have handled events beyond its mark
+            mark = await writer.read_mark(partition, mark_of_group(self.name))
+            if not mark.index:
+                return
+            first = min(first, mark.position + 1)
         await self._move(writer, partition, first - 1, only_forward=only_forward)
 
     async def has_table(self) -> bool:
