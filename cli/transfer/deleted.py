@@ -315,15 +315,19 @@ class DeletedEvents:
         self._deleted_next[incoming.stream] = count - 1 if count > 0 else -1
         return count > 0
 
-    async def with_free_id(self, incoming: Stored) -> Stored | None:
+    async def with_free_id(self, incoming: Stored) -> list[Stored] | None:
         """A copy of an event whose id the cluster has rejected, if a deleted event has that id, such as one
-        in a stream with a misread name. Without `--undelete`, that raises `StreamMismatch`."""
+        in a stream with a misread name. Without `--undelete`, that raises `StreamMismatch`. The list is
+        empty if an earlier copy was deleted, and stays so."""
         stream = incoming.stream
         if incoming.copy_id or not await self._destination.is_deleted_id(stream, incoming.event.id):
             return None
+        first = _copy(incoming, INTACT)
+        if await self._destination.is_deleted_id(stream, first.copy_id):
+            return list(filter(None, [await self._copy_or_skip(incoming, self.state_of(stream))]))
         if not self._undelete:
             raise at_line(incoming.place, StreamMismatch(_DELETED_ID))
-        return _copy(incoming, self.state_of(stream))
+        return [first]
 
     async def _verified(self, incoming: Stored, state: DeletionState) -> Stored:
         """What may come back of a deleted event. Raises `StreamMismatch` if that is unknown."""

@@ -117,10 +117,15 @@ class _Stream:
 
     def revised(self, verdict: Verdict | None, *, has_kept_ids: bool) -> Verdict | None:
         """The verdict on a row whose id is unknown. A stream that began with kept ids can still lack some,
-        so the user decides if erased data is at stake."""
-        if has_kept_ids and not self.has_derived and verdict not in (None, Verdict.NEW):
-            is_at_stake = self.has_erasures and verdict is not Verdict.PROBABLY_NEW
-            return Verdict.UNDECIDED if is_at_stake else Verdict.NEW
+        as after a rollback to 0.4. So the user decides if its place says otherwise, or it may be erased."""
+        if (
+            has_kept_ids
+            and not self.has_derived
+            and verdict not in (None, Verdict.NEW, Verdict.PROBABLY_NEW)
+        ):
+            is_assumed = self.is_named and self.assumed is Verdict.DELETED
+            is_open = self.has_erasures or is_assumed or verdict is not Verdict.UNDECIDED
+            return Verdict.UNDECIDED if is_open else Verdict.PROBABLY_NEW
         # The cluster forgets older ids first.
         return Verdict.DISPUTED if self.has_known and verdict is Verdict.PROBABLY_DELETED else verdict
 
@@ -290,7 +295,7 @@ class Forgotten:
         if verdict is Verdict.PROBABLY_NEW:
             if not (self._has_warned or self._assumptions.new_events):
                 self._warn(
-                    f"{item.place}: {_doubt(stream, verdict, item)}. Such events count as new, also in"
+                    f"{item.place}: {_doubt(stream, item)}. Such events count as new, also in"
                     " other streams. If they were imported before, remove them again, and repeat any"
                     " erasure by label"
                 )
@@ -299,7 +304,7 @@ class Forgotten:
         if stream.assumed is Verdict.DELETED:
             if item.stream not in self._reported:
                 self._reported.add(item.stream)
-                self._warn(f"{item.place}: {_doubt(stream, verdict, item)}. They count as deleted")
+                self._warn(f"{item.place}: {_doubt(stream, item)}. They count as deleted")
             return True
         if self._undelete and not stream.has_erasures:  # its data is stored either way
             return True
@@ -309,13 +314,12 @@ class Forgotten:
             f" --assume-new {name} if not. A name that ends in * is a prefix. If only some were, remove"
             " their lines first"
         )
-        raise at_line(item.place, StreamMismatch(f"{_doubt(stream, verdict, item)}. {advice}"))
+        raise at_line(item.place, StreamMismatch(f"{_doubt(stream, item)}. {advice}"))
 
 
-def _doubt(stream: _Stream, verdict: Verdict | None, first: Stored) -> str:
+def _doubt(stream: _Stream, first: Stored) -> str:
     later = dropwhile(lambda each: each != first.event.id, stream.verdicts)
-    asked = verdict, Verdict.UNDECIDED, Verdict.DISPUTED  # one assumption decides on all of these
-    count = sum(stream.verdicts[each] in asked for each in later)
+    count = sum(stream.verdicts[each] not in (Verdict.NEW, Verdict.DELETED) for each in later)
     return (
         f"stream {stream.name!r} has deleted events, and no id shows whether they include"
         f" {pluralize(count, 'event') if count else 'events'} of the input from here on"

@@ -85,7 +85,9 @@ class ImportReport:
                 f" {pluralize(count, 'event')}. After their deletion, another import may store them again"
             )
         if any(each.keep_ids and (self.passed or each.known or not each.new) for each in self._storings):
-            warn("--keep-ids does not apply to what an earlier import has stored without keeping ids")
+            warn(
+                "if an earlier import has stored some of these events without --keep-ids, their ids expire"
+            )
 
     def missing(self) -> str:
         """The error if the cluster has deleted events that the input does not delete; else empty."""

@@ -342,7 +342,7 @@ class Storing:
         if len(events) == 1:
             is_conflict = isinstance(error, EventIdConflict) and not self._whole
             if is_conflict and (copy := await self.deleted.with_free_id(events[0])) is not None:
-                return [copy]
+                return copy
             raise at_line(events[0].place, error)
         cuts = [at for at in range(1, len(events)) if events[at].place not in self.unindexed]
         half = cuts[len(cuts) // 2] if cuts else len(events) // 2

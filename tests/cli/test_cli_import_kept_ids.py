@@ -47,7 +47,7 @@ def expire_six(cli, *options):
 @pytest.mark.parametrize("seed", range(8))
 def test_any_selection_of_rows_is_stored_once_whatever_is_removed_between_imports(cli, seed):
     random, rows, stored, lost = Random(seed), (undated, dated)[seed % 2], [], 0
-    options = ["--new-times", "--skip-deleted"]
+    options = ["--new-times", "--skip-deleted", "--assume-new=*"]
     for turn in range(6):
         numbers = random.sample([*random.sample(range(7, 30), 8), turn + 1], 9)
         status, printed = random.choice([cli.load, cli.pipe])(rows(*numbers), *options)
@@ -56,7 +56,6 @@ def test_any_selection_of_rows_is_stored_once_whatever_is_removed_between_import
         assert "no id shows" not in printed
         if random.random() < 0.4:
             remove(cli, "erase", [lost + 1])
-            options.append("--assume-new=*")
         lost = random.choice([len(stored), random.randint(lost + 1, len(stored))])
         expire(cli, *(("delete",) if lost == len(stored) and turn % 2 else ("truncate", lost + 1)))
 
@@ -147,3 +146,20 @@ def test_an_id_that_two_streams_share_is_never_left_out_in_silence(cli):
 def test_a_repeated_import_says_that_it_cannot_keep_earlier_ids(cli):
     assert cli.load(undated(1), "--forget-ids")[0] == 0
     assert "--keep-ids" in cli.load(undated(1), "--keep-ids")[1]
+
+
+def test_rows_of_an_import_without_kept_ids_do_not_return_unnoticed(cli):
+    for number, options in ((1, []), (2, ["--forget-ids"]), (3, [])):
+        assert cli.load(undated(number), *options)[0] == 0
+    expire(cli, "truncate", 3)
+    assert "--assume-deleted" in refused(cli, undated(1, 2, 3, 4), "--skip-deleted")
+    assert (cli.load(undated(1, 2, 3, 4), "--assume-deleted", "s")[0], cli.data()) == (0, [3, 4])
+
+
+def test_a_row_that_was_moved_from_a_wrong_stream_stays_deleted(cli):
+    assert cli.load(undated(1).replace(b'"s"', b'"wrong"'))[0] == 0
+    with cli.node.blocking_client() as client:
+        client.delete("wrong")
+    assert (cli.load(undated(1), "--undelete")[0], cli.data()) == (0, [1])
+    expire(cli, "truncate", 2)
+    assert (cli.load(undated(1, 2), "--skip-deleted")[0], cli.data()) == (0, [2])

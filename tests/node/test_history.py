@@ -17,6 +17,7 @@ import structlog
 
 from allsource.cli.app import run
 from allsource.cli.control.ports import free_ports
+from allsource.cli.transfer.export_mark import ExportMark, Section
 from allsource.client import Backoff, HandlerFailed, HistoryChanged, NewEvent, SqliteTable
 from allsource.client.consuming import consumer as consumer_module
 from allsource.config.load import load_settings
@@ -324,6 +325,21 @@ async def test_the_reset_after_a_recovery_skips_nothing(store):
         for start, position in (("end", 2), ("beginning", 0)):
             await client.group("billing").reset(start, only_back=True)
             assert (await client.read_mark(0, "group/billing")).position == position
+
+
+@pytest.mark.parametrize(("how", "imported"), [("restore", Section(9, 9)), ("recover", None)])
+async def test_the_progress_of_an_import_ends_with_the_recovery_of_any_partition(tmp_path, how, imported):
+    store = Store(tmp_path, how, partitions=2)
+    await store.start()
+    try:
+        async with store.nodes.client() as client:
+            await ExportMark(client, "file", 2).move(Section(9, 9))
+        await store.save()
+        await store.go_back()
+        async with store.nodes.client() as client:
+            assert await ExportMark(client, "file", 2).read(again=False) == imported
+    finally:
+        await store.nodes.stop()
 
 
 class Delay:
