@@ -162,8 +162,7 @@ class _Stream:
         """The verdict on `count` rows before the first present one. During the window, the cluster should
         know their ids. They can be late ones, unless they fill the stream's lost versions exactly."""
         is_whole = count == self.lost and present.id == next(iter(stored), b"")
-        is_likely = is_whole or present.number <= self.imported_rows
-        return Verdict.PROBABLY_DELETED if self.has_forgotten and is_likely else Verdict.DISPUTED
+        return Verdict.PROBABLY_DELETED if self.has_forgotten and is_whole else Verdict.DISPUTED
 
     def _without_proof(self, row: _Row, precedes_present: bool) -> Verdict:
         has_room = self.explained < self.lost

@@ -375,7 +375,8 @@ def test_an_id_is_indexed_in_each_partition_that_has_it(tmp_path, capsys):
 def test_new_rows_at_the_top_are_not_taken_for_deleted_ones(cli):
     assert cli.load(only_ids(1, 2, 3))[0] == 0
     forget(cli, "truncate", 3)
-    assert "--assume-new" in refused(cli, only_ids(4, 3), "--skip-deleted")
+    for _ in range(2):
+        assert "--assume-new" in refused(cli, only_ids(4, 3), "--skip-deleted")
 
 
 def test_a_decision_on_new_rows_brings_no_erased_one_back(cli):
