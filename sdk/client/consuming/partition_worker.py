@@ -299,14 +299,7 @@ class PartitionWorker:
                 ]
                 if self._table is not None:
                     beside.append(work.create_task(self._table.watch()))
-                try:  # the events in progress still finish
-                    await self._follow(work)
-                except RetryAbandoned:
-                    pass
-                except EventsDeleted as error:
-                    self.attempts.stop_at(error)
-                while self._tasks:
-                    await asyncio.wait(self._tasks)
+                await self._follow_and_finish(work)
                 for task in beside:
                     task.cancel()
             if self.attempts.failure is not None:
@@ -407,6 +400,21 @@ class PartitionWorker:
             )
 
     # -- events
+
+    async def _follow_and_finish(self, work: asyncio.TaskGroup) -> None:
+        """Deleted events become the failure only once all earlier ones are handled, because its advice is
+        to skip. After a release, the next member gets there again."""
+        deleted = None
+        try:
+            await self._follow(work)
+        except RetryAbandoned:
+            pass
+        except EventsDeleted as error:
+            deleted = error
+        while self._tasks:
+            await asyncio.wait(self._tasks)
+        if deleted is not None and self.progress.is_idle:
+            self.attempts.stop_at(deleted)
 
     async def _follow(self, work: asyncio.TaskGroup) -> None:
         selection, source = self._options.selection, self.source

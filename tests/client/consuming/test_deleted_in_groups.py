@@ -8,9 +8,11 @@ import pytest
 
 from allsource import Backoff, EventsDeleted, HandlerFailed, NewEvent, Notice, SqliteTable
 from allsource.client.consuming.attempts import PLACEHOLDER, without_data
+from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.storage.model.events import BINARY, JSON, Event
 from allsource.storage.model.partition import deletions_stream
 from allsource.testing.node import MemoryNode
+from tests import waiting
 
 pytestmark = pytest.mark.long
 
@@ -94,6 +96,35 @@ async def test_a_group_can_stop_at_deleted_events_and_skip_them(client):
     async with running(handle):
         await caught_up(client)
     assert seen == ["a", "a", "c", "c"]
+
+
+async def test_a_member_that_stops_advises_no_skip_over_its_queued_events(client, monkeypatch):
+    for stream in "ab":
+        await fill(client, stream, 2)
+    await client.delete("b")
+    seen, workers, follow = [], [], PartitionWorker._follow
+
+    async def followed(worker, work):
+        try:
+            await follow(worker, work)
+        finally:
+            workers.append(worker)
+
+    monkeypatch.setattr(PartitionWorker, "_follow", followed)
+
+    @client.consumer("g", on_deleted="raise", concurrency=2)
+    async def handle(event, context):
+        seen.append(event.version)
+        if seen == [1]:
+            await waiting.until(lambda: workers)
+            handle.stop()
+            await waiting.until(lambda: workers[0].is_releasing)
+
+    await asyncio.wait_for(handle.run(), 60)
+    assert (seen, (await client.group("g").state()).failures) == ([1], ())
+    with pytest.raises(EventsDeleted):
+        await asyncio.wait_for(handle.run(), 60)
+    assert seen == [1, 2]
 
 
 async def test_a_notice_does_not_overtake_the_events_of_its_stream(client):
