@@ -331,8 +331,8 @@ def reset(
     if dry_run:
         return _preview(target, name, f"be reset to {to}", partition)
     if not yes:
-        effect = "repeat" if only_back else "repeat or skip"
-        confirm(f"Reset group {printable(name)} to {to}? Its handlers will {effect} events")
+        effect = "repeat events" if only_back else "repeat or skip events"
+        confirm(f"Reset group {printable(name)} to {to}? Its handlers will {effect}")
 
     async def change(group: ConsumerGroup) -> list[ParkedEvent]:
         before = set(await group.parked())
