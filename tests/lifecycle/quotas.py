@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from allsource.client import AccessDenied, OutcomeUnknown
+from allsource.client import AccessDenied
 from tests.lifecycle.cluster import QUOTA_BYTES
 from tests.lifecycle.model import DATA_BYTES
 from tests.lifecycle.world import World, require
@@ -30,13 +30,3 @@ def charged(world: World) -> Iterator[None]:
     else:
         require(least + DATA_BYTES <= QUOTA_BYTES, f"the user exceeds the quota after {least} bytes")
         world.model.charged = least + DATA_BYTES, most + _CHARGE_MAX
-
-
-async def append(client, events, **options):
-    """A client that has resent an append takes a denial for no proof, and reports an unknown outcome. That
-    is accepted only if the quota then rejects the append."""
-    try:
-        return await client.append(STREAM, events, **options)
-    except OutcomeUnknown:
-        await client.append(STREAM, events, **options)
-        raise

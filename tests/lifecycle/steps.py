@@ -41,7 +41,7 @@ from tests.lifecycle.conditions import SEATS
 from tests.lifecycle.labels import labels_for
 from tests.lifecycle.model import DATA_BYTES, Ended, Filter, Model, Pending, Stored, Stream, key_of
 from tests.lifecycle.ordering import causes_come_first
-from tests.lifecycle.world import Backup, NotYet, World, expect, require
+from tests.lifecycle.world import Backup, World, expect, require
 
 STREAMS = ("order-1", "order-2", "order-4", "order-eu-1", "log-1", "log-2")
 PREFIXES = ("", "order-", "order-eu-", "log-")
@@ -302,11 +302,11 @@ async def use_quota(world: World, cancels: bool) -> None:
     timer = Pending(world.now_us() + HOUR_S * 1_500_000, due.data, ())
     async with world.cluster.client(TENANT) as client:
         with quotas.charged(world):
-            await quotas.append(client, [], timers=[Timer(timers.NAME, as_datetime(timer.due_us), due)])
+            await client.append(stream, [], timers=[Timer(timers.NAME, as_datetime(timer.due_us), due)])
             model.timers[stream] = timer
             model.ended.pop(stream, None)
         with quotas.charged(world):
-            note_stored(world, stream, [event], await quotas.append(client, event))
+            note_stored(world, stream, [event], await client.append(stream, event))
             next(reversed(model.events.values())).is_effect = False  # this client has read nothing
         if cancels and model.timers.pop(stream, None):
             await client.append(stream, [], cancel_timers=[timers.NAME])
@@ -879,8 +879,8 @@ async def import_csv(world: World) -> None:
     async def have_left() -> None:
         """The member of an HTTP worker that could not leave stays until its lease ends."""
         for name in world.groups:
-            if any(each.member for each in (await world.client.group(name).state()).partitions):
-                raise NotYet(f"group {name} still has a member")
+            state = await world.client.group(name).state()
+            expect(not any(each.member for each in state.partitions), f"group {name} still has a member")
 
     await world.eventually(have_left)
     first_us = world.now_us()
