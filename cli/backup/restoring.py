@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import cached_property
 from itertools import islice, takewhile
 
 from allsource.cli.backup.archive import Archive, describe_archived
@@ -81,6 +82,7 @@ class BackupRestore(Restore):
             self.warnings.append(f"the backup was taken at {manifest.taken}, and holds nothing later")
         archive.check_present([segment for p in partitions for segment in self._segments(p)], _ADVICE)
         known = self._manifests([backup_id for backup_id in ids if backup_id > manifest.id])
+        self._newest = known[-1]
         self._later = self._later_deletions(known, undelete=undelete)
         self._timers: dict[int, list[NewAppend]] = {}
         if until_us is not None:
@@ -92,15 +94,12 @@ class BackupRestore(Restore):
                 later.read_restored(entry)
         self.missing = sorted(gap for later in self._later.values() for gap in later.missing())
         if self.missing:
-            self._check_groups(known[-1], undelete=undelete)
+            self._check_groups(undelete=undelete)
 
-    def _check_groups(self, newest: Manifest, *, undelete: bool) -> None:
+    def _check_groups(self, *, undelete: bool) -> None:
         """Report the groups that need missing events, if retention waits for groups in those streams.
         Without `undelete`, this raises `InvalidRequest`."""
-        history, end = (
-            self._policy_history(newest),
-            self._ends[partition_of(POLICY_STREAM, len(self._ends))],
-        )
+        history, end = self._policy_history, self._ends[partition_of(POLICY_STREAM, len(self._ends))]
         since_point = history[max(0, sum(at_us <= end.timestamp_us for at_us, _ in history) - 1) :]
 
         def waits(stream: str) -> bool:
@@ -326,7 +325,7 @@ class BackupRestore(Restore):
                 if partition in scavenged
             }
         by_backup = {partition: self._read_later(partition, known, undelete) for partition in deleting}
-        history = self._policy_history(known[-1]) if by_backup else []
+        history = self._policy_history if by_backup else []
         policies = tuple({policy.prefix: policy for _, some in history for policy in some}.values())
         if by_users := [
             partition
@@ -357,12 +356,13 @@ class BackupRestore(Restore):
                     later.read_later(entry, is_same_backup=is_same_backup)
         return later
 
-    def _policy_history(self, manifest: Manifest) -> list[tuple[int, Policies]]:
+    @cached_property
+    def _policy_history(self) -> list[tuple[int, Policies]]:
         """Each set of policies that the cluster has had, with its timestamp. A deletion record does not say
         who wrote it."""
         return [
             (entry.timestamp_us, StoredPolicies.of(event).policies)
-            for segment in manifest.logs[partition_of(POLICY_STREAM, len(manifest.logs))]
+            for segment in self._newest.logs[partition_of(POLICY_STREAM, len(self._newest.logs))]
             for entry in self._entries(segment)
             for event in entry.events(POLICY_STREAM)
         ]

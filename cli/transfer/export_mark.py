@@ -8,7 +8,7 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from allsource.client import Client, Mark, MarkRefused
-from allsource.storage.model.history import founding_of
+from allsource.storage.model.history import continuations_of
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.subscriptions import EventSource
 
@@ -33,7 +33,7 @@ async def _recoveries(client: Client, partitions: int) -> str:
     partition covers. A restore gives all partitions one history, and takes the mark back too."""
     sources = (EventSource("partition", partition) for partition in range(partitions))
     lineages = await asyncio.gather(*map(client._feed.lineage, sources))
-    histories = [{fork.history for fork in each[len(founding_of(each)) :]} for each in lineages]
+    histories = [{fork.history for fork in continuations_of(each)} for each in lineages]
     forced = sorted(histories[0].union(*histories) - histories[0].intersection(*histories))
     return f"/{blake2b(repr(forced).encode(), digest_size=6).hexdigest()}" if forced else ""
 

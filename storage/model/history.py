@@ -79,6 +79,11 @@ def founding_of(lineage: Lineage) -> Lineage:
     return tuple([fork for fork in lineage[:1] if fork.cause == FOUNDED])
 
 
+def continuations_of(lineage: Lineage) -> Lineage:
+    """The forks of restores and recoveries."""
+    return lineage[len(founding_of(lineage)) :]
+
+
 def current_history(lineage: Lineage) -> int:
     """The history in which the sequence continues."""
     return lineage[-1].history if lineage else ORIGIN

@@ -33,7 +33,7 @@ from allsource.storage.model.groups import (
     skip_mark,
     table_mark,
 )
-from allsource.storage.model.history import Lineage, current_history, founding_of
+from allsource.storage.model.history import Lineage, continuations_of, current_history
 from allsource.storage.model.prefixes import Prefix, prefix_fields
 
 random = SystemRandom()
@@ -106,7 +106,7 @@ async def claim(  # noqa: C901
     earlier claims has reached.
     """
     restored = restored_mark(group, current_history(lineage))
-    is_forked = len(lineage) > len(founding_of(lineage))
+    is_forked = bool(continuations_of(lineage))
     jumps = is_forked and (await marks.read_mark(partition, restored)).index == 0
     main = await marks.read_mark(partition, mark_of_group(group))
     deleted = await marks.read_mark(partition, deleted_mark(group))

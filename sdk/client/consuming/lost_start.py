@@ -11,7 +11,7 @@ import asyncio
 from allsource.client.consuming.store import Access
 from allsource.storage.model.errors import NotFound
 from allsource.storage.model.groups import deleted_mark, mark_of_group, stream_of_group
-from allsource.storage.model.history import Lineage, current_history, end_of, founding_of
+from allsource.storage.model.history import Lineage, continuations_of, current_history, end_of
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.subscriptions.subscription import first_of
@@ -21,7 +21,7 @@ async def has_lost_its_stream(access: Access, group: str) -> bool:
     """Whether a member has worked in some partition, although the group's own stream does not exist."""
     store, count = access.store, access.feed.partition_count
     own = EventSource("partition", partition_of(stream_of_group(group), count))
-    if not _recoveries(await access.feed.lineage(own)):
+    if not continuations_of(await access.feed.lineage(own)):
         return False
 
     async def was_held(partition: int) -> bool:
@@ -42,7 +42,7 @@ async def lost_start(
     `met_in` is the history in which this member first met the partition."""
     if met_in != current_history(lineage):
         return end_of(lineage, met_in) or 0
-    if not (forks := _recoveries(lineage)):
+    if not (forks := continuations_of(lineage)):
         return None
     try:
         created = (await access.store.read_stream(stream_of_group(group), limit=1)).events[0].timestamp
@@ -50,7 +50,3 @@ async def lost_start(
         return forks[-1].after
     position = await first_of(access.feed, source, created) - 1
     return next((fork.after for fork in forks if fork.after >= position), forks[-1].after)
-
-
-def _recoveries(lineage: Lineage) -> Lineage:
-    return lineage[len(founding_of(lineage)) :]
