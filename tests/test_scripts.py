@@ -142,7 +142,7 @@ def test_an_old_python_is_one_clear_line(checkout: Checkout) -> None:
 CHECKS = ["ruff format --check .", "ruff check --quiet .", "mypy --no-error-summary"]
 WORKERS = "-n 5 --maxschedchunk 4"
 COMPILED = "-p tests.compiled"
-PATIENT = "--timeout 1500 -o faulthandler_timeout=1490"
+PATIENT = "--timeout 1500"
 ANY = "slow or not slow"
 MEASURED = "coverage run -m pytest -p no:cacheprovider"
 

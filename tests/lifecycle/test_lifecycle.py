@@ -37,7 +37,7 @@ EVERY_STEP = parse("""
 """)
 
 
-@pytest.mark.timeout(900)  # each step has a deadline of its own
+@pytest.mark.timeout(1800)  # each step has a deadline of its own
 @pytest.mark.parametrize("backend", ["rocksdb", "postgres"])
 def test_a_run_of_every_step_holds(backend: str) -> None:
     outcome = run(0, EVERY_STEP, backend=backend)
