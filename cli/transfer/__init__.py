@@ -12,6 +12,7 @@
 - `repeats` recognizes the rows that an earlier import has stored under other ids (pure).
   `input_mark` records the options that have read them, and `loose_times` guesses a time without that.
   `text_encodings` finds the stream names that another `--encoding` has read (pure).
+- `id_field` computes the ids of `--id` (pure), and `id_changes` checks a change of that option.
 - `forgotten` finds the deleted rows whose ids the cluster no longer knows.
 - `export_mark` records how far an export is imported.
 - `reused_ids` finds the ids that an input has twice, and `seen_rows` the rows that it repeats.

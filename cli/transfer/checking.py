@@ -29,6 +29,7 @@ from allsource.cli.transfer.deletions import copy_key
 from allsource.cli.transfer.destination import CALL_S, Destination, Head, at_line
 from allsource.cli.transfer.events import NO_ID, Derivation, EventReader
 from allsource.cli.transfer.forgotten import Forgotten
+from allsource.cli.transfer.id_changes import IdChanges
 from allsource.cli.transfer.input_mark import InputMark, RereadRows
 from allsource.cli.transfer.lines import Stored, header_in, section_end_in
 from allsource.cli.transfer.repeats import (
@@ -128,7 +129,8 @@ _UNDATED = (
     "stream {stream!r} has events of an earlier import, and this input begins it in the same way and then"
     " differs, or repeats its events here. Without ids or times, the import would store events twice or"
     " skip them. Import only the new events, from a file of their own. If they may equal imported ones,"
-    " pass --new-events, or else give them ids, or add metadata or a field that tells the files apart"
+    " pass --new-events, or else give them ids, or add metadata or a field that tells the files apart."
+    " With --id FIELD, later inputs can overlap"
 )
 _SAMPLES = 100
 """Options apply to all rows, so the first rows of this many streams show whether they have changed."""
@@ -265,6 +267,7 @@ class InputCheck:
         self._is_partial = is_partial
         self._is_sorted = is_sorted
         self._new_events = new_events
+        self._id_changes = IdChanges(self._reader.id_field, new_events=new_events)
         self._has_stored_rows = False
         self._earliest_us = self._latest_us
         """After `_collect`, the time of the oldest row."""
@@ -339,14 +342,18 @@ class InputCheck:
                 self._add_event(item)
                 self._sample(item, record, fields)
                 if not self._in_export:
-                    self._note_row(record, item.stream)
+                    self._note_row(item, record, fields)
             completeness.event()
 
-    def _note_row(self, record: Record, stream: str) -> None:
+    def _note_row(self, item: Stored, record: Record, fields: Fields) -> None:
+        reader = self._reader
         self._marked_rows += 1
-        self._mark.note(record, stream, self._reader.derivation)
-        if self._may_be_imported and not is_reserved(stream):
-            self._streams.add(stream)
+        self._mark.note(record, item.stream, reader.derivation)
+        if self._may_be_imported and not is_reserved(item.stream):
+            self._streams.add(item.stream)
+            if reader.has_computed_id:
+                time_us = _time_of(item, reader, record, fields) if reader.id_field else 0
+                self._id_changes.add(item, fields, time_us, is_wrapped=reader.wraps)
 
     def _end_export(self) -> None:
         if self._reused is not None:
@@ -403,6 +410,7 @@ class InputCheck:
         except InvalidRequest as error:
             raise InvalidRequest(f"line {self._last_line}: {error.message}") from None
         if self._may_be_imported:
+            await self._id_changes.check(destination)
             await for_each(self._samples.values(), partial(_check_options, destination))
             await self._check_reread(destination, again)
         if self._decrease is not None:
@@ -432,9 +440,7 @@ class InputCheck:
         async for item, derivation, record, fields in self._rows(again):
             number += 1
             if item.stream in forgotten.streams:
-                time_us = item.timestamp_us
-                with suppress(InvalidRequest):  # with new times, a row needs none
-                    time_us = time_us or reader.time_of(record, fields, in_export=False)
+                time_us = _time_of(item, reader, record, fields)
                 forgotten.add(item, number, time_us, is_derived=derivation is not None)
 
     async def _search(self, destination: Destination, stream: str) -> _Search:
@@ -449,7 +455,7 @@ class InputCheck:
         """Check the time of the first doubtful event that the stream lacks, unless it may have lost it."""
         search = await self._search(destination, stream)
         self._has_stored_rows |= search.has_rows
-        if search.is_suspect and not self._in_export:
+        if search.is_suspect and not self._in_export and self._reader.id_field is None:
             self._suspects[stream] = []
         if self._newest and search.missing and not search.may_be_lost:
             partition, first = partition_of(stream, self._partitions), search.missing[0]
@@ -577,6 +583,13 @@ async def _is_one_new(destination: Destination, streams: Sequence[str]) -> bool:
 
     await for_each(streams, look)
     return bool(new)
+
+
+def _time_of(item: Stored, reader: EventReader, record: Record, fields: Fields) -> int:
+    """0 if the row has no time, which is valid with new times."""
+    with suppress(InvalidRequest):
+        return item.timestamp_us or reader.time_of(record, fields, in_export=False)
+    return 0
 
 
 def _add_to(streams: dict[str, bytearray], item: Stored) -> None:

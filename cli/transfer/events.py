@@ -30,6 +30,7 @@ from allsource.cli.event_fields import (
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.deletions import DeletedLine, Removal
 from allsource.cli.transfer.foreign import KEYS, FieldMissing, FieldNames, time_in
+from allsource.cli.transfer.id_field import field_id
 from allsource.cli.transfer.lines import Stored, deleted_events_in, deletion_in_line, event_lines_in
 from allsource.cli.transfer.row_versions import RowVersions
 from allsource.cli.transfer.seen_rows import SeenRows
@@ -58,6 +59,7 @@ _LABELS_AS_DATA = (
     "the whole object is stored as the event's data, so 'labels' gives it no labels. To label it, name its"
     " fields stream, type and timestamp, and pass --keep-times in place of --stream, --type and --time"
 )
+_ID_NOT_STORED = "'id' is no UUID, so only its hash is stored. To keep it, copy it into 'metadata'"
 _NOT_AGAIN = (
     "Do that only for other events or another cluster: this one could store the edited events twice"
 )
@@ -106,7 +108,8 @@ class EventReader:
     """Reads the events of one input, in order. `repeated` counts the events that it listed again.
     `warn` is called once for each way in which the input may not mean what is stored. With
     `dates_exports`, an export's events have their original times, if readable, without `keep_times`.
-    `under` is the key of the input's array. `version_field` and `schema_version` are for `RowVersions`."""
+    `under` is the key of the input's array. `version_field` and `schema_version` are for `RowVersions`.
+    `id_field` identifies the events that have no UUID as their `id`."""
 
     def __init__(
         self,
@@ -119,17 +122,21 @@ class EventReader:
         under: str | None = None,
         schema_version: int | None = None,
         version_field: str | None = None,
+        id_field: str | None = None,
     ) -> None:
+        self.id_field = id_field
         self.repeated = 0
         self.derivation: Derivation | None = None
-        """That of the event that was read last; None if it has its own id."""
+        """That of the event that was read last; None if it has its own id, or one from `id_field`."""
+        self.has_computed_id = False
+        """Whether the id of that event is derived, or comes from `id_field`."""
         self._warn = warn
         self._names = names
         self._under = under
         self.schema_versions = RowVersions(version_field, schema_version, warn)
         self._keep_times = keep_times
         self._dates_exports = dates_exports
-        self._has_reported_labels = False
+        self._has_reported_labels = self._has_reported_id = False
         self._has_read = self._has_dated = False
         self._unreported = dict(_NOT_STORED)
         if keep_times or new_times:
@@ -143,10 +150,15 @@ class EventReader:
     def has_time_format(self) -> bool:
         return self._names is not None and self._names.time_format is not None
 
+    @property
+    def wraps(self) -> bool:
+        """Whether each whole row is the data of its event."""
+        return self._names is not None and self._names.wraps
+
     def read(self, record: Record, fields: Fields, *, in_export: bool = False) -> Stored | None:
         """The event; None if it repeats an earlier one with its id. Raises `InvalidRequest`."""
         self.derivation, given, versions = None, fields, self.schema_versions
-        is_wrapped = False
+        is_wrapped = self.has_computed_id = False
         if self._names is not None and not in_export:
             fields, is_wrapped = self._renamed(self._names, record, fields), self._names.wraps
             is_unlabelled = "labels" in given and "data" in given and "labels" not in fields
@@ -176,7 +188,7 @@ class EventReader:
         self._has_read = True
         stream = string_in(fields, "stream")
         check_stream_id(stream)
-        id_ = id_in(fields)
+        id_ = id_in(fields) if in_export else self._id_of_row(stream, fields, given, record.place)
         event = event_of(
             _with_erasure(fields), id_ or self._derived_id(stream, for_id), was_stored=in_export
         )
@@ -199,6 +211,23 @@ class EventReader:
         if new is not None and not in_export and new.version:
             self._check_order(new)
         return new
+
+    def _id_of_row(self, stream: str, fields: Fields, given: Fields, place: Place) -> bytes | None:
+        """None if it must be derived. `given` are the fields before their renaming."""
+        try:
+            if own := id_in(fields):
+                return own
+        except InvalidRequest as error:
+            if self.id_field != "id":
+                hint = ". To identify the events by it, pass --id id" * (self.id_field is None)
+                raise InvalidRequest(error.message + hint) from None
+            if not self._has_reported_id:
+                self._has_reported_id = True
+                self._warn(f"{place}: {_ID_NOT_STORED}")
+        self.has_computed_id = True
+        if self.id_field is None:
+            return None
+        return field_id(stream, string_in(fields, "type"), given, self.id_field)
 
     def time_of(self, record: Record, fields: Fields, *, in_export: bool) -> int:
         """The time that `read` will find. Raises `InvalidRequest`."""
@@ -296,9 +325,7 @@ class EventReader:
 
     def _derived_id(self, stream: str, fields: Fields) -> bytes:
         previous, text = self._last_ids.get(stream, NO_ID), text_for_id(fields)
-        self.derivation = Derivation(
-            previous, text, fields.get("timestamp", b"null"), self._names is not None and self._names.wraps
-        )
+        self.derivation = Derivation(previous, text, fields.get("timestamp", b"null"), self.wraps)
         self._last_ids[stream] = id_ = derived_id(previous, text)
         return id_
 

@@ -48,7 +48,7 @@ _MISREADING_FORMATS = (
 """Patterns of formats with which `strptime` returns another time than the text has, and why."""
 _TICKS = (("a Windows FILETIME", 11_644_473_600), (".NET ticks", 62_135_596_800))
 """Clocks that count 100 nanoseconds, and their seconds before 1970."""
-_ROUNDED = re.compile(r"\d(\.\d{1,7})?E\+\d\d")
+ROUNDED = re.compile(r"\d(\.\d{1,7})?E\+\d\d")
 """How a spreadsheet abbreviates a long number. Programs write exact numbers like this, but with `e`."""
 _ODD_CLOCK = re.compile(r"\d{4}-?\d\d-?\d\d\D\d\d(-\d+$|(:?\d\d)?[.,]\d*[1-9])")
 """The minutes of `14-15` would be read as an offset, and those of `14.15Z` as a fraction of a second."""
@@ -216,7 +216,7 @@ def _splits(digits: str, directives: list[str]) -> Iterator[str]:
 
 def _check_unix_time(text: str) -> None:
     """Reject a number that would be read as a Unix time, but is probably none."""
-    if _ROUNDED.fullmatch(text):
+    if ROUNDED.fullmatch(text):
         raise InvalidRequest(f"the time {text} is rounded: write it with all its digits. {_ONLY_NEW_ROWS}")
     for clock, before_s in _TICKS if len(text) == 18 and text.isdecimal() else ():
         if 0 <= int(text) // 10**7 - before_s < 1 << 32:

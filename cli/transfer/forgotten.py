@@ -26,8 +26,9 @@ from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.printable import pluralize
 
 _ROW = struct.Struct("<16sqq?")
-_ZONE_US = 14 * 3_600_000_000
+ZONE_US = 14 * 3_600_000_000
 """A local time without a zone can be this far ahead."""
+_USE_ID = ". If a field identifies the events, --id FIELD lets later inputs overlap"
 _AFTER_COUNTED = (
     "this event may be an erased one if the input has gained an earlier event of its stream. In that case,"
     " remove the lines that were imported before. Then pass --assume-new {}"
@@ -188,7 +189,7 @@ class _Stream:
         if len(self.late) >= self.lost:
             return Verdict.NEW
         self.late.add(row.id)
-        if self.explained >= self.lost or row.time_us > self.until_us + _ZONE_US:
+        if self.explained >= self.lost or row.time_us > self.until_us + ZONE_US:
             return Verdict.NEW
         if (
             row.number <= self.imported_rows
@@ -296,7 +297,7 @@ class Forgotten:
                 self._warn(
                     f"{item.place}: {_doubt(stream, item)}. Such events count as new, also in"
                     " other streams. If they were imported before, remove them again, and repeat any"
-                    " erasure by label"
+                    " erasure by label" + _USE_ID * stream.has_derived
                 )
             self._has_warned = True
             return False

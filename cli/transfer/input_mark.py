@@ -83,7 +83,7 @@ class InputMark:
 
     def note(self, record: Record, stream: str, derivation: Derivation | None) -> None:
         """Take a row."""
-        if derivation is not None or self._reading.names is not None or not stream.isascii():
+        if derivation is not None or self._reading.names or self._reading.id_field or not stream.isascii():
             self._depends_on_options = True
         if self._first is None or record.place < self._first.place:
             self._first = record

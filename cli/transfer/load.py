@@ -69,6 +69,12 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
 @click.option("--stream-name", metavar="NAME", help="The stream of all events, if no field names it.")
 @click.option("--type", "type_", metavar="FIELD", help="The field or column that has the event type.")
 @click.option(
+    "--id",
+    "id_field",
+    metavar="FIELD",
+    help="The field or column that identifies an event, so that inputs can overlap.",
+)
+@click.option(
     "--time", metavar="FIELD", help="The field or column that has the time. Implies --keep-times."
 )
 @click.option("--date", metavar="FIELD", help="The field or column that has the date, if --time lacks it.")
@@ -153,6 +159,7 @@ def load(
             given.names(keep_times),
             given.version,
             given.version_field,
+            options.pop("id_field"),
         ),
         **options,
     )

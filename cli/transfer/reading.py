@@ -79,6 +79,7 @@ class Reading(NamedTuple):
     names: FieldNames | None = None
     schema_version: int | None = None
     version_field: str | None = None
+    id_field: str | None = None
 
     @property
     def has_version(self) -> bool:
@@ -90,18 +91,19 @@ class Reading(NamedTuple):
 
     @property
     def options(self) -> str:
-        """The options on which a row's derived id can depend. Marks have a digest of this text."""
+        """The options on which a row's id can depend. Marks have a digest of this text."""
         names = self.names and (sorted(self.names.paths.items()), self.names.time_format, self.names.stream)
-        return json.dumps([self.encoding, names])
+        return json.dumps([self.encoding, names] + [self.id_field] * (self.id_field is not None))
 
     def texts(self, file: BufferedReader, bytes_max: int, warn: Callable[[str], object]) -> Iterator[bytes]:
         """The input as JSON objects, or arrays of them."""
         blocks = text_of(file, self.encoding)
         if self.under is not None:
             return arrays_under(self.under, blocks, warn)
-        return as_json(
-            blocks, self.names.paths.values() if self.names else ("stream", "type"), bytes_max, warn
-        )
+        wanted = [*self.names.paths.values()] if self.names else ["stream", "type"]
+        if self.id_field and self.id_field.startswith("Unnamed: "):  # row numbers are otherwise skipped
+            wanted.append(self.id_field)
+        return as_json(blocks, wanted, bytes_max, warn)
 
     def reader(self, warn: Callable[[str], object] = lambda _: None, **times: bool) -> EventReader:
         return EventReader(
@@ -110,6 +112,7 @@ class Reading(NamedTuple):
             under=self.under,
             schema_version=self.schema_version,
             version_field=self.version_field,
+            id_field=self.id_field,
             **times,
         )
 

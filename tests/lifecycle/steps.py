@@ -909,21 +909,26 @@ async def import_csv(world: World) -> None:
     await start_members(world, running)
 
 
-@step(1, stream=STREAMS)
-async def import_overlap(world: World, stream: str) -> None:
+@step(1, stream=STREAMS, by_field=YES_NO, restores=SELDOM)
+async def import_overlap(world: World, stream: str, by_field: bool, restores: bool) -> None:
     """Import rows, delete them, and import a file that repeats some of them. Only its new row is stored."""
     model, file = world.model, world.directory / "rows.csv"
     only_if(model.streams.get(stream, Stream()).state != "closed" and not world.wrong_clock)
     only_if(model.suspended or not model.policies)
     events = [new_event(world, TYPES[0], world.random.randbytes(16)) for _ in range(4)]
+    prefix, options = ("row-", ["--id=id", "--new-events"]) if by_field else ("", [])
 
     async def load(listed: list[NewEvent], new: list[NewEvent]) -> None:
-        rows = [f"{stream},{e.type},{UUID(bytes=e.id)},base64,{b64encode(e.data).decode()}" for e in listed]
+        model = world.model  # a restore replaces it
+        rows = [
+            f"{stream},{e.type},{prefix}{e.id.hex()},base64,{b64encode(e.data).decode()}" for e in listed
+        ]
         file.write_text("\n".join(["stream,type,id,encoding,data", *rows]))
         first = model.streams.get(stream, Stream()).version + 1
-        text = (await world.run("import", file, "--skip-deleted", "--assume-new", stream)).text
+        text = (await world.run("import", file, "--skip-deleted", "--assume-new", stream, *options)).text
         found = (await world.client.read_stream(stream, from_version=first)).events
-        require([row.id for row in found] == [one.id for one in new], f"{len(new)} rows are new: {text}")
+        require([row.data for row in found] == [e.data for e in new], f"{len(new)} rows are new: {text}")
+        require(by_field or [row.id for row in found] == [e.id for e in new], "the rows have other ids")
         for row in found:
             place = row.partition, row.position, world.now_us(), world.step
             stored = Stored(row.id, stream, row.version, row.type, row.data, *place)
@@ -935,6 +940,12 @@ async def import_overlap(world: World, stream: str) -> None:
     if world.cluster.is_complete and not model.timers:
         await pass_time(world)  # beyond the deduplication window
         world.seen["import that overlaps expired rows"] += 1
+    if restores:
+        await start_members(world, running)
+        await oracle.check(world)
+        await backup(world, full=False)
+        await restore(world, back=0, until=0, undelete=False)
+        running = await stop_members(world)
     await load(events[1:], events[3:])
     await start_members(world, running)
 

@@ -32,7 +32,7 @@ EVERY_STEP = parse("""
     resume_policies(); delete_group('search'); move_partitions(1); migrate(); subscribe('orders');
     react(); subscribe('ordered'); migrate(True); subscribe('ordered'); subscribe('ordered');
     schedule('order-2', 'set cancel', 5, False); cancel_timer('log-1'); pass_time();
-    take_seat('order-b-{hall}', 'delete'); remove_policy(0); import_overlap('log-2');
+    take_seat('order-b-{hall}', 'delete'); remove_policy(0); import_overlap('log-2', False, False);
     apply_to_new_machines()
 """)
 
@@ -60,6 +60,12 @@ def test_a_row_for_a_closed_stream_is_held_and_discarded() -> None:
     outcome = run(0, parse("relay_outbox(False); delete('log-2', True); relay_outbox(True)"))
     assert not outcome.failure, outcome.report("scripts/lifecycle")
     assert outcome.seen["held row discarded"] == 1
+
+
+def test_a_restored_cluster_knows_the_ids_of_expired_rows() -> None:
+    outcome = run(0, parse("import_overlap('log-2', True, True)"))
+    assert not outcome.failure, outcome.report("scripts/lifecycle")
+    assert outcome.seen["import that overlaps expired rows"] == outcome.seen["restore --backup"] == 1
 
 
 def test_a_new_filter_may_select_causes_that_the_old_one_passed_over() -> None:

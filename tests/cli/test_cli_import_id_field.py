@@ -1,0 +1,136 @@
+"""With `--id`, a row is stored once, and a change of that option stores none twice."""
+
+from datetime import timedelta
+from random import Random
+from uuid import UUID
+
+import pytest
+
+from allsource.cli.transfer.id_field import field_id
+from tests.support.imports import Commands, event, lines, refused, remove
+from tests.support.transfers import Node
+
+NAMES = ("--stream=device", "--type=kind")
+BY_NO = (*NAMES, "--id=no")
+
+
+@pytest.fixture
+def cli(tmp_path, capsys):
+    node = Node(partitions=1)
+    node.window_ms = 0
+    with node:
+        yield Commands(node, tmp_path, capsys)
+
+
+def table(*numbers, column="no", kind="T"):
+    rows = [f"{n},s,{kind},{n},{1980 + n}-01-01" for n in numbers]
+    return "\n".join([f"{column},device,kind,n,day", *rows, ""]).encode()
+
+
+def stored(cli):
+    return [int(row["n"]) for row in cli.data()]
+
+
+def load(cli, text, *options):
+    status, printed = cli.load(text, *options)
+    assert status == 0, printed
+    return printed
+
+
+def expire(cli, before):
+    remove(cli, "truncate", before)
+    cli.node.advance(timedelta(seconds=1))
+    assert cli("scavenge", "--wait")[0] == 0
+
+
+def test_the_id_never_changes():
+    ids = {field_id("a", "T", {name: raw}, name).hex() for name, raw in [("no", b"7"), ("No", b'" 7"')]}
+    assert ids == {"ea8f817cc7dd8f0fad11e2ac48bef6ee"}
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_any_selection_of_rows_is_stored_once_whatever_expires_between_imports(cli, seed):
+    random, expected, lost = Random(seed), [], 0
+    options = [*BY_NO, "--skip-deleted", "--assume-new=*", *["--time=day", "--new-times"] * (seed % 2)]
+    for turn in range(5):
+        numbers = random.sample([*random.sample(range(7, 30), 8), turn + 1], 9)
+        status, printed = random.choice([cli.load, cli.pipe])(table(*numbers), *options)
+        expected += [n for n in numbers if n not in expected]
+        assert (status, stored(cli)) == (0, expected[lost:]), printed
+        lost = random.randint(lost + 1, len(expected))
+        expire(cli, lost + 1)
+
+
+def test_erased_and_undeleted_rows_do_not_stop_later_imports(cli):
+    load(cli, table(1, 2, 3), *BY_NO)
+    expire(cli, 2)
+    load(cli, table(1), *BY_NO, "--undelete")
+    remove(cli, "erase", [2])
+    assert "1 event imported" in load(cli, table(4), *BY_NO)
+    assert "1 event imported" in load(cli, table(1, 2, 3, 4, 5), *BY_NO)
+
+
+def test_tables_number_their_rows_separately(cli):
+    load(cli, table(1, 2), *BY_NO)
+    load(cli, table(1, 2, kind="U"), *BY_NO)
+    load(cli, table(1, 2, kind="V"), *NAMES, "--id=n")
+    assert stored(cli) == [1, 2] * 3
+
+
+def test_an_edited_row_stays_as_it_was(cli):
+    load(cli, table(1, 2), *BY_NO)
+    assert "other content" in load(cli, table(2, 3).replace(b"T,2", b"T,9"), *BY_NO)
+    assert stored(cli) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("later", [NAMES, (*NAMES, "--id=n")])
+@pytest.mark.parametrize("numbers", [(3, 4), (4, 3)])
+def test_an_expired_row_shows_that_the_option_has_changed(cli, later, numbers):
+    load(cli, table(1, 2, 3), *BY_NO)
+    expire(cli, 4)
+    assert "with --id no." in refused(cli, table(*numbers), *later)
+    load(cli, table(*numbers), *BY_NO, "--skip-deleted")
+    assert stored(cli) == [4]
+
+
+@pytest.mark.parametrize("is_erased", [False, True])
+@pytest.mark.parametrize("earlier", [NAMES, (*NAMES, "--id=old")])
+def test_a_new_id_column_needs_an_input_without_the_imported_rows(cli, earlier, is_erased):
+    load(cli, table(1, 2, column="old"), *earlier)
+    if is_erased:
+        remove(cli, "erase", [1, 2])
+    assert "may have this event" in refused(cli, table(2, 3), *BY_NO)
+    assert "1 event imported" in load(cli, table(3), *BY_NO, "--new-events")
+
+
+def test_an_equal_row_is_never_a_new_event(cli):
+    load(cli, table(1, 2), *NAMES)
+    assert "line 3: stream 's' has this event" in refused(cli, table(3, 2, 4), *BY_NO, "--new-events")
+
+
+def test_later_rows_can_have_the_option(cli):
+    load(cli, table(1, 2), *NAMES, "--time=day")
+    load(cli, table(3, 4), *BY_NO, "--time=day")
+    load(cli, table(4, 5), *BY_NO, "--time=day")
+    assert stored(cli) == [1, 2, 3, 4, 5]
+
+
+def test_the_index_of_a_data_frame_can_be_the_id(cli):
+    for numbers in [(1, 2), (2, 3)]:
+        load(cli, table(*numbers, column=""), *NAMES, "--id=Unnamed: 0")
+    assert stored(cli) == [1, 2, 3]
+
+
+def test_events_keep_their_data_and_their_uuids(cli):
+    own = event(2, id=str(UUID(int=2)))
+    text = lines(event(1, id="evt_1"), event(1, id="evt_2"), own)
+    assert "--id id" in refused(cli, text)
+    assert "only its hash" in load(cli, text, "--id=id")
+    load(cli, lines(own))
+    assert cli.data() == [1, 1, 2]
+
+
+@pytest.mark.parametrize("data", [{}, *({"no": v} for v in (None, " ", True, [1], "1.2E+11")), {"no": "1"}])
+def test_a_value_that_identifies_no_row_stores_nothing(cli, data):
+    assert "line 2" in refused(cli, lines(event({"no": 1}), event(data)), "--id=data.no")
+    assert cli.data() == []
