@@ -267,7 +267,9 @@ class InputCheck:
         self._is_partial = is_partial
         self._is_sorted = is_sorted
         self._new_events = new_events
-        self._id_changes = IdChanges(self._reader.id_field, new_events=new_events)
+        self._id_changes = IdChanges(
+            self._reader.id_field, new_events=new_events, undelete=forgotten.undelete
+        )
         self._has_stored_rows = False
         self._earliest_us = self._latest_us
         """After `_collect`, the time of the oldest row."""

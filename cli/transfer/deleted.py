@@ -18,9 +18,11 @@ from operator import not_
 from typing import NamedTuple
 
 from allsource.cli.output import note
+from allsource.cli.records import Place
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import Removal, copy_key, stream_mark
 from allsource.cli.transfer.destination import Destination, StoredPart, StreamMismatch, at_line
+from allsource.cli.transfer.events import comparable
 from allsource.cli.transfer.forgotten import Forgotten, Verdict
 from allsource.cli.transfer.later_lines import LaterLines
 from allsource.cli.transfer.lines import Stored
@@ -38,6 +40,7 @@ _DELETED_ID = (
     " deleted, remove its line, and pass --partial for an export. Pass --undelete to store it with a new"
     " id, which also brings back every other deleted event of the input"
 )
+_LOST_MEANWHILE = "this event's stream has lost events during the import. Repeat the import"
 _MISSED_BY_LABEL = (
     "this event has labels, and an erasure by label may have missed it because it was deleted. Pass"
     " --undelete-unverified to bring back all such events, and then repeat the erasures by label"
@@ -55,10 +58,11 @@ class _Content(NamedTuple):
 
     def has_original(self, incoming: Stored, *, may_be_reused: bool) -> bool:
         """Whether it has this event under its own id. A deleted event's id may belong to another one."""
-        if incoming.event.id not in self.ids:
-            return False
-        digests = {self.ids[incoming.event.id], _digest(incoming.event)}
-        return not may_be_reused or None in digests or len(digests) == 1
+        return incoming.event.id in self.ids and not (may_be_reused and self.has_other_data(incoming))
+
+    def has_other_data(self, incoming: Stored) -> bool:
+        """Whether its event with this id differs, and neither is erased."""
+        return len({self.ids.get(incoming.event.id), _digest(incoming.event)} - {None}) == 2
 
     def has_copy(self, incoming: Stored) -> bool:
         return copy_key(incoming.stream, incoming.event.id) in self.ids
@@ -99,6 +103,12 @@ class DeletedEvents:
     ) -> None:
         self.present = 0
         """How many events `without_stored` has found in their streams."""
+        self.edited: set[Place] = set()
+        """Those that have another type or other data there."""
+        self.by_field = False
+        """Whether `--id` identifies the events, so that their order proves nothing."""
+        self.sorts_all = False
+        """Whether `without_stored` also sorts the events of intact streams. It accepts any order."""
         self.skipped = 0
         """How many events `without_stored` has found to be deleted."""
         self.missing: dict[str, int] = {}
@@ -198,11 +208,11 @@ class DeletedEvents:
     async def without_stored(self, events: Sequence[Stored]) -> Sequence[Stored]:
         """The events without those that such a stream has or had. For `--undelete`, copies replace the
         latter. Raises `StreamMismatch`."""
-        if not (self._states or self._renumbered):
+        if not (self.sorts_all or self._states or self._renumbered):
             return events
         numbers: dict[str, list[int]] = {}
         for number, incoming in enumerate(events):
-            if incoming.stream in self._states or incoming.stream in self._renumbered:
+            if self.sorts_all or incoming.stream in self._states or incoming.stream in self._renumbered:
                 numbers.setdefault(incoming.stream, []).append(number)
         left: list[Stored | None] = list(events)
         for own in numbers.values():
@@ -240,6 +250,8 @@ class DeletedEvents:
             outcome: Stored | None = incoming
             if are_present[at] and (stream in self.ends or incoming.version < state.first_version):
                 self.present += 1
+                if are_original[at] and content.has_other_data(incoming):
+                    self.edited.add(incoming.place)
                 self._deleted_next[stream] = min(0, self._deleted_next.get(stream, 0))
                 self._counted.discard(stream)
                 outcome = None
@@ -283,10 +295,23 @@ class DeletedEvents:
             return False
         forgotten = self.forgotten
         verdict = forgotten.verdict(incoming, content.ids, content.first_us) if forgotten else None
-        is_proven = verdict is Verdict.DELETED if verdict else precedes_present
-        if incoming.place.line <= self.imported_lines or is_proven:
+        if incoming.place.line <= self.imported_lines or verdict is Verdict.DELETED:
             return True
+        if verdict is None and precedes_present:
+            return await self._is_deleted_meanwhile(incoming, missing)
+        if self.by_field and verdict in (Verdict.PROBABLY_DELETED, Verdict.DISPUTED):
+            verdict = Verdict.UNDECIDED
         return await self._is_deleted_by_id(incoming, verdict, missing)
+
+    async def _is_deleted_meanwhile(self, incoming: Stored, missing: _Missing) -> bool:
+        """For an event before a stored one, in a stream that was intact when `forgotten` was loaded. A
+        version or a derived id fixes an event's place. Any other event can be a late one."""
+        has_place = not self.by_field and (incoming.version or is_derived(incoming.event.id))
+        if has_place or await self._is_deleted_by_id(incoming, None, missing):
+            return True
+        if incoming.stream not in self._destination.with_kept_ids:
+            raise at_line(incoming.place, StreamMismatch(_LOST_MEANWHILE))
+        return False
 
     async def _is_deleted_by_id(self, incoming: Stored, verdict: Verdict | None, missing: _Missing) -> bool:
         """The cluster knows the first id of a deleted part. The part's other events are only counted."""
@@ -391,7 +416,7 @@ def is_copy(event: Event, incoming: Stored) -> bool:
 
 def _digest(event: Event | NewEvent) -> int | None:
     """None if the event may be erased, so that its content cannot be compared."""
-    return hash((event.type, event.data)) if event.data else None
+    return hash((event.type, comparable(event.data))) if event.data else None
 
 
 def _may_be_erased(stream: str) -> StreamMismatch:

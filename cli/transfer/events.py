@@ -203,11 +203,7 @@ class EventReader:
             parsed = parsed._replace(labels=_labels(fields))
         if "position" not in fields:
             self._check_dropped_keys(fields, record.place)
-        new = (
-            parsed
-            if in_export or id_ is None
-            else self._once(parsed, hash((event, frozenset(parsed.labels))))
-        )
+        new = parsed if in_export or id_ is None else self._once(parsed, self._content_of(parsed))
         if new is not None and not in_export and new.version:
             self._check_order(new)
         return new
@@ -328,6 +324,11 @@ class EventReader:
         self.derivation = Derivation(previous, text, fields.get("timestamp", b"null"), self.wraps)
         self._last_ids[stream] = id_ = derived_id(previous, text)
         return id_
+
+    def _content_of(self, row: Stored) -> int:
+        event = row.event
+        data = event.data if self.id_field is None else comparable(event.data)
+        return hash((event.type, data, event.metadata, event.encoding, frozenset(row.labels)))
 
     def _once(self, parsed: Stored, content: int) -> Stored | None:
         if not self._seen.is_repeat(parsed, content):

@@ -22,17 +22,17 @@ from allsource.cli.transfer.forgotten import ZONE_US
 from allsource.cli.transfer.id_field import is_from_field, possible_ids
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.repeats import is_derived
-from allsource.client import AccessDenied, Event, InvalidRequest
+from allsource.client import AccessDenied, Event, InvalidRequest, NewEvent
 from allsource.storage.concurrency.tasks import for_each
 
-_SAMPLED_STREAMS = 100
-"""Inputs overlap at their ends, so the first and last rows of this many streams are looked up."""
+_SAMPLES = 100
+"""The first and last rows of this many streams are looked up, and up to as many evenly spaced rows."""
 _ROW = struct.Struct("<16s5q")
 """An id, the hashes of the type and of the whole row, a time and a place."""
 _OTHER_FIELD = (
-    "stream {stream!r} has or had this event from an import with --id {field}. Pass that option, or the"
-    " event would be stored twice. If that field does not identify the events, remove the imported ones"
-    " from the input, and add --new-events"
+    "stream {stream!r} has or had this event under the id that --id {field} gives it, so it would be stored"
+    " twice. Repeat the earlier options, or pass that one. If that field does not identify the events,"
+    " remove the imported ones from the input, and add --new-events"
 )
 _OTHER_KIND = (
     "stream {stream!r} {has} this event from an import with other options or without this --id, so it would"
@@ -42,20 +42,28 @@ _OTHER_KIND = (
 
 
 class IdChanges:
-    """`field` is the value of `--id`. With `new_events`, only an equal row counts as imported."""
+    """`field` is the value of `--id`. With `new_events`, only an equal row counts as imported. With
+    `undelete`, a deleted row may come back under another id."""
 
-    def __init__(self, field: str | None, *, new_events: bool) -> None:
-        self._field, self._new_events = field, new_events
+    def __init__(self, field: str | None, *, new_events: bool, undelete: bool) -> None:
+        self._field, self._new_events, self._undelete = field, new_events, undelete
         self._rows: dict[str, bytearray] = {}
         self._first: dict[str, tuple[Stored, Fields]] = {}
         self._last: dict[str | None, tuple[Stored, Fields]] = {}
         """Under None, the last row of the other streams."""
+        self._spaced: list[tuple[Stored, Fields]] = []
+        self._count, self._spacing = 0, 1
 
     def add(self, item: Stored, row: Fields, time_us: int, *, is_wrapped: bool) -> None:
         """Take a row without a UUID of its own. `time_us` is 0 if it has no time."""
-        if len(self._first) < _SAMPLED_STREAMS:
+        if len(self._first) < _SAMPLES:
             self._first.setdefault(item.stream, (item, row))
         self._last[item.stream if item.stream in self._first else None] = item, row
+        if not self._count % self._spacing:
+            self._spaced.append((item, row))
+        if len(self._spaced) > _SAMPLES:
+            self._spaced, self._spacing = self._spaced[::2], 2 * self._spacing
+        self._count += 1
         if self._field is not None:
             whole = hash(comparable(item.event.data)) if is_wrapped else 0
             packed = _ROW.pack(item.event.id, hash(item.event.type), whole, time_us, *item.place)
@@ -64,57 +72,71 @@ class IdChanges:
     async def check(self, destination: Destination) -> None:
         """Raises `InvalidRequest`."""
         if not self._new_events:
-            samples = {each[0].place: each for each in (*self._first.values(), *self._last.values())}
+            rows = *self._first.values(), *self._last.values(), *self._spaced
+            samples = {item.place: (item, row) for item, row in rows}
             with_kept_ids = Destination(destination.client, destination.partitions)
             with_kept_ids.finds_kept_ids = True
-            await for_each(samples.values(), partial(_check_other_fields, with_kept_ids))
+            await for_each(samples.values(), partial(self._check_other_fields, with_kept_ids))
         if self._field is not None:
             await for_each(self._rows, partial(self._check_stream, destination, self._field))
 
+    async def _check_other_fields(self, destination: Destination, sample: tuple[Stored, Fields]) -> None:
+        item, row = sample
+        fields = possible_ids(item.stream, item.event.type, row)
+        fields.pop(item.event.id, None)
+        others = [item._replace(event=NewEvent("?", b"0", id=each)) for each in fields]
+        known = await destination.parts_from(others)
+        if known and self._undelete and (head := await destination.head(item.stream)):
+            known = {id_: part for id_, part in known.items() if part.last >= head.first_version}
+        if known and not await destination.parts_from([item]):
+            message = _OTHER_FIELD.format(stream=item.stream, field=shlex.quote(fields[min(known)]))
+            raise at_line(item.place, InvalidRequest(message))
+
     async def _check_stream(self, destination: Destination, field: str, stream: str) -> None:
-        stored = _ImportedEvents(field)
+        stored = _StoredEvents(stream, field)
         with suppress(AccessDenied):
             if (head := await destination.head(stream)) is not None:
                 async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
                     async for event in events:
                         stored.add(event)
-        for id_, type_, whole, time_us, *place in _ROW.iter_unpack(self._rows[stream]):
+        rows = self._rows[stream]
+        is_in_use = stored.has_field_ids or any(stored.has(row[0]) for row in _ROW.iter_unpack(rows))
+        until_us = stored.originals_until_us if is_in_use else stored.others_until_us
+        for id_, type_, whole, time_us, *place in _ROW.iter_unpack(rows):
             is_equal = whole in stored.data
-            is_in_doubt = not self._new_events and time_us <= stored.others_until_us.get(type_, -1)
-            if (is_equal or is_in_doubt) and stored.keys.isdisjoint(
-                (id_[:COPY_KEY_BYTES], copy_key(stream, id_))
-            ):
+            is_in_doubt = not self._new_events and time_us <= until_us.get(type_, -1)
+            if (is_equal or is_in_doubt) and not stored.has(id_):
                 message = _OTHER_KIND.format(stream=stream, has="has" if is_equal else "may have")
                 raise at_line(Place(*place), InvalidRequest(message))
 
 
-class _ImportedEvents:
-    """The events of a stream whose ids an import may have computed."""
+class _StoredEvents:
+    """What the check needs of a stream's events."""
 
-    def __init__(self, field: str) -> None:
-        self._field = field
-        self.keys: set[bytes] = set()
-        """The beginnings of their ids."""
+    def __init__(self, stream: str, field: str) -> None:
+        self._stream, self._field = stream, field
+        self._keys: set[bytes] = set()
+        self.has_field_ids = False
         self.data: set[int] = set()
+        """The hashes of the data of events whose ids an import may have computed."""
         self.others_until_us: dict[int, int] = {}
-        """By the hash of a type, the latest time of a row whose id did not come from the field."""
+        """By the hash of a type, the latest time of such an event whose id did not come from the field."""
+        self.originals_until_us: dict[int, int] = {}
+        """The same without undeleted copies, whose ids do not show where their originals' came from."""
 
     def add(self, event: Event) -> None:
+        self._keys.add(event.id)
         if not is_derived(event.id):
             return
-        self.keys.add(event.id[:COPY_KEY_BYTES])
         if event.data:
             self.data.add(hash(comparable(event.data)))
-        is_undeleted = int.from_bytes(event.id[COPY_KEY_BYTES:]) <= event.version
-        if not (is_undeleted or is_from_field(event.id, self._field)):
-            self.others_until_us[hash(event.type)] = event.timestamp_us + ZONE_US
+        if is_from_field(event.id, self._field):
+            self.has_field_ids = True
+            return
+        self._keys.add(event.id[:COPY_KEY_BYTES])
+        self.others_until_us[hash(event.type)] = event.timestamp_us + ZONE_US
+        if int.from_bytes(event.id[COPY_KEY_BYTES:]) > event.version:  # a copy's id ends in a version
+            self.originals_until_us[hash(event.type)] = event.timestamp_us + ZONE_US
 
-
-async def _check_other_fields(destination: Destination, sample: tuple[Stored, Fields]) -> None:
-    item, row = sample
-    fields = possible_ids(item.stream, item.event.type, row)
-    ids = list({item.event.id: "", **fields})
-    with suppress(AccessDenied):  # the append reports that with its line
-        if known := await destination.first_known(item.stream, ids):  # 0 is the row's present id
-            message = _OTHER_FIELD.format(stream=item.stream, field=shlex.quote(fields[ids[known]]))
-            raise at_line(item.place, InvalidRequest(message))
+    def has(self, row_id: bytes) -> bool:
+        return row_id in self._keys or copy_key(self._stream, row_id) in self._keys

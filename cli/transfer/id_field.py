@@ -3,32 +3,44 @@
 Such a *field id* is a UUID of version 8. It is a hash of the stream, the type, and the field's name and
 value, so several tables can number their rows separately. Its last bytes depend only on the name, which
 tells it from other ids even after an erasure. This must never change, or a repeated import adds events.
+
+A UUID in the field `id` is not hashed, so its row has one id whether or not the whole row is the data.
 """
 
 from __future__ import annotations
 
 import json
+import re
 from contextlib import suppress
 from functools import lru_cache
 from hashlib import blake2b
+from itertools import islice
 
 from allsource.cli.event_fields import Fields, shown_json
 from allsource.cli.transfer.foreign import ROUNDED, scalars, text_of_value, value_at
 from allsource.storage.model.errors import InvalidRequest
 
 _SUFFIX_BYTES = 4
+_FIELDS_MAX = 50
+_UUID = re.compile("x{8}-x{4}-(?!8)x{4}-x{4}-x{12}".replace("x", "[0-9a-fA-F]"))
+"""One of version 8 would look like a derived id."""
 
 
 def field_id(stream: str, type_: str, row: Fields, field: str) -> bytes:
     """Raises `InvalidRequest` if the field's value cannot identify the row."""
     if not (raw := value_at(row, field)):
-        raise InvalidRequest(f"the field {field!r} is missing: add it, or correct --id")
+        raise InvalidRequest(
+            f"the field {field!r} of --id is missing. If it was renamed since an import, rename it back:"
+            " ids depend on the name"
+        )
     if raw[:1] not in b'"-0123456789' or not (value := text_of_value(raw).strip()):
         raise InvalidRequest(
             f"the field {field!r} of --id must be a number or a non-empty text, not {shown_json(raw)}"
         )
     if ROUNDED.fullmatch(value):
         raise InvalidRequest(f"the id {value} is rounded: write it with all its digits")
+    if field.lower() == "id" and _UUID.fullmatch(value):
+        return bytes.fromhex(value.replace("-", ""))
     text = json.dumps([stream, type_, field.lower(), value]).encode()
     start = bytearray(blake2b(text, digest_size=16 - _SUFFIX_BYTES).digest())
     start[6], start[8] = start[6] & 0x0F | 0x80, start[8] & 0x3F | 0x80
@@ -36,11 +48,11 @@ def field_id(stream: str, type_: str, row: Fields, field: str) -> bytes:
 
 
 def possible_ids(stream: str, type_: str, row: Fields) -> dict[bytes, str]:
-    """The ids that `--id` can give the row, each with its field."""
-    found = {}
-    for field in {**row, **scalars(row)}:
+    """The ids that `--id` can give the row, each with its field. Only the first fields count."""
+    found, values = {}, {**row, **scalars(row)}
+    for field in islice(values, _FIELDS_MAX):
         with suppress(InvalidRequest):
-            found[field_id(stream, type_, row, field)] = field
+            found[field_id(stream, type_, values, field)] = field
     return found
 
 

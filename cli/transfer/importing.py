@@ -458,6 +458,7 @@ class Import:
             if not storing.deleted.by_version:
                 await self._forgotten.load(Destination(client, partitions), range(partitions))
         storing.deleted.forgotten, storing.deleted.later = self._forgotten, self._later
+        storing.deleted.by_field = header is None and self._reading.id_field is not None
         if self._check is not None:
             storing.unindexed |= self._check.unindexed
         self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))
@@ -520,9 +521,9 @@ class Import:
             self._forgotten.add(event, self._completeness.events, time_us, is_derived=is_derived)
 
     def _note_row(self, record: Record, stream: str) -> None:
-        """Note a row, and warn at the first with a derived id after the checked part of a pipe."""
+        """Note a row, and warn at the first with a computed id after the checked part of a pipe."""
         self._input_mark.note(record, stream, self._reader.derivation)
-        if self._is_unchecked and self._reader.derivation is not None:
+        if self._is_unchecked and self._reader.has_computed_id:
             self._is_unchecked = False
             warn(f"{record.place}: {_PIPE_UNCHECKED}")
 

@@ -66,7 +66,7 @@ class ImportReport:
             for warning in storing.removing.warnings():
                 warn(warning)
         self._warn_of_ids()
-        if edited := [place for storing in self._storings for place in storing.edited]:
+        if edited := [place for each in self._storings for place in each.edited | each.deleted.edited]:
             warn(
                 f"{min(edited)}: the cluster has this event's id with other content, and keeps that"
                 f" ({pluralize(len(edited), 'such event')}). To store an edited event, give it a new id"

@@ -31,7 +31,8 @@ class SeenRows:
         if earlier := self._recent.get(key) or self._older.get(key):
             if earlier[0] != content:
                 raise InvalidRequest(
-                    f"a different event on {earlier[1]} has the same id; give each its own"
+                    f"a different event on {earlier[1]} has the same id; give each its own, or remove"
+                    " one if they are the same event"
                 )
             return True
         if self._database is not None:

@@ -309,6 +309,7 @@ class Storing:
 
     async def _sorted_again(self, events: Sequence[Stored]) -> Sequence[Stored]:
         partition = partition_of(events[0].stream, self._partitions)
+        self.deleted.sorts_all = self.deleted.by_field  # until a conflict, no stream needs to be read
         await self.deleted.refresh(partition, [incoming.stream for incoming in events])
         return await self.deleted.without_stored(events)
 

@@ -1,12 +1,16 @@
 """With `--id`, a row is stored once, and a change of that option stores none twice."""
 
+import asyncio
+import json
 from datetime import timedelta
 from random import Random
 from uuid import UUID
 
 import pytest
 
-from allsource.cli.transfer.id_field import field_id
+from allsource.cli.transfer.forgotten import Forgotten
+from allsource.cli.transfer.id_field import field_id, possible_ids
+from allsource.client import NewEvent
 from tests.support.imports import Commands, event, lines, refused, remove
 from tests.support.transfers import Node
 
@@ -70,6 +74,68 @@ def test_erased_and_undeleted_rows_do_not_stop_later_imports(cli):
     assert "1 event imported" in load(cli, table(1, 2, 3, 4, 5), *BY_NO)
 
 
+@pytest.mark.parametrize("later", [(5, 4, 2), (2, 3, 4, 5), (4, 2, 1), range(1500, 0, -1)])
+def test_rows_can_come_in_any_order(cli, later):
+    for numbers in [(1, 2, 4), later, later]:
+        load(cli, table(*numbers), *BY_NO)
+    assert stored(cli) == list(dict.fromkeys([1, 2, 4, *later]))
+
+
+def test_a_new_row_is_not_taken_for_a_deleted_event_of_an_application(cli):
+    remove(cli, "append", NewEvent.json("T", 0))
+    load(cli, table(2, 1), *BY_NO)
+    expire(cli, 2)
+    assert "--assume-new" in refused(cli, table(3, 2, 1), *BY_NO, "--skip-deleted")
+    load(cli, table(3, 2, 1), *BY_NO, "--assume-new=*")
+    assert stored(cli) == [2, 1, 3]
+
+
+@pytest.mark.parametrize("options", [["--id=id"], [], ["--forget-ids"]])
+def test_a_truncation_during_the_import_drops_no_late_row(cli, monkeypatch, options):
+    rows = {n: event(n, id=str(UUID(int=n))) for n in (1, 2, 3, 4)}
+    load(cli, lines(rows[1], rows[2], rows[4]), *options)
+    original = Forgotten.load
+
+    async def load_and_truncate(*arguments):
+        await original(*arguments)
+        await asyncio.to_thread(remove, cli, "truncate", 2)
+
+    monkeypatch.setattr(Forgotten, "load", load_and_truncate)
+    later = lines(*rows.values()), *options, "--skip-deleted"
+    if "--forget-ids" in options:
+        assert "Repeat the import" in cli.load(*later)[1]
+    load(cli, *later)
+    assert cli.data() == [2, 4, 3]
+
+
+def test_a_row_keeps_its_uuid_when_a_new_field_makes_it_the_data(cli):
+    rows = [{"id": str(UUID(int=n)), "device": "s", "kind": "T", "data": n} for n in (1, 2, 3)]
+    load(cli, lines(*rows[:2]), *NAMES)
+    remove(cli, "erase", [2])
+    later = lines(*[{**row, "new": 0} for row in rows[1:]])
+    assert "--id id gives" in refused(cli, later, *NAMES)
+    load(cli, later, *NAMES, "--id=id")
+    assert [each.id[-1] for each in cli.events()] == [1, 2, 3]
+
+
+def test_undeleted_rows_are_in_doubt_when_the_option_is_added(cli):
+    rows = [event({"no": n}) for n in (1, 2, 3)]
+    load(cli, lines(*rows[:2]))
+    remove(cli, "delete")
+    load(cli, lines(*rows[:2]), "--undelete")
+    assert "may have this event" in refused(cli, lines(*rows[1:]), "--id=data.no")
+
+
+def test_an_input_can_repeat_a_row_in_another_form(cli):
+    load(cli, lines(event({"no": 1, "n": 2}), event({"n": 2, "no": 1})), "--id=data.no")
+    assert stored(cli) == [2]
+
+
+def test_the_ids_that_are_looked_up_do_not_grow_with_the_row():
+    row = {"data": json.dumps(dict.fromkeys(range(3000), 1)).encode()}
+    assert 0 < len(possible_ids("s", "T", row)) <= 50
+
+
 def test_tables_number_their_rows_separately(cli):
     load(cli, table(1, 2), *BY_NO)
     load(cli, table(1, 2, kind="U"), *BY_NO)
@@ -84,13 +150,13 @@ def test_an_edited_row_stays_as_it_was(cli):
 
 
 @pytest.mark.parametrize("later", [NAMES, (*NAMES, "--id=n")])
-@pytest.mark.parametrize("numbers", [(3, 4), (4, 3)])
+@pytest.mark.parametrize("numbers", [(3, 4), (4, 3), (4, 2, 5)])
 def test_an_expired_row_shows_that_the_option_has_changed(cli, later, numbers):
     load(cli, table(1, 2, 3), *BY_NO)
     expire(cli, 4)
-    assert "with --id no." in refused(cli, table(*numbers), *later)
+    assert "--id no gives" in refused(cli, table(*numbers), *later)
     load(cli, table(*numbers), *BY_NO, "--skip-deleted")
-    assert stored(cli) == [4]
+    assert stored(cli) == [n for n in numbers if n > 3]
 
 
 @pytest.mark.parametrize("is_erased", [False, True])
