@@ -189,6 +189,8 @@ def judge(call: Call, error: AllsourceError, node_id: str) -> RetryAction:
             return RetryAction.LATER
         case UpgradeRequired() if call.may_have_happened and _has_older_form(call.request):
             return RetryAction.UNKNOWN
+        case AccessDenied() if call.may_have_happened and error.details.get("limit") == "tag_bytes":
+            return RetryAction.UNKNOWN  # only an operator can raise the quota
         case AccessDenied() | UpgradeRequired() if call.may_have_happened:
             return RetryAction.LATER  # a grant was revoked or an older node leads: that proves nothing
         case WrongExpectedVersion() | WrongExpectedTag() | ConditionFailed() | MarkRefused():

@@ -70,6 +70,8 @@ NOT_THERE = errors.WrongExpectedVersion("s", "exists", 0)
         (READ, False, errors.OutcomeUnknown("m"), RetryAction.LATER),
         (APPEND._replace(marks_history=0), True, errors.UpgradeRequired("m"), RetryAction.UNKNOWN),
         (APPEND._replace(keeps_ids=True), True, errors.UpgradeRequired("m"), RetryAction.UNKNOWN),
+        (APPEND, True, errors.AccessDenied("m"), RetryAction.LATER),
+        (APPEND, True, errors.AccessDenied("m", limit="tag_bytes"), RetryAction.UNKNOWN),
     ],
 )
 def test_error_classification(
