@@ -480,6 +480,19 @@ class Subscription:
     async def _span(
         self, source: EventSource, first: int, limit: int, *, waits: bool, trusted: bool
     ) -> Span:
+        """Fetch the next span. A filter hides where its deleted events are, so a span is shortened until
+        `EventsDeleted` can name their place. A reader that resumes after that must not meet them again."""
+        span = await self._any_span(source, first, limit, waits=waits, trusted=trusted)
+        while span.deleted and self._raises_on_deleted and not self._selection.matches_all:
+            if limit == 1 or not span.events:
+                break
+            limit = max(1, min(limit, len(span.events)) // 2)
+            span = await self._any_span(source, first, limit, waits=False, trusted=False)
+        return span
+
+    async def _any_span(
+        self, source: EventSource, first: int, limit: int, *, waits: bool, trusted: bool
+    ) -> Span:
         """Fetch the next span, retrying temporary errors indefinitely. Raises permanent errors."""
         failures = unreadable = 0
         while True:

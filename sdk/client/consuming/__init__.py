@@ -15,6 +15,7 @@ lost_start        finds the start of a group whose mark a recovery has lost
 ordered_worker    passes the events of all partitions to their workers in one order
 attempts          retries the handler; parking keeps dead letters
 isolation         runs one handler call alone in the process, to find the event that crashes it
+stopping          ends a partition's work at a failure, after the earlier events
 failures          records why a member stopped; log has its logger
 retry_reports     records the retry that a partition is in
 tables            store the group's position in the user's database; table_parking adds dead letters to it

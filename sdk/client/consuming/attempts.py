@@ -29,6 +29,7 @@ from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, Parking
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.retry_reports import Report, RetryReports
 from allsource.client.consuming.retrying_table import RetryingTable
+from allsource.client.consuming.stopping import Stopping
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.consuming.table_parking import TableParking
 from allsource.client.consuming.vitals import Vitals, named
@@ -88,8 +89,8 @@ class _Discarded(Exception):
 
 
 class Attempts:
-    """Runs the handler for one partition. Once `given_up` is set, no further attempt starts. Each call
-    takes one of the `member_slots`, which all partitions share."""
+    """Runs the handler for one partition. Once `stopping.given_up` is set, no further attempt starts.
+    Each call takes one of the `member_slots`, which all partitions share."""
 
     def __init__(  # noqa: PLR0917
         self,
@@ -100,7 +101,7 @@ class Attempts:
         table: TableParking | None,
         access: Access,
         record: Record,
-        given_up: asyncio.Event,
+        stopping: Stopping,
         member_slots: asyncio.Semaphore,
         *,
         reports: RetryReports,
@@ -118,7 +119,7 @@ class Attempts:
         self._table = table
         self._isolation = access.isolation
         self._record = record
-        self._given_up = given_up
+        self._stopping, self._given_up = stopping, stopping.given_up
         self._places = asyncio.Semaphore(options.concurrency)
         in_progress = max(options.batch, options.concurrency * AHEAD)
         self._careful = in_progress + CAREFUL_EVENTS if claim.suspect else 0
@@ -129,8 +130,6 @@ class Attempts:
         """The position of the event whose replay is in progress."""
         self.delayed = 0
         """How many calls wait for a backoff to end, or for the suspects of other partitions."""
-        self.failure: HandlerFailed | EventsDeleted | None = None
-        """The failure that ended work on the partition."""
         if claim.suspect:
             LOG.get().warning(
                 "group %s: a member ended abruptly at position %d of partition %d or soon after it; the "
@@ -157,7 +156,9 @@ class Attempts:
 
     async def handle(self, events: list[Event]) -> bool:
         """Handle or park events. Returns False if they are left to the next member, possibly after a
-        `failure`. Raises `PartitionLost` and `RetryAbandoned`."""
+        failure. Raises `PartitionLost` and `RetryAbandoned`."""
+        if not self._stopping.allows(events[0]):
+            return False
         if self._parking.discarded and not (events := self._not_discarded(events)):
             return True
         if self._parking.by_stream and not await self._release_streams(events):
@@ -180,10 +181,10 @@ class Attempts:
         return not free or await self._handle_free(free)
 
     async def _release_streams(self, events: list[Event]) -> bool:
-        """Deleted events do not hold up their stream. Returns False after a `failure`."""
+        """Deleted events do not hold up their stream. Returns False after a failure."""
         for stream in {event.stream for event in events if self._parking.holds_up(event)}:
             await self.next_parked(stream)
-        return self.failure is None
+        return self._stopping.allows(events[0])
 
     def _not_discarded(self, events: list[Event]) -> list[Event]:
         """A discarded event arrives again if the group's position was not saved after it."""
@@ -202,7 +203,7 @@ class Attempts:
         return await self._attempt(events, parts=parts) is None
 
     async def next_parked(self, stream: str) -> Event | None:
-        """`Parking.next_event_of`. Deleted events that must not be dropped are a `failure`."""
+        """`Parking.next_event_of`. Deleted events that must not be dropped are a failure."""
         parking = self._parking
         for position in parking.discarded.intersection(parking.by_stream.get(stream, ())):
             if position != self._replaying:  # that call may still succeed, so nothing overtakes it
@@ -212,21 +213,8 @@ class Attempts:
         try:
             return await self._parking.next_event_of(stream)
         except EventsDeleted as error:
-            self.stop_at(error)
-            self._given_up.set()
+            self._stopping.parked_deleted(error)
             return None
-
-    def stop_at(self, deleted: EventsDeleted) -> None:
-        """Record as the `failure` that the group has missed events."""
-        partition, count, last = (deleted.details[key] for key in ("partition", "count", "last"))
-        self.failure = self.failure or EventsDeleted(
-            f"group {self._options.group!r}: {pluralize(count, 'event was', 'events were')} deleted in"
-            f" partition {partition} before the group got there. To continue, skip to position {last} of"
-            ' that partition, or run with on_deleted="skip"',
-            count=count,
-            partition=partition,
-            last=last,
-        )
 
     async def _handle_free(self, events: list[Event], crashes: int | None = None) -> bool:
         error = await self._attempt(events, crashes=crashes)
@@ -455,7 +443,7 @@ class Attempts:
             f"group {self._options.group!r}: the handler failed {pluralize(attempts, 'time')} at event "
             f"{event.version} of stream {event.stream!r}"
         )
-        self.failure = failure = HandlerFailed(
+        failure = HandlerFailed(
             f"{what}: {error!r}",
             stream=event.stream,
             version=event.version,
@@ -464,7 +452,7 @@ class Attempts:
         )
         failure.stored_message = f"{what}: {stored}"
         failure.__cause__ = error
-        self._given_up.set()  # other events in progress still finish
+        self._stopping.handler_failed(event, failure)
         return False
 
 

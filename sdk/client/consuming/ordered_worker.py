@@ -129,7 +129,7 @@ class OrderedWorker:
                 try:
                     await self._follow()
                 except EventsDeleted as error:
-                    self._partitions[error.details["partition"]].attempts.stop_at(error)
+                    self._partitions[error.details["partition"]].stopping.reached_deleted(error)
                 except RetryAbandoned:
                     pass
                 self._given_up.set()

@@ -47,6 +47,7 @@ from allsource.client.consuming.prefetch import BoundedFeed, size_of, stage_byte
 from allsource.client.consuming.retry import FIRST_S, RetryAbandoned, pause, persist, unless_given_up
 from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.consuming.retrying_table import RetryingTable
+from allsource.client.consuming.stopping import Stopping
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.table_parking import TableParking
 from allsource.client.consuming.tables import ahead_of_store
@@ -272,6 +273,7 @@ class PartitionWorker:
         table_parking = await self._table_parking()
         if self._claim.skipped:
             await self.parking.drop_deleted(self._claim.skipped)
+        self.stopping = Stopping(options, self._given_up, lambda: self.progress.position)
         self.attempts = Attempts(
             self._options,
             self._handle,
@@ -280,7 +282,7 @@ class PartitionWorker:
             table_parking,
             self._access,
             self._record_attempt,
-            self._given_up,
+            self.stopping,
             self._member_slots,
             reports=self._reports,
             database=self._table,
@@ -302,8 +304,8 @@ class PartitionWorker:
                 await self._follow_and_finish(work)
                 for task in beside:
                     task.cancel()
-            if self.attempts.failure is not None:
-                raise self.attempts.failure
+            if self.stopping.failure is not None:
+                raise self.stopping.failure
         finally:  # also after a failure or cancellation
             with suppress(TimeoutError):
                 async with asyncio.timeout(LAST_MARK_S):
@@ -414,7 +416,7 @@ class PartitionWorker:
         while self._tasks:
             await asyncio.wait(self._tasks)
         if deleted is not None and self.progress.is_idle:
-            self.attempts.stop_at(deleted)
+            self.stopping.reached_deleted(deleted)
 
     async def _follow(self, work: asyncio.TaskGroup) -> None:
         selection, source = self._options.selection, self.source
@@ -526,6 +528,7 @@ class PartitionWorker:
             if not is_done:
                 return  # keep the queue, so that later events of this stream do not start
             self.progress.done(event.position)
+            self.stopping.check()
             self._queued -= 1
             self._queued_bytes -= size_of(event)
         del self._stream_queues[stream]
@@ -537,6 +540,7 @@ class PartitionWorker:
         while True:
             await pause(MARK_EVERY_S, self._is_save_due)
             self._is_save_due.clear()
+            self.stopping.check()
             if self._is_doubtful:
                 self._is_doubtful = False
                 await self._check_claim()

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager, closing
 import pytest
 
 from allsource import Backoff, EventsDeleted, HandlerFailed, NewEvent, Notice, SqliteTable
-from allsource.client.consuming.attempts import PLACEHOLDER, without_data
+from allsource.client.consuming.attempts import PLACEHOLDER, Attempts, without_data
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.storage.model.events import BINARY, JSON, Event
 from allsource.storage.model.partition import deletions_stream
@@ -125,6 +125,55 @@ async def test_a_member_that_stops_advises_no_skip_over_its_queued_events(client
     with pytest.raises(EventsDeleted):
         await asyncio.wait_for(handle.run(), 60)
     assert seen == [1, 2]
+
+
+@pytest.mark.parametrize("cause", ["failure", "replay", "new event"])
+async def test_the_advised_skip_passes_over_no_queued_event(client, monkeypatch, cause):
+    await fill(client, "a", 5)
+    await fill(client, "b", 1)
+    name = "_give_in" if cause == "failure" else "next_parked"
+    seen, is_found, original, group = [], asyncio.Event(), getattr(Attempts, name), client.group("g")
+
+    async def find(*arguments):
+        result = await original(*arguments)
+        is_found.set()
+        return result
+
+    monkeypatch.setattr(Attempts, name, find)
+    poison = "stop" if cause == "failure" else "park"
+
+    @client.consumer("g", on_deleted="raise", concurrency=2, poison=poison, retry=Backoff(attempts=1))
+    async def handle(event, context):
+        if event.stream == "b":
+            raise ValueError
+        await is_found.wait()
+        seen.append(event.version)
+
+    running = asyncio.create_task(handle.run())
+    if poison == "park":
+        await waiting.until(lambda: handle.partitions)
+        await until(group.parked)
+        await client.delete("b")
+        await (group.replay() if cause == "replay" else fill(client, "b", 1))
+    with pytest.raises(HandlerFailed if cause == "failure" else EventsDeleted):
+        await asyncio.wait_for(running, 60)
+    assert seen == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_one_skip_takes_a_group_with_a_filter_past_a_deleted_event(client, ordered):
+    for stream in ["a", "b"] * 7 + ["a-deleted", "a", "b", "a"]:
+        await fill(client, stream, 1)
+    await client.delete("a-deleted")
+    seen = []
+
+    @client.consumer("g", on_deleted="raise", prefix="a", ordered=ordered)
+    async def handle(event, context):
+        seen.append(event.version)
+
+    with pytest.raises(EventsDeleted) as raised:
+        await asyncio.wait_for(handle.run(), 60)
+    assert (len(seen), raised.value.details["last"]) == (7, 15)
 
 
 async def test_a_notice_does_not_overtake_the_events_of_its_stream(client):

@@ -322,9 +322,12 @@ async def test_a_failing_handler_interrupts_no_other_handler(client: Client, goo
     appended = await client.append(good, NewEvent.json("T"))
     await client.append("bad", NewEvent.json("T"))
     running = asyncio.create_task(handle.run())
-    await until(
-        lambda: handle._stop.is_set() or (BAD in handle._held and handle._held[BAD]._given_up.is_set())
-    )
+
+    def has_failed() -> bool:
+        stopping = getattr(handle._held.get(BAD), "stopping", None)
+        return handle._stop.is_set() or bool(stopping and stopping._pending)
+
+    await until(has_failed)
     go_on.set()
     with pytest.raises(HandlerFailed, match="of stream 'bad'"):
         await running
