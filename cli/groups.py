@@ -223,6 +223,11 @@ def show(target: Target, name: str, as_json: bool) -> int:
         if failure.position:
             command = to_type("groups", "skip", name, str(failure.partition), str(failure.position))
             say(f"  fix the handler, or skip the event with `{command}`")
+            if (first := state.partitions[failure.partition].position + 1) < failure.position:
+                say(
+                    f"  that also skips the events from position {first} on, which may not be handled:"
+                    " first run a member of release 0.5 or later until it fails"
+                )
     return 0
 
 

@@ -185,6 +185,8 @@ class Subscription:
         self._page = page
         self._start = start
         self._raises_on_deleted = on_deleted == "raise"
+        self._located: set[EventSource] = set()
+        """The sources in which `_span` has located deleted events."""
         self.separates_deleted = self._raises_on_deleted
         """Set it before opening to get spans that have either events or deleted events."""
         self._reported: Span | None = None
@@ -480,11 +482,14 @@ class Subscription:
     async def _span(
         self, source: EventSource, first: int, limit: int, *, waits: bool, trusted: bool
     ) -> Span:
-        """Fetch the next span. A filter hides where its deleted events are, so a span is shortened until
-        `EventsDeleted` can name their place. A reader that resumes after that must not meet them again."""
+        """Fetch the next span. A filter hides where its deleted events are, so it is shortened until
+        `EventsDeleted` can name their place: a reader that resumes after that must not meet them again.
+        That takes several reads, and a reader that iterates on does not need it for later errors."""
         span = await self._any_span(source, first, limit, waits=waits, trusted=trusted)
-        while span.deleted and self._raises_on_deleted and not self._selection.matches_all:
+        is_filtered = not self._selection.matches_all
+        while span.deleted and self._raises_on_deleted and is_filtered and source not in self._located:
             if limit == 1 or not span.events:
+                self._located.add(source)
                 break
             limit = max(1, min(limit, len(span.events)) // 2)
             span = await self._any_span(source, first, limit, waits=False, trusted=False)

@@ -8,26 +8,33 @@ from __future__ import annotations
 
 import asyncio
 
+from allsource.client.consuming.attempts import was_removed
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import HandlerFailed
 from allsource.storage.model.errors import AllsourceError
-from allsource.storage.model.events import NewEvent
+from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.groups import FAILED, failures_stream, mark_of_group
+from allsource.storage.model.stored_errors import REMOVED
 
 RECORDING_S = 5.0
 """The timeout for recording a failure."""
 
 
-async def record_failure(store: ConsumerStore, group: str, partition: int, failure: AllsourceError) -> None:
-    """Store a failure. If the cluster does not accept it, that is only logged."""
+async def record_failure(
+    store: ConsumerStore, group: str, partition: int, failure: AllsourceError, quoted: Event | None = None
+) -> None:
+    """Store a failure. If the cluster does not accept it, that is only logged. Its message may quote an
+    event that was removed while the member finished its other work."""
     event, message = {}, failure.message
     if isinstance(failure, HandlerFailed):
         event, message = failure.details, failure.stored_message or message
     try:
         async with asyncio.timeout(RECORDING_S):
             mark = await store.read_mark(partition, mark_of_group(group))
+            if quoted is not None and await was_removed(store, [quoted]):
+                message = REMOVED
             record = {
                 "partition": partition,
                 "position": event.get("position", 0),

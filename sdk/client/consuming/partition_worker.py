@@ -211,7 +211,10 @@ class PartitionWorker:
         except Unavailable:  # the client is closed
             raise
         except (HandlerFailed, Rejected) as failure:
-            await record_failure(self._access.store, self._options.group, self.source.partition, failure)
+            quoted = self.stopping.failed_event if hasattr(self, "stopping") else None
+            await record_failure(
+                self._access.store, self._options.group, self.source.partition, failure, quoted
+            )
             raise
         finally:
             self._reports.close()
@@ -304,6 +307,8 @@ class PartitionWorker:
                 await self._follow_and_finish(work)
                 for task in beside:
                     task.cancel()
+            if (failed := self.stopping.failed_event) is not None:
+                self.progress.report(failed.position - 1)  # the earlier events of its batch are handled
             if self.stopping.failure is not None:
                 raise self.stopping.failure
         finally:  # also after a failure or cancellation

@@ -24,8 +24,15 @@ class Stopping:
         self.failure: HandlerFailed | EventsDeleted | None = None
         self._pending: tuple[int, HandlerFailed | EventsDeleted] | None = None
         """A position, and what becomes the `failure` once it is handled."""
+        self._events: dict[Exception | None, Event] = {}
+
+    @property
+    def failed_event(self) -> Event | None:
+        """The event at which the handler has caused the `failure`."""
+        return self._events.get(self.failure)
 
     def handler_failed(self, event: Event, failure: HandlerFailed) -> None:
+        self._events[failure] = event
         self._fail_after(event.position - 1 if self._options.concurrency > 1 else 0, failure)
 
     def parked_deleted(self, deleted: EventsDeleted) -> None:

@@ -10,7 +10,9 @@ from allsource import Backoff, EventsDeleted, HandlerFailed, NewEvent, Notice, S
 from allsource.client.consuming.attempts import PLACEHOLDER, Attempts, without_data
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.storage.model.events import BINARY, JSON, Event
+from allsource.storage.model.groups import failures_stream
 from allsource.storage.model.partition import deletions_stream
+from allsource.storage.model.stored_errors import REMOVED
 from allsource.testing.node import MemoryNode
 from tests import waiting
 
@@ -142,7 +144,7 @@ async def test_the_advised_skip_passes_over_no_queued_event(client, monkeypatch,
     monkeypatch.setattr(Attempts, name, find)
     poison = "stop" if cause == "failure" else "park"
 
-    @client.consumer("g", on_deleted="raise", concurrency=2, poison=poison, retry=Backoff(attempts=1))
+    @client.consumer("g", on_deleted="raise", concurrency=2, poison=poison, retry=ONCE)
     async def handle(event, context):
         if event.stream == "b":
             raise ValueError
@@ -174,6 +176,38 @@ async def test_one_skip_takes_a_group_with_a_filter_past_a_deleted_event(client,
     with pytest.raises(EventsDeleted) as raised:
         await asyncio.wait_for(handle.run(), 60)
     assert (len(seen), raised.value.details["last"]) == (7, 15)
+
+
+async def test_a_subscriber_that_iterates_on_gets_one_error_for_the_rest_of_a_page(client):
+    for stream in ["a-deleted", "a"] * 20:
+        await fill(client, stream, 1)
+    await client.delete("a-deleted")
+    counts, version = [], 0
+    async with client.subscribe(prefix="a", on_deleted="raise") as events:
+        while version < 20:
+            try:
+                version = (await anext(aiter(events))).version
+            except EventsDeleted as error:
+                counts.append(error.details["count"])
+    assert counts == [1, 19]
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_a_failed_batch_saves_its_progress_and_no_error_of_an_erased_event(client, ordered):
+    await fill(client, "a", 5)
+
+    @client.consumer("g", batch=5, retry=ONCE, ordered=ordered)
+    async def handle(events, context):
+        if [event.version for event in events] == [4]:
+            await client.erase("a", [4])
+        if events[-1].version >= 4:
+            raise ValueError(MARKER.upper())
+
+    with pytest.raises(HandlerFailed):
+        await asyncio.wait_for(handle.run(), 60)
+    assert (await client.group("g").state()).partitions[0].position == 3
+    [stored] = (await client.read_stream(failures_stream("g"))).events
+    assert stored.json()["error"] == REMOVED
 
 
 async def test_a_notice_does_not_overtake_the_events_of_its_stream(client):
