@@ -298,8 +298,9 @@ class InputCheck:
 
     @property
     def can_sort(self) -> bool:
-        """Whether the cluster would take the sorted input."""
-        return not (self._is_overtaken or self._has_several_parts)
+        """Whether the cluster would take the sorted input. With `--id`, its old rows may be stored."""
+        is_too_old = self._is_overtaken and self._reader.id_field is None
+        return not (is_too_old or self._has_several_parts)
 
     def add(self, records: Iterable[Record]) -> int:
         """Returns how many records there were."""
@@ -353,9 +354,10 @@ class InputCheck:
         self._mark.note(record, item.stream, reader.derivation)
         if self._may_be_imported and not is_reserved(item.stream):
             self._streams.add(item.stream)
-            if reader.has_computed_id:
-                time_us = _time_of(item, reader, record, fields) if reader.id_field else 0
-                self._id_changes.add(item, fields, time_us, is_wrapped=reader.wraps)
+            if reader.has_computed_id or reader.id_field:
+                self._id_changes.sample(item, fields)
+            if reader.has_computed_id and reader.id_field:
+                self._id_changes.add(item, _time_of(item, reader, record, fields), is_wrapped=reader.wraps)
 
     def _end_export(self) -> None:
         if self._reused is not None:

@@ -21,7 +21,7 @@ from allsource.cli.output import note
 from allsource.cli.records import Place
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import Removal, copy_key, stream_mark
-from allsource.cli.transfer.destination import Destination, StoredPart, StreamMismatch, at_line
+from allsource.cli.transfer.destination import Destination, Head, StoredPart, StreamMismatch, at_line
 from allsource.cli.transfer.events import comparable
 from allsource.cli.transfer.forgotten import Forgotten, Verdict
 from allsource.cli.transfer.later_lines import LaterLines
@@ -58,11 +58,13 @@ class _Content(NamedTuple):
 
     def has_original(self, incoming: Stored, *, may_be_reused: bool) -> bool:
         """Whether it has this event under its own id. A deleted event's id may belong to another one."""
-        return incoming.event.id in self.ids and not (may_be_reused and self.has_other_data(incoming))
+        return incoming.event.id in self.ids and not (may_be_reused and self.has_other_content(incoming))
 
-    def has_other_data(self, incoming: Stored) -> bool:
+    def has_other_content(self, incoming: Stored) -> bool:
         """Whether its event with this id differs, and neither is erased."""
-        return len({self.ids.get(incoming.event.id), _digest(incoming.event)} - {None}) == 2
+        return (
+            len({self.ids.get(incoming.event.id), _digest(incoming.event, incoming.labels)} - {None}) == 2
+        )
 
     def has_copy(self, incoming: Stored) -> bool:
         return copy_key(incoming.stream, incoming.event.id) in self.ids
@@ -104,7 +106,7 @@ class DeletedEvents:
         self.present = 0
         """How many events `without_stored` has found in their streams."""
         self.edited: set[Place] = set()
-        """Those that have another type or other data there."""
+        """Those that have other content there."""
         self.by_field = False
         """Whether `--id` identifies the events, so that their order proves nothing."""
         self.sorts_all = False
@@ -139,6 +141,7 @@ class DeletedEvents:
         self._renumbered: set[str] = set()
         """The streams in which versions no longer identify events."""
         self._contents: Recent[str, _Content] = Recent(IDS_MAX, lambda content: len(content.ids) + 1)
+        self._outdated: set[str] = set()
         self._deleted_next: dict[str, int] = {}
         """How many of a stream's next events are deleted, or -1 if they are probably new."""
         self._counted: set[str] = set()
@@ -159,8 +162,8 @@ class DeletedEvents:
         return not self._is_denied
 
     async def refresh(self, partition: int, streams: Sequence[str]) -> None:
-        """Read the partition's new deletion records, and forget what was read of these streams."""
-        self._contents.drop(streams)
+        """Read the partition's new deletion records, and expect new events in these streams."""
+        self._outdated.update(stream for stream in streams if self._contents[stream] is not None)
         for stream in streams:
             self.ends.pop(stream, None)
             if self._deleted_next.get(stream) == -1:
@@ -179,6 +182,7 @@ class DeletedEvents:
                 )
             self._is_denied = True
             return
+        self._contents.drop([record.stream for record in records])
         erased: dict[str, list[tuple[int, int]]] = {}
         for record in records:
             stream, state = record.stream, record.state
@@ -250,7 +254,7 @@ class DeletedEvents:
             outcome: Stored | None = incoming
             if are_present[at] and (stream in self.ends or incoming.version < state.first_version):
                 self.present += 1
-                if are_original[at] and content.has_other_data(incoming):
+                if are_original[at] and content.has_other_content(incoming):
                     self.edited.add(incoming.place)
                 self._deleted_next[stream] = min(0, self._deleted_next.get(stream, 0))
                 self._counted.discard(stream)
@@ -265,16 +269,21 @@ class DeletedEvents:
         return outcomes
 
     async def _content(self, stream: str) -> _Content:
-        content = self._contents[stream]
-        if content is None:
-            head, ids = await self._destination.head(stream), dict[bytes, int | None]()
-            first_us = NUMBER_MAX
-            if head is not None:
-                async for event in self._destination.events(stream, head.first_version, head.version):
-                    ids[event.id], ids[event.id[:COPY_KEY_BYTES]] = _digest(event), None
-                    first_us = min(first_us, event.timestamp_us)
-            content = _Content(0 if head is None else head.version, ids, first_us)
-            self._contents.put(stream, content)
+        """Only new events are read after a conflict, or another writer could win each time."""
+        if (content := self._contents[stream]) is not None and stream not in self._outdated:
+            return content
+        self._outdated.discard(stream)
+        self._contents.drop([stream])
+        head = await self._destination.head(stream) or Head(0, 1)
+        version, ids, first_us = (
+            content if content and content.version <= head.version else (0, {}, NUMBER_MAX)
+        )
+        async for event in self._destination.events(
+            stream, max(version + 1, head.first_version), head.version
+        ):
+            ids[event.id], ids[event.id[:COPY_KEY_BYTES]] = _digest(event, event.labels), None
+            first_us = min(first_us, event.timestamp_us)
+        self._contents.put(stream, content := _Content(head.version, ids, first_us))
         return content
 
     async def _is_deleted(
@@ -334,7 +343,9 @@ class DeletedEvents:
         if (
             count <= 0
             and forgotten
-            and forgotten.counts_as_deleted(incoming, verdict, has_kept_ids=has_kept_ids)
+            and forgotten.counts_as_deleted(
+                incoming, verdict, has_kept_ids=has_kept_ids, keeps_id=self._destination.keeps_ids
+            )
         ):
             return True
         self._deleted_next[incoming.stream] = count - 1 if count > 0 else -1
@@ -414,9 +425,10 @@ def is_copy(event: Event, incoming: Stored) -> bool:
     return event.id[6] >> 4 == 8 and event.id.startswith(copy_key(event.stream, incoming.event.id))
 
 
-def _digest(event: Event | NewEvent) -> int | None:
+def _digest(event: Event | NewEvent, labels: Sequence[str]) -> int | None:
     """None if the event may be erased, so that its content cannot be compared."""
-    return hash((event.type, comparable(event.data))) if event.data else None
+    content = event.type, comparable(event.data), comparable(event.metadata), frozenset(labels)
+    return hash(content) if event.data else None
 
 
 def _may_be_erased(stream: str) -> StreamMismatch:

@@ -12,7 +12,7 @@ import struct
 from contextlib import aclosing, suppress
 from functools import partial
 
-from allsource.cli.event_fields import Fields
+from allsource.cli.event_fields import Fields, id_in
 from allsource.cli.records import Place
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import copy_key
@@ -34,10 +34,16 @@ _OTHER_FIELD = (
     " twice. Repeat the earlier options, or pass that one. If that field does not identify the events,"
     " remove the imported ones from the input, and add --new-events"
 )
+_OTHER_FORM = (
+    "stream {stream!r} has or had this event under another id, because a UUID in 'id' counts only if the"
+    " other fields are those of an event. Repeat the earlier options with the earlier fields, or remove the"
+    " imported events from the input"
+)
 _OTHER_KIND = (
     "stream {stream!r} {has} this event from an import with other options or without this --id, so it would"
     " be stored twice. Repeat the earlier options. To change them, remove the events that were imported"
-    " with them from the input, also deleted and erased ones, and add --new-events"
+    " with them from the input, also deleted and erased ones, and add --new-events. After --undelete, new"
+    " events can need that too"
 )
 
 
@@ -54,8 +60,8 @@ class IdChanges:
         self._spaced: list[tuple[Stored, Fields]] = []
         self._count, self._spacing = 0, 1
 
-    def add(self, item: Stored, row: Fields, time_us: int, *, is_wrapped: bool) -> None:
-        """Take a row without a UUID of its own. `time_us` is 0 if it has no time."""
+    def sample(self, item: Stored, row: Fields) -> None:
+        """Take a row that can have had a field id."""
         if len(self._first) < _SAMPLES:
             self._first.setdefault(item.stream, (item, row))
         self._last[item.stream if item.stream in self._first else None] = item, row
@@ -64,10 +70,12 @@ class IdChanges:
         if len(self._spaced) > _SAMPLES:
             self._spaced, self._spacing = self._spaced[::2], 2 * self._spacing
         self._count += 1
-        if self._field is not None:
-            whole = hash(comparable(item.event.data)) if is_wrapped else 0
-            packed = _ROW.pack(item.event.id, hash(item.event.type), whole, time_us, *item.place)
-            self._rows.setdefault(item.stream, bytearray()).extend(packed)
+
+    def add(self, item: Stored, time_us: int, *, is_wrapped: bool) -> None:
+        """Take a row that has a field id. `time_us` is 0 if it has no time."""
+        whole = hash(comparable(item.event.data)) if is_wrapped else 0
+        packed = _ROW.pack(item.event.id, hash(item.event.type), whole, time_us, *item.place)
+        self._rows.setdefault(item.stream, bytearray()).extend(packed)
 
     async def check(self, destination: Destination) -> None:
         """Raises `InvalidRequest`."""
@@ -83,13 +91,18 @@ class IdChanges:
     async def _check_other_fields(self, destination: Destination, sample: tuple[Stored, Fields]) -> None:
         item, row = sample
         fields = possible_ids(item.stream, item.event.type, row)
+        with suppress(InvalidRequest):
+            if "data" in row and (own := id_in(row)):
+                fields[own] = ""
         fields.pop(item.event.id, None)
         others = [item._replace(event=NewEvent("?", b"0", id=each)) for each in fields]
         known = await destination.parts_from(others)
         if known and self._undelete and (head := await destination.head(item.stream)):
             known = {id_: part for id_, part in known.items() if part.last >= head.first_version}
         if known and not await destination.parts_from([item]):
-            message = _OTHER_FIELD.format(stream=item.stream, field=shlex.quote(fields[min(known)]))
+            field = fields[min(known)]
+            why = _OTHER_FORM if field in ("", self._field) else _OTHER_FIELD
+            message = why.format(stream=item.stream, field=shlex.quote(field))
             raise at_line(item.place, InvalidRequest(message))
 
     async def _check_stream(self, destination: Destination, field: str, stream: str) -> None:

@@ -3,14 +3,11 @@
 Such a *field id* is a UUID of version 8. It is a hash of the stream, the type, and the field's name and
 value, so several tables can number their rows separately. Its last bytes depend only on the name, which
 tells it from other ids even after an erasure. This must never change, or a repeated import adds events.
-
-A UUID in the field `id` is not hashed, so its row has one id whether or not the whole row is the data.
 """
 
 from __future__ import annotations
 
 import json
-import re
 from contextlib import suppress
 from functools import lru_cache
 from hashlib import blake2b
@@ -22,8 +19,6 @@ from allsource.storage.model.errors import InvalidRequest
 
 _SUFFIX_BYTES = 4
 _FIELDS_MAX = 50
-_UUID = re.compile("x{8}-x{4}-(?!8)x{4}-x{4}-x{12}".replace("x", "[0-9a-fA-F]"))
-"""One of version 8 would look like a derived id."""
 
 
 def field_id(stream: str, type_: str, row: Fields, field: str) -> bytes:
@@ -39,8 +34,6 @@ def field_id(stream: str, type_: str, row: Fields, field: str) -> bytes:
         )
     if ROUNDED.fullmatch(value):
         raise InvalidRequest(f"the id {value} is rounded: write it with all its digits")
-    if field.lower() == "id" and _UUID.fullmatch(value):
-        return bytes.fromhex(value.replace("-", ""))
     text = json.dumps([stream, type_, field.lower(), value]).encode()
     start = bytearray(blake2b(text, digest_size=16 - _SUFFIX_BYTES).digest())
     start[6], start[8] = start[6] & 0x0F | 0x80, start[8] & 0x3F | 0x80

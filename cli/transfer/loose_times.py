@@ -34,7 +34,7 @@ def possible_times(texts: Sequence[str]) -> list[datetime]:
 def _readings(text: str) -> Iterator[datetime]:
     yield from _in_zone(text, UTC)
     for offset in _OFFSET.finditer(text):  # or the end of a date, as in 04-03-2021
-        with suppress(ValueError):
+        with suppress(ValueError, OverflowError):
             zone = datetime.strptime(offset[0], "%z").tzinfo
             yield from _in_zone(f"{text[: offset.start()]} {text[offset.end() :]}", zone or UTC)
 
@@ -48,7 +48,7 @@ def _in_zone(text: str, zone: tzinfo) -> Iterator[datetime]:
     words = re.findall("[0-9]+|[a-z]+", text)
     digits = "".join(map(_digits, words)) + fraction
     for date_format, size in _DATES:
-        with suppress(ValueError):
+        with suppress(ValueError, OverflowError):
             if len(digits) >= size:
                 day, rest = datetime.strptime(digits[:size], date_format), digits[size:].ljust(12, "0")
                 hour, minute, second, microsecond = map(int, (rest[:2], rest[2:4], rest[4:6], rest[6:]))

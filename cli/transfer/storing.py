@@ -65,6 +65,8 @@ PLACES_MAX = 100_000
 """How many streams' versions are cached. An evicted stream is read again."""
 PASSED_MAX = 1_000_000
 """How many stored events are remembered that the search for other events has passed."""
+_CONFLICTS_MAX = 1
+"""After more, an append is halved. Other writers may change one of its streams while all are read."""
 _SHARED_BYTES = 7
 """The ids that allsource generates together are UUIDs of version 7 that share this many bytes."""
 _GENERATED_MIN = 8
@@ -267,6 +269,7 @@ class Storing:
         keeps_ids = self._destination.keeps_ids
         index: Index = "first" if not are_distinct else "all" if keeps_ids else self._index
         may_merge = not keeps_ids or any(incoming.version for incoming in events)
+        conflicts = 0
         while events:
             parts = self._parts(events, index)
             try:
@@ -279,6 +282,9 @@ class Storing:
             except (WrongExpectedVersion, EventIdConflict) as error:
                 events = await self._not_there(await self._sorted_again(events))
                 if self._parts(events, index) != parts:
+                    conflicts += 1
+                    if conflicts > _CONFLICTS_MAX and len({incoming.stream for incoming in events}) > 1:
+                        events = await self._append_first_half(events, error)
                     continue
                 if may_merge and self._parts(events, "first") != parts:  # the source can have an id twice
                     index = "first"

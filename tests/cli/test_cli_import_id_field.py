@@ -8,6 +8,7 @@ from uuid import UUID
 
 import pytest
 
+from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.forgotten import Forgotten
 from allsource.cli.transfer.id_field import field_id, possible_ids
 from allsource.client import NewEvent
@@ -108,14 +109,66 @@ def test_a_truncation_during_the_import_drops_no_late_row(cli, monkeypatch, opti
     assert cli.data() == [2, 4, 3]
 
 
-def test_a_row_keeps_its_uuid_when_a_new_field_makes_it_the_data(cli):
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_field_that_decides_whether_a_uuid_counts_cannot_change(cli, order):
     rows = [{"id": str(UUID(int=n)), "device": "s", "kind": "T", "data": n} for n in (1, 2, 3)]
-    load(cli, lines(*rows[:2]), *NAMES)
+    earlier, later = [rows, [{**row, "new": 0} for row in rows]][::order]
+    load(cli, lines(*earlier[:2]), *NAMES, "--id=id")
     remove(cli, "erase", [2])
-    later = lines(*[{**row, "new": 0} for row in rows[1:]])
-    assert "--id id gives" in refused(cli, later, *NAMES)
-    load(cli, later, *NAMES, "--id=id")
-    assert [each.id[-1] for each in cli.events()] == [1, 2, 3]
+    assert "earlier fields" in refused(cli, lines(*later[1:]), *NAMES, "--id=id")
+    assert "1 event imported" in load(cli, lines(later[2]), *NAMES, "--id=id")
+
+
+def test_a_uuid_can_recur_with_another_type_or_stream(cli):
+    for device, kind in ["sT", "sU", "tT"]:
+        row = {"id": str(UUID(int=1)), "device": device, "kind": kind}
+        assert "1 event imported" in load(cli, lines(row), *NAMES, "--id=id")
+
+
+def test_the_id_of_a_new_row_is_kept_with_undelete(cli):
+    remove(cli, "append", NewEvent.json("T", 0))
+    load(cli, table(1), *BY_NO)
+    expire(cli, 2)
+    load(cli, table(2, 1), *BY_NO, "--undelete")
+    expire(cli, 4)
+    load(cli, table(2, 1), *BY_NO, "--skip-deleted", "--assume-new=*")
+    assert stored(cli) == []
+
+
+@pytest.mark.parametrize(("streams", "length"), [(1, 50), (40, 1)])
+def test_an_import_finishes_beside_a_writer(cli, monkeypatch, streams, length):
+    """The application appends whenever the import has read ten events or streams."""
+    names, work, original = [f"s{n}" for n in range(streams)], [], Destination.events
+    with cli.node.blocking_client() as client:
+        for name in names:
+            client.append(name, [NewEvent.json("U", n) for n in range(length)])
+
+    async def note(destination, stream):
+        work.append(stream)
+        assert len(work) < 2000
+        if not len(work) % 10:
+            await destination.client.append(stream, NewEvent.json("U", 0))
+
+    async def events(destination, stream, *versions):
+        await note(destination, stream)
+        async for each in original(destination, stream, *versions):
+            await note(destination, stream)
+            yield each
+
+    monkeypatch.setattr(Destination, "events", events)
+    printed = load(cli, lines(*[event({"no": 1}, name) for name in names]), "--id=data.no")
+    assert f"{streams} event" in printed
+
+
+def test_an_unsorted_overlap_can_keep_its_times(cli):
+    load(cli, table(1, 2), *BY_NO, "--time=day")
+    assert "Add --sort" in refused(cli, table(3, 2, 1), *BY_NO, "--time=day")
+    load(cli, table(3, 2, 1), *BY_NO, "--time=day", "--sort")
+
+
+def test_added_labels_are_reported(cli):
+    load(cli, lines(event({"no": 1}), event({"no": 2})), "--id=data.no")
+    assert "other content" in load(cli, lines(event({"no": 2}, labels=["a:1"])), "--id=data.no")
 
 
 def test_undeleted_rows_are_in_doubt_when_the_option_is_added(cli):

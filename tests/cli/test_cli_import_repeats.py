@@ -323,3 +323,9 @@ def test_a_file_without_times_cannot_begin_with_the_last_two_events(cli):
     assert cli.load(undated("abc"))[0] == 0
     refused(cli, undated("bcd"))
     assert cli.load(undated("bcd"), "--new-events") == (0, "3 events imported\n")
+
+
+def test_long_numbers_in_equal_data_are_not_taken_for_a_time(cli):
+    for day in (1, 2):
+        row = {"stream": "s", "type": "T", "data": {"user": "2024-1-2-3-4-5-" + "6" * 30}}
+        assert cli.load(lines({**row, "timestamp": f"2024-01-0{day}"}), "--keep-times")[0] == 0
