@@ -220,14 +220,15 @@ def show(target: Target, name: str, as_json: bool) -> int:
         say(f"the group {_retry_text(retry)}")
     for failure in state.failures:
         say(f"partition {failure.partition} failed at {failure.time:%Y-%m-%dT%H:%M:%SZ}: {failure.error}")
-        if failure.position:
+        first = state.partitions[failure.partition].position + 1
+        if failure.position and first < failure.position:
+            say(
+                f"  fix the handler. A skip would also pass over the events from position {first} on, so"
+                " run a member of release 0.5 or later before that"
+            )
+        elif failure.position:
             command = to_type("groups", "skip", name, str(failure.partition), str(failure.position))
             say(f"  fix the handler, or skip the event with `{command}`")
-            if (first := state.partitions[failure.partition].position + 1) < failure.position:
-                say(
-                    f"  that also skips the events from position {first} on, which may not be handled:"
-                    " first run a member of release 0.5 or later until it fails"
-                )
     return 0
 
 

@@ -12,6 +12,7 @@ import pytest
 from allsource.cli import status as ask
 from allsource.cli.app import run
 from allsource.client import Backoff, Context, Event, HandlerFailed, NewEvent
+from allsource.storage.model.groups import FAILED, failures_stream
 from allsource.storage.model.times import TIME_FORMS
 from allsource.testing.node import MemoryNode
 
@@ -194,6 +195,25 @@ def test_an_ordered_group_is_shown_as_such(node, groups):
     shown = json.loads(groups("show", "view", "--json"))
     assert (shown["ordered"], shown["filter"]["prefixes"]) == (True, ["a-", "b-"])
     groups("delete", "view", "--yes")
+
+
+def test_a_skip_is_advised_only_for_the_next_event(node: MemoryNode, groups: Run) -> None:
+    with node.blocking_client() as client:
+        client.append("queued-1", [NewEvent.json("T", n) for n in range(3)])
+
+        @client.consumer("queued", prefix="queued-", retry=Backoff(1))
+        def fail(event: Event, context: Context) -> None:
+            raise ValueError
+
+        with pytest.raises(HandlerFailed):
+            fail.run()
+        assert "groups skip" in groups("show", "queued")
+        record = client.read_stream(failures_stream("queued")).events[-1].json()
+        record["position"] += 2  # as a member of 0.4 with concurrency records it
+        client.append(failures_stream("queued"), NewEvent.json(FAILED, record))
+    shown = groups("show", "queued")
+    groups("delete", "queued", "--yes")
+    assert ("groups skip" in shown, "would also pass over" in shown) == (False, True)
 
 
 def _until(condition: Callable[[], bool]) -> bool:
