@@ -298,9 +298,8 @@ class InputCheck:
 
     @property
     def can_sort(self) -> bool:
-        """Whether the cluster would take the sorted input. With `--id`, its old rows may be stored."""
-        is_too_old = self._is_overtaken and self._reader.id_field is None
-        return not (is_too_old or self._has_several_parts)
+        """Whether the cluster would take the sorted input."""
+        return not (self._is_overtaken or self._has_several_parts)
 
     def add(self, records: Iterable[Record]) -> int:
         """Returns how many records there were."""
@@ -357,7 +356,8 @@ class InputCheck:
             if reader.has_computed_id or reader.id_field:
                 self._id_changes.sample(item, fields)
             if reader.has_computed_id and reader.id_field:
-                self._id_changes.add(item, _time_of(item, reader, record, fields), is_wrapped=reader.wraps)
+                time_us = _time_of(item, reader, record, fields)
+                self._id_changes.add(item, fields, time_us, is_wrapped=reader.wraps)
 
     def _end_export(self) -> None:
         if self._reused is not None:
@@ -418,6 +418,9 @@ class InputCheck:
             await for_each(self._samples.values(), partial(_check_options, destination))
             await self._check_reread(destination, again)
         if self._decrease is not None:
+            if self._reader.id_field:  # sorting changes no id, so only the missing rows count
+                self._is_overtaken = False
+                await for_each(self._doubtful, partial(self._note_overtaken, destination))
             raise self._decrease
         await for_each(self._doubtful, partial(self._check_stream, destination))
         await for_each(
@@ -467,6 +470,11 @@ class InputCheck:
                 time_of_append(partition, first.time_us, self._newest[partition], self._latest_us)
             except InvalidRequest as error:
                 self._overtaken = self._overtaken or at_line(first.place, error)
+
+    async def _note_overtaken(self, destination: Destination, stream: str) -> None:
+        search, partition = await self._search(destination, stream), partition_of(stream, self._partitions)
+        if not search.has_lost and any(each.time_us < self._newest[partition] for each in search.missing):
+            self._is_overtaken = True
 
     async def _rows(
         self, again: _Batches

@@ -106,7 +106,7 @@ class DeletedEvents:
         self.present = 0
         """How many events `without_stored` has found in their streams."""
         self.edited: set[Place] = set()
-        """Those that have other content there."""
+        """Those that have another type, other data or other labels there."""
         self.by_field = False
         """Whether `--id` identifies the events, so that their order proves nothing."""
         self.sorts_all = False
@@ -344,7 +344,7 @@ class DeletedEvents:
             count <= 0
             and forgotten
             and forgotten.counts_as_deleted(
-                incoming, verdict, has_kept_ids=has_kept_ids, keeps_id=self._destination.keeps_ids
+                incoming, verdict, has_kept_ids=has_kept_ids, by_field=self.by_field
             )
         ):
             return True
@@ -427,8 +427,7 @@ def is_copy(event: Event, incoming: Stored) -> bool:
 
 def _digest(event: Event | NewEvent, labels: Sequence[str]) -> int | None:
     """None if the event may be erased, so that its content cannot be compared."""
-    content = event.type, comparable(event.data), comparable(event.metadata), frozenset(labels)
-    return hash(content) if event.data else None
+    return hash((event.type, comparable(event.data), frozenset(labels))) if event.data else None
 
 
 def _may_be_erased(stream: str) -> StreamMismatch:

@@ -277,10 +277,10 @@ class Forgotten:
             raise at_line(item.place, StreamMismatch(_AFTER_COUNTED.format(shlex.quote(item.stream))))
 
     def counts_as_deleted(
-        self, item: Stored, verdict: Verdict | None, *, has_kept_ids: bool = False, keeps_id: bool = False
+        self, item: Stored, verdict: Verdict | None, *, has_kept_ids: bool = False, by_field: bool = False
     ) -> bool:
         """For an event whose id the cluster does not know. Raises `StreamMismatch` if the user must
-        decide. `keeps_id`: the cluster keeps the event's id if it stores the event as a new one."""
+        decide. With `by_field`, that includes `--undelete`: a copy would not keep a new row's id."""
         stream = self.streams.get(item.stream)
         verdict = stream.revised(verdict, has_kept_ids=has_kept_ids) if stream else None
         if stream is None or verdict in (None, Verdict.NEW):
@@ -306,10 +306,8 @@ class Forgotten:
                 self._reported.add(item.stream)
                 self._warn(f"{item.place}: {_doubt(stream, item)}. They count as deleted")
             return True
-        # Its data is stored either way. Only a copy is checked for erasures by label, but it has a new id.
-        needs_id = keeps_id and not item.version
-        if self.undelete and not (stream.has_erasures or (needs_id and item.labels)):
-            return not needs_id
+        if self.undelete and not (stream.has_erasures or by_field):  # its data is stored either way
+            return True
         name = shlex.quote(item.stream)
         advice = (
             f"Pass --assume-deleted {name} if they were imported before, or"

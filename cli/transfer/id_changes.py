@@ -17,7 +17,7 @@ from allsource.cli.records import Place
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import copy_key
 from allsource.cli.transfer.destination import Destination, at_line
-from allsource.cli.transfer.events import comparable
+from allsource.cli.transfer.events import NO_ID, comparable
 from allsource.cli.transfer.forgotten import ZONE_US
 from allsource.cli.transfer.id_field import is_from_field, possible_ids
 from allsource.cli.transfer.lines import Stored
@@ -27,8 +27,8 @@ from allsource.storage.concurrency.tasks import for_each
 
 _SAMPLES = 100
 """The first and last rows of this many streams are looked up, and up to as many evenly spaced rows."""
-_ROW = struct.Struct("<16s5q")
-"""An id, the hashes of the type and of the whole row, a time and a place."""
+_ROW = struct.Struct("<16s16s5q")
+"""An id, the `_own_id`, the hashes of the type and of the whole row, a time and a place."""
 _OTHER_FIELD = (
     "stream {stream!r} has or had this event under the id that --id {field} gives it, so it would be stored"
     " twice. Repeat the earlier options, or pass that one. If that field does not identify the events,"
@@ -71,10 +71,10 @@ class IdChanges:
             self._spaced, self._spacing = self._spaced[::2], 2 * self._spacing
         self._count += 1
 
-    def add(self, item: Stored, time_us: int, *, is_wrapped: bool) -> None:
+    def add(self, item: Stored, row: Fields, time_us: int, *, is_wrapped: bool) -> None:
         """Take a row that has a field id. `time_us` is 0 if it has no time."""
         whole = hash(comparable(item.event.data)) if is_wrapped else 0
-        packed = _ROW.pack(item.event.id, hash(item.event.type), whole, time_us, *item.place)
+        packed = _ROW.pack(item.event.id, _own_id(row), hash(item.event.type), whole, time_us, *item.place)
         self._rows.setdefault(item.stream, bytearray()).extend(packed)
 
     async def check(self, destination: Destination) -> None:
@@ -91,9 +91,8 @@ class IdChanges:
     async def _check_other_fields(self, destination: Destination, sample: tuple[Stored, Fields]) -> None:
         item, row = sample
         fields = possible_ids(item.stream, item.event.type, row)
-        with suppress(InvalidRequest):
-            if "data" in row and (own := id_in(row)):
-                fields[own] = ""
+        if any(own := _own_id(row)):
+            fields[own] = ""
         fields.pop(item.event.id, None)
         others = [item._replace(event=NewEvent("?", b"0", id=each)) for each in fields]
         known = await destination.parts_from(others)
@@ -115,11 +114,12 @@ class IdChanges:
         rows = self._rows[stream]
         is_in_use = stored.has_field_ids or any(stored.has(row[0]) for row in _ROW.iter_unpack(rows))
         until_us = stored.originals_until_us if is_in_use else stored.others_until_us
-        for id_, type_, whole, time_us, *place in _ROW.iter_unpack(rows):
-            is_equal = whole in stored.data
+        for id_, own, type_, whole, time_us, *place in _ROW.iter_unpack(rows):
+            is_equal, has_own = whole in stored.data, any(own) and stored.has(own)
             is_in_doubt = not self._new_events and time_us <= until_us.get(type_, -1)
-            if (is_equal or is_in_doubt) and not stored.has(id_):
-                message = _OTHER_KIND.format(stream=stream, has="has" if is_equal else "may have")
+            if (has_own or is_equal or is_in_doubt) and not stored.has(id_):
+                why = _OTHER_FORM if has_own else _OTHER_KIND
+                message = why.format(stream=stream, has="has" if is_equal else "may have")
                 raise at_line(Place(*place), InvalidRequest(message))
 
 
@@ -153,3 +153,10 @@ class _StoredEvents:
 
     def has(self, row_id: bytes) -> bool:
         return row_id in self._keys or copy_key(self._stream, row_id) in self._keys
+
+
+def _own_id(row: Fields) -> bytes:
+    """The id that the row has had if it once had only the fields of an event; else `NO_ID`."""
+    with suppress(InvalidRequest):
+        return ("data" in row and id_in(row)) or NO_ID
+    return NO_ID

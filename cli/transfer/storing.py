@@ -24,7 +24,7 @@ import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import groupby, product, starmap
+from itertools import groupby, pairwise, product, starmap
 from operator import attrgetter
 from typing import Literal, NamedTuple
 
@@ -66,7 +66,7 @@ PLACES_MAX = 100_000
 PASSED_MAX = 1_000_000
 """How many stored events are remembered that the search for other events has passed."""
 _CONFLICTS_MAX = 1
-"""After more, an append is halved. Other writers may change one of its streams while all are read."""
+"""After more, an append is halved. Other writers may change one of its streams while it is prepared."""
 _SHARED_BYTES = 7
 """The ids that allsource generates together are UUIDs of version 7 that share this many bytes."""
 _GENERATED_MIN = 8
@@ -283,8 +283,7 @@ class Storing:
                 events = await self._not_there(await self._sorted_again(events))
                 if self._parts(events, index) != parts:
                     conflicts += 1
-                    if conflicts > _CONFLICTS_MAX and len({incoming.stream for incoming in events}) > 1:
-                        events = await self._append_first_half(events, error)
+                    events = await self._append_some(events) if conflicts > _CONFLICTS_MAX else events
                     continue
                 if may_merge and self._parts(events, "first") != parts:  # the source can have an id twice
                     index = "first"
@@ -307,6 +306,19 @@ class Storing:
                 self._count(events, done)
                 self.not_kept += len(events) - len(parts) if keeps_ids else 0
                 return
+
+    async def _append_some(self, events: Sequence[Stored]) -> Sequence[Stored]:
+        """Append about half of the events, and return the missing others. A stream's exported events stay
+        together, because a later export identifies the copies of a deleted append by their timestamp."""
+        cuts = [
+            at
+            for at, (before, each) in enumerate(pairwise(events), 1)
+            if each.place not in self.unindexed and not (each.version and each.stream == before.stream)
+        ]
+        if not cuts:
+            return events
+        await self._append(events[: (half := cuts[len(cuts) // 2])])
+        return await self._not_there(await self._sorted_again(events[half:]))
 
     def _is_earlier_version(self, first: Stored, done: AppendResult) -> bool:
         """Whether the cluster took these events of an export for a retry of the stream's earlier ones."""

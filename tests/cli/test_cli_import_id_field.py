@@ -109,11 +109,11 @@ def test_a_truncation_during_the_import_drops_no_late_row(cli, monkeypatch, opti
     assert cli.data() == [2, 4, 3]
 
 
-@pytest.mark.parametrize("order", [1, -1])
-def test_a_field_that_decides_whether_a_uuid_counts_cannot_change(cli, order):
+@pytest.mark.parametrize(("order", "index"), [(1, "auto"), (1, "first"), (-1, "auto")])
+def test_a_field_that_decides_whether_a_uuid_counts_cannot_change(cli, order, index):
     rows = [{"id": str(UUID(int=n)), "device": "s", "kind": "T", "data": n} for n in (1, 2, 3)]
     earlier, later = [rows, [{**row, "new": 0} for row in rows]][::order]
-    load(cli, lines(*earlier[:2]), *NAMES, "--id=id")
+    load(cli, lines(*earlier[:2]), *NAMES, "--id=id", "--index", index)
     remove(cli, "erase", [2])
     assert "earlier fields" in refused(cli, lines(*later[1:]), *NAMES, "--id=id")
     assert "1 event imported" in load(cli, lines(later[2]), *NAMES, "--id=id")
@@ -129,7 +129,8 @@ def test_the_id_of_a_new_row_is_kept_with_undelete(cli):
     remove(cli, "append", NewEvent.json("T", 0))
     load(cli, table(1), *BY_NO)
     expire(cli, 2)
-    load(cli, table(2, 1), *BY_NO, "--undelete")
+    assert "--assume-new" in refused(cli, table(2, 1), *BY_NO, "--undelete")
+    load(cli, table(2, 1), *BY_NO, "--undelete", "--assume-new=s")
     expire(cli, 4)
     load(cli, table(2, 1), *BY_NO, "--skip-deleted", "--assume-new=*")
     assert stored(cli) == []
@@ -160,10 +161,28 @@ def test_an_import_finishes_beside_a_writer(cli, monkeypatch, streams, length):
     assert f"{streams} event" in printed
 
 
+@pytest.mark.parametrize("has_versions", [False, True])
+def test_conflicts_halve_an_append_unless_that_splits_an_exported_one(cli, monkeypatch, has_versions):
+    sizes, original = [], Destination.append
+
+    async def append(destination, request, *, is_lookup=False):
+        if not is_lookup:
+            sizes.append(len(request.parts))
+            if len(sizes) <= 2:
+                await destination.client.append("s", NewEvent.json("U", 0))
+        return await original(destination, request, is_lookup=is_lookup)
+
+    monkeypatch.setattr(Destination, "append", append)
+    rows = [event(n, id=str(UUID(int=n)), version=n * has_versions) for n in (1, 2, 3, 4)]
+    load(cli, lines(*rows))
+    assert (sizes[2:], cli.data()) == ([4] if has_versions else [2, 2], [0, 0, 1, 2, 3, 4])
+
+
 def test_an_unsorted_overlap_can_keep_its_times(cli):
     load(cli, table(1, 2), *BY_NO, "--time=day")
     assert "Add --sort" in refused(cli, table(3, 2, 1), *BY_NO, "--time=day")
     load(cli, table(3, 2, 1), *BY_NO, "--time=day", "--sort")
+    assert "Add --new-times" in refused(cli, table(3, 0), *BY_NO, "--time=day")
 
 
 def test_added_labels_are_reported(cli):
