@@ -41,7 +41,7 @@ from allsource.storage.model.deleted_parts import Remembered
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.errors import Rejected, UpgradeRequired
 from allsource.storage.model.events import new_event_id
-from allsource.storage.model.expected import NEVER_MET
+from allsource.storage.model.expected import EXISTS, NEVER_MET
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.timer_records import may_be_timer_id
 
@@ -322,8 +322,20 @@ class Destination:
     async def remove(
         self, command: Deletion, head: Head, timestamp_us: int, remembered: Remembered | None = None
     ) -> None:
-        """Run a command on a stream that is still at this head, or raise `WrongExpectedVersion`."""
-        command = msgspec.structs.replace(command, expected=0 if head.deleted_at else head.version)
+        """Run a command on a stream that is still at this head, or raise `WrongExpectedVersion`. A command
+        for existing versions also runs if the stream has grown, because a busy one always has."""
+        try:
+            await self._remove(command, 0 if head.deleted_at else head.version, timestamp_us, remembered)
+        except WrongExpectedVersion as conflict:
+            names_versions = command.operation == "truncate" or command.versions
+            if command.skip_to or not names_versions or conflict.details["actual"] <= head.version:
+                raise
+            await self._remove(command, EXISTS, timestamp_us, remembered)
+
+    async def _remove(
+        self, command: Deletion, expected: int, timestamp_us: int, remembered: Remembered | None
+    ) -> None:
+        command = msgspec.structs.replace(command, expected=expected)
         request = deletion_request(command, new_event_id(), self.partitions)
         request = request._replace(timestamp_us=timestamp_us or None, remembered=remembered)
         if remembered is not None and remembered.parts:

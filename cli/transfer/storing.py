@@ -2,12 +2,15 @@
 
 Each partition's appends are sequential; partitions run concurrently.
 
-Every append has an expected version, so nothing is stored twice, however an earlier run batched the events.
+An append has an expected version, so nothing is stored twice, however an earlier run batched the events.
 On a version conflict the stream is read, and events that already exist are skipped. If the stream has other
 events:
 
 - in an export of whole streams, versions are known, so this raises `StreamMismatch` unless `behind` is set;
 - otherwise (`whole` is false: filtered by type or time), events are appended after the existing ones.
+
+In a stream that others write continuously, no expected version is ever met. After `_CONFLICTS_MAX`, an
+append that need not keep its versions therefore relies on its indexed ids alone.
 
 The cluster indexes only the first id of each part of an append. An exported event whose id a handler may
 have derived therefore begins a part, so that the handler's append is still recognized as a retry. That is
@@ -24,7 +27,7 @@ import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import groupby, pairwise, product, starmap
+from itertools import groupby, product, starmap
 from operator import attrgetter
 from typing import Literal, NamedTuple
 
@@ -65,8 +68,8 @@ PLACES_MAX = 100_000
 """How many streams' versions are cached. An evicted stream is read again."""
 PASSED_MAX = 1_000_000
 """How many stored events are remembered that the search for other events has passed."""
-_CONFLICTS_MAX = 1
-"""After more, an append is halved. Other writers may change one of its streams while it is prepared."""
+_CONFLICTS_MAX = 3
+"""The first conflict only shows that the stream has events."""
 _SHARED_BYTES = 7
 """The ids that allsource generates together are UUIDs of version 7 that share this many bytes."""
 _GENERATED_MIN = 8
@@ -79,6 +82,11 @@ _REUSED_ID = (
 _EARLIER_VERSION = (
     "an earlier version of the stream has this id. If an import with --partial has stored this event,"
     f" repeat that option. If the source has used the id twice, do one of these. {_REUSED_ID}"
+)
+_STORED_TWICE = (
+    "another writer has stored this event at version {version} of stream {stream!r} in the same moment,"
+    " without indexing its id, so the stream has it twice. Compare the ids from that version on, erase the"
+    " second copies, and run one import at a time"
 )
 _ONLY_MISSING = (
     "to append the missing events, import only their lines. But if you have imported a later export, look"
@@ -271,7 +279,8 @@ class Storing:
         may_merge = not keeps_ids or any(incoming.version for incoming in events)
         conflicts = 0
         while events:
-            parts = self._parts(events, index)
+            is_contended = conflicts >= _CONFLICTS_MAX
+            parts = self._parts(events, index, is_contended)
             try:
                 request = append_request("parts", parts, None, (), None, compress=self._client._compress)
                 done = await self._destination.append(
@@ -281,12 +290,11 @@ class Storing:
                 events = await self._append_first_half(events, error)
             except (WrongExpectedVersion, EventIdConflict) as error:
                 events = await self._not_there(await self._sorted_again(events))
-                if self._parts(events, index) != parts:
+                if self._parts(events, index, is_contended) != parts:
                     conflicts += 1
-                    events = await self._append_some(events) if conflicts > _CONFLICTS_MAX else events
                     continue
-                if may_merge and self._parts(events, "first") != parts:  # the source can have an id twice
-                    index = "first"
+                if may_merge and self._parts(events, "first", is_contended) != parts:
+                    index = "first"  # the source can have an id twice
                 else:  # it would fail again, as if an id is in another stream
                     cause = error if isinstance(error, EventIdConflict) else StreamMismatch(error.message)
                     if isinstance(cause, EventIdConflict):
@@ -303,26 +311,32 @@ class Storing:
                         continue
                 if self._is_earlier_version(events[0], done):
                     raise at_line(events[0].place, StreamMismatch(_EARLIER_VERSION))
+                searched = (
+                    {each.stream: self._before(each) for each in events[::-1]} if is_contended else {}
+                )
                 self._count(events, done)
                 self.not_kept += len(events) - len(parts) if keeps_ids else 0
+                if is_contended:
+                    await self._search_between(events, searched, done)
                 return
 
-    async def _append_some(self, events: Sequence[Stored]) -> Sequence[Stored]:
-        """Append about half of the events, and return the missing others. A stream's exported events stay
-        together, because a later export identifies the copies of a deleted append by their timestamp."""
-        cuts = [
-            at
-            for at, (before, each) in enumerate(pairwise(events), 1)
-            if each.place not in self.unindexed and not (each.version and each.stream == before.stream)
-        ]
-        if not cuts:
-            return events
-        await self._append(events[: (half := cuts[len(cuts) // 2])])
-        return await self._not_there(await self._sorted_again(events[half:]))
+    async def _search_between(
+        self, events: Sequence[Stored], searched: dict[str, int], done: AppendResult
+    ) -> None:
+        """Read what others have stored between each stream's `searched` version and this append. That can
+        include events of the input. Raises `StreamMismatch`."""
+        places = {(each.stream, each.copy_id or each.event.id): each.place for each in events}
+        for stream, first_version, _ in done.streams:
+            async for event in self._destination.events(stream, searched[stream] + 1, first_version - 1):
+                if place := places.get((stream, event.id)):
+                    message = _STORED_TWICE.format(stream=stream, version=event.version)
+                    raise at_line(place, StreamMismatch(message))
+                self._pass(event)
+        await self.deleted.refresh(done.partition, list(searched))
 
     def _is_earlier_version(self, first: Stored, done: AppendResult) -> bool:
         """Whether the cluster took these events of an export for a retry of the stream's earlier ones."""
-        keeps_versions = self._whole and not self._behind and first.stream not in self.deleted.ends
+        keeps_versions = self._keeps_versions(first.stream)
         return done.duplicate and keeps_versions and done.streams[0].first_version < first.version
 
     async def _sorted_again(self, events: Sequence[Stored]) -> Sequence[Stored]:
@@ -368,7 +382,9 @@ class Storing:
         await self._append(events[:half])
         return events[half:]
 
-    def _parts(self, events: Sequence[Stored], index: Index) -> list[tuple[str, Events, Expectation]]:
+    def _parts(
+        self, events: Sequence[Stored], index: Index, is_contended: bool
+    ) -> list[tuple[str, Events, Expectation]]:
         """Build a multi-stream append that keeps the event order, so a stream may appear several times."""
         parts: list[tuple[str, Events, Expectation]] = []
         places: dict[str, int] = {}
@@ -382,12 +398,18 @@ class Storing:
                 else incoming.event
                 for incoming in own
             ]
-            part = (stream, new, 0 if is_deleted else before)
+            expected: Expectation = 0 if is_deleted else before
+            if is_contended and not self._keeps_versions(stream):
+                expected = "exists" if expected else "any"
+            part = (stream, new, expected)
             parts.append(StreamAppend(*part, labels=labels) if labels else part)
             places[stream] = before + len(own)
         return parts
 
     # -- where a stream's events belong
+
+    def _keeps_versions(self, stream: str) -> bool:
+        return self._whole and not self._behind and stream not in self.deleted.ends
 
     def _before(self, first: Stored) -> int:
         """The version that the stream should have before its next event is appended."""
@@ -550,7 +572,7 @@ class Storing:
                         f" this earlier one; {_ONLY_MISSING}"
                     )
                     raise at_line(events[there].place, mismatch)
-            if not page:
+            if not page or seen >= head:
                 return _Existing(there, head)
 
 

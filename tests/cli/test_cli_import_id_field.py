@@ -161,23 +161,6 @@ def test_an_import_finishes_beside_a_writer(cli, monkeypatch, streams, length):
     assert f"{streams} event" in printed
 
 
-@pytest.mark.parametrize("has_versions", [False, True])
-def test_conflicts_halve_an_append_unless_that_splits_an_exported_one(cli, monkeypatch, has_versions):
-    sizes, original = [], Destination.append
-
-    async def append(destination, request, *, is_lookup=False):
-        if not is_lookup:
-            sizes.append(len(request.parts))
-            if len(sizes) <= 2:
-                await destination.client.append("s", NewEvent.json("U", 0))
-        return await original(destination, request, is_lookup=is_lookup)
-
-    monkeypatch.setattr(Destination, "append", append)
-    rows = [event(n, id=str(UUID(int=n)), version=n * has_versions) for n in (1, 2, 3, 4)]
-    load(cli, lines(*rows))
-    assert (sizes[2:], cli.data()) == ([4] if has_versions else [2, 2], [0, 0, 1, 2, 3, 4])
-
-
 def test_an_unsorted_overlap_can_keep_its_times(cli):
     load(cli, table(1, 2), *BY_NO, "--time=day")
     assert "Add --sort" in refused(cli, table(3, 2, 1), *BY_NO, "--time=day")
