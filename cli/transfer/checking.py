@@ -267,9 +267,7 @@ class InputCheck:
         self._is_partial = is_partial
         self._is_sorted = is_sorted
         self._new_events = new_events
-        self._id_changes = IdChanges(
-            self._reader.id_field, new_events=new_events, undelete=forgotten.undelete
-        )
+        self._id_changes = IdChanges(self._reader.id_field, new_events=new_events)
         self._has_stored_rows = False
         self._earliest_us = self._latest_us
         """After `_collect`, the time of the oldest row."""
@@ -282,6 +280,8 @@ class InputCheck:
         """How many were taken without an error."""
         self._has_several_parts = False
         self._last: dict[int, Stored] = {}
+        self._first_new_us: dict[int, int] = {}
+        """By partition, the input's earliest time after the newest event."""
         self._is_overtaken = False
         """Whether an event is older than the newest of its partition."""
         self._doubtful: dict[str, bytearray] = {}
@@ -355,7 +355,7 @@ class InputCheck:
             self._streams.add(item.stream)
             if reader.has_computed_id or reader.id_field:
                 self._id_changes.sample(item, fields)
-            if reader.has_computed_id and reader.id_field:
+            if reader.id_field:
                 time_us = _time_of(item, reader, record, fields)
                 self._id_changes.add(item, fields, time_us, is_wrapped=reader.wraps)
 
@@ -403,6 +403,10 @@ class InputCheck:
         if item.timestamp_us <= self._newest[partition]:
             self._is_overtaken |= item.timestamp_us < self._newest[partition]
             _add_to(self._doubtful, item)
+        elif self._may_be_imported:
+            self._first_new_us[partition] = min(
+                item.timestamp_us, self._first_new_us.get(partition, self._latest_us)
+            )
         self._last[partition] = item
 
     async def end(self, destination: Destination, again: _Batches, *, is_whole: bool = True) -> None:
@@ -414,6 +418,9 @@ class InputCheck:
         except InvalidRequest as error:
             raise InvalidRequest(f"line {self._last_line}: {error.message}") from None
         if self._may_be_imported:
+            if earlier := await self._id_changes.earlier_fields(destination):
+                async for item, _, _, fields in self._rows(again):
+                    self._id_changes.add_earlier(item, fields, earlier)
             await self._id_changes.check(destination)
             await for_each(self._samples.values(), partial(_check_options, destination))
             await self._check_reread(destination, again)
@@ -421,6 +428,7 @@ class InputCheck:
             if self._reader.id_field:  # sorting changes no id, so only the missing rows count
                 self._is_overtaken = False
                 await for_each(self._doubtful, partial(self._note_overtaken, destination))
+            await for_each(self._first_new_us, partial(self._note_later_deletion, destination))
             raise self._decrease
         await for_each(self._doubtful, partial(self._check_stream, destination))
         await for_each(
@@ -475,6 +483,13 @@ class InputCheck:
         search, partition = await self._search(destination, stream), partition_of(stream, self._partitions)
         if not search.has_lost and any(each.time_us < self._newest[partition] for each in search.missing):
             self._is_overtaken = True
+
+    async def _note_later_deletion(self, destination: Destination, partition: int) -> None:
+        """A deletion advances its partition's time, as an event does."""
+        with suppress(AccessDenied):
+            records = (await destination.records(partition)).records
+            if records and records[-1].timestamp_us > self._first_new_us[partition]:
+                self._is_overtaken = True
 
     async def _rows(
         self, again: _Batches

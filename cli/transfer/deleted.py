@@ -11,6 +11,7 @@ the end of its stream, with an id that is derived from the original one.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import compress
@@ -19,6 +20,7 @@ from typing import NamedTuple
 
 from allsource.cli.output import note
 from allsource.cli.records import Place
+from allsource.cli.schema_versions import KEY
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import Removal, copy_key, stream_mark
 from allsource.cli.transfer.destination import Destination, Head, StoredPart, StreamMismatch, at_line
@@ -106,7 +108,7 @@ class DeletedEvents:
         self.present = 0
         """How many events `without_stored` has found in their streams."""
         self.edited: set[Place] = set()
-        """Those that have another type, other data or other labels there."""
+        """Those that have another type, or other data, metadata or labels there."""
         self.by_field = False
         """Whether `--id` identifies the events, so that their order proves nothing."""
         self.sorts_all = False
@@ -427,7 +429,13 @@ def is_copy(event: Event, incoming: Stored) -> bool:
 
 def _digest(event: Event | NewEvent, labels: Sequence[str]) -> int | None:
     """None if the event may be erased, so that its content cannot be compared."""
-    return hash((event.type, comparable(event.data), frozenset(labels))) if event.data else None
+    if not event.data:
+        return None
+    metadata: object = event.metadata
+    with suppress(ValueError, RecursionError):
+        if event.metadata and isinstance(metadata := json.loads(comparable(event.metadata)), dict):
+            metadata.pop(KEY, None)  # a repeated import may add the schema version
+    return hash((event.type, comparable(event.data), repr(metadata or None), frozenset(labels)))
 
 
 def _may_be_erased(stream: str) -> StreamMismatch:

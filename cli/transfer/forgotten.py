@@ -206,7 +206,7 @@ class Forgotten:
 
     def __init__(self, assumptions: Assumptions, warn: Callable[[str], None], *, undelete: bool) -> None:
         self.streams: dict[str, _Stream] = {}
-        self._assumptions, self._warn, self.undelete = assumptions, warn, undelete
+        self._assumptions, self._warn, self._undelete = assumptions, warn, undelete
         self.imported_rows = 0
         """How many of the input's first events an earlier import has read."""
         self._has_warned = False
@@ -280,7 +280,7 @@ class Forgotten:
         self, item: Stored, verdict: Verdict | None, *, has_kept_ids: bool = False, by_field: bool = False
     ) -> bool:
         """For an event whose id the cluster does not know. Raises `StreamMismatch` if the user must
-        decide. With `by_field`, that includes `--undelete`: a copy would not keep a new row's id."""
+        decide. With `by_field` or kept ids, so does `--undelete`: a copy would lose a new row's id."""
         stream = self.streams.get(item.stream)
         verdict = stream.revised(verdict, has_kept_ids=has_kept_ids) if stream else None
         if stream is None or verdict in (None, Verdict.NEW):
@@ -306,7 +306,8 @@ class Forgotten:
                 self._reported.add(item.stream)
                 self._warn(f"{item.place}: {_doubt(stream, item)}. They count as deleted")
             return True
-        if self.undelete and not (stream.has_erasures or by_field):  # its data is stored either way
+        needs_id = by_field or (has_kept_ids and not stream.has_derived)
+        if self._undelete and not (stream.has_erasures or needs_id):  # its data is stored either way
             return True
         name = shlex.quote(item.stream)
         advice = (

@@ -3,12 +3,16 @@
 A field id can be computed again, so a lookup proves that a row has had one, even after its deletion. A
 derived id cannot, because the input may have gained the field or lost its first rows. With `--id`, a row is
 therefore in doubt if it is old enough to be an imported event of its type that has another kind of id.
+
+Every row is looked up by the fields that have a `field_mark`. Exports carry no marks, so some rows are also
+looked up by all their fields.
 """
 
 from __future__ import annotations
 
 import shlex
 import struct
+from collections.abc import Iterable
 from contextlib import aclosing, suppress
 from functools import partial
 
@@ -19,7 +23,7 @@ from allsource.cli.transfer.deletions import copy_key
 from allsource.cli.transfer.destination import Destination, at_line
 from allsource.cli.transfer.events import NO_ID, comparable
 from allsource.cli.transfer.forgotten import ZONE_US
-from allsource.cli.transfer.id_field import is_from_field, possible_ids
+from allsource.cli.transfer.id_field import field_id, field_mark, is_from_field, possible_ids
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.repeats import is_derived
 from allsource.client import AccessDenied, Event, InvalidRequest, NewEvent
@@ -28,11 +32,14 @@ from allsource.storage.concurrency.tasks import for_each
 _SAMPLES = 100
 """The first and last rows of this many streams are looked up, and up to as many evenly spaced rows."""
 _ROW = struct.Struct("<16s16s5q")
-"""An id, the `_own_id`, the hashes of the type and of the whole row, a time and a place."""
+"""An id, the `_other_form`, the hashes of the type and of the whole row, a time and a place."""
+_CANDIDATE = struct.Struct("<16s16s3q")
+"""An id that a row can have had, its id now, the number of the field that gives the former, and a place."""
 _OTHER_FIELD = (
     "stream {stream!r} has or had this event under the id that --id {field} gives it, so it would be stored"
     " twice. Repeat the earlier options, or pass that one. If that field does not identify the events,"
-    " remove the imported ones from the input, and add --new-events"
+    " remove the imported ones from the input, and add --new-events. Keep the deleted ones that are to"
+    " be stored again"
 )
 _OTHER_FORM = (
     "stream {stream!r} has or had this event under another id, because a UUID in 'id' counts only if the"
@@ -48,11 +55,13 @@ _OTHER_KIND = (
 
 
 class IdChanges:
-    """`field` is the value of `--id`. With `new_events`, only an equal row counts as imported. With
-    `undelete`, a deleted row may come back under another id."""
+    """`field` is the value of `--id`. With `new_events`, only an equal row counts as imported."""
 
-    def __init__(self, field: str | None, *, new_events: bool, undelete: bool) -> None:
-        self._field, self._new_events, self._undelete = field, new_events, undelete
+    def __init__(self, field: str | None, *, new_events: bool) -> None:
+        self._field, self._new_events = field, new_events
+        self._candidates: dict[str, bytearray] = {}
+        self._field_numbers: dict[str, int] = {}
+        """The empty name stands for a row's other form."""
         self._rows: dict[str, bytearray] = {}
         self._first: dict[str, tuple[Stored, Fields]] = {}
         self._last: dict[str | None, tuple[Stored, Fields]] = {}
@@ -72,55 +81,102 @@ class IdChanges:
         self._count += 1
 
     def add(self, item: Stored, row: Fields, time_us: int, *, is_wrapped: bool) -> None:
-        """Take a row that has a field id. `time_us` is 0 if it has no time."""
+        """Take a row of an import with `--id`. `time_us` is 0 if it has no time."""
         whole = hash(comparable(item.event.data)) if is_wrapped else 0
-        packed = _ROW.pack(item.event.id, _own_id(row), hash(item.event.type), whole, time_us, *item.place)
-        self._rows.setdefault(item.stream, bytearray()).extend(packed)
+        other = self._other_form(item, row)
+        type_ = hash(item.event.type) if is_from_field(item.event.id, self._field or "") else 0
+        if type_ or any(other):
+            packed = _ROW.pack(item.event.id, other, type_, whole, time_us, *item.place)
+            self._rows.setdefault(item.stream, bytearray()).extend(packed)
+
+    def _other_form(self, item: Stored, row: Fields) -> bytes:
+        """The row's id before it gained or lost a field that no event has; `NO_ID` if it is the same."""
+        if (own := _own_id(row)) != item.event.id or self._field is None:
+            return own
+        with suppress(InvalidRequest):
+            return field_id(item.stream, item.event.type, row, self._field)
+        return NO_ID
+
+    async def earlier_fields(self, destination: Destination) -> list[str]:
+        """After all rows, their other fields that an import has used. If there are any, pass every row to
+        `add_earlier` before the `check`."""
+        rows = () if self._new_events else (*self._first.values(), *self._last.values(), *self._spaced)
+        for item, row in {item.place: (item, row) for item, row in rows}.values():
+            ids = possible_ids(item.stream, item.event.type, row) | {_own_id(row): ""}
+            for other, field in ids.items():
+                self._add_candidate(item.stream, other, item.event.id, field, item.place)
+        used: list[str] = []
+
+        async def read(field: str) -> None:
+            with suppress(AccessDenied):
+                if (await destination.mark(0, field_mark(field))).position:
+                    used.append(field)
+
+        await for_each(self._field_numbers.keys() - {"", self._field or ""}, read)
+        return used
+
+    def add_earlier(self, item: Stored, row: Fields, fields: Iterable[str]) -> None:
+        for field in fields:
+            with suppress(InvalidRequest):
+                other = field_id(item.stream, item.event.type, row, field)
+                self._add_candidate(item.stream, other, item.event.id, field, item.place)
+
+    def _add_candidate(self, stream: str, other: bytes, id_: bytes, field: str, place: Place) -> None:
+        if other not in (NO_ID, id_):
+            number = self._field_numbers.setdefault(field, len(self._field_numbers))
+            self._candidates.setdefault(stream, bytearray()).extend(
+                _CANDIDATE.pack(other, id_, number, *place)
+            )
 
     async def check(self, destination: Destination) -> None:
         """Raises `InvalidRequest`."""
-        if not self._new_events:
-            rows = *self._first.values(), *self._last.values(), *self._spaced
-            samples = {item.place: (item, row) for item, row in rows}
-            with_kept_ids = Destination(destination.client, destination.partitions)
-            with_kept_ids.finds_kept_ids = True
-            await for_each(samples.values(), partial(self._check_other_fields, with_kept_ids))
+        destination = Destination(destination.client, destination.partitions)
+        destination.finds_kept_ids = True
+        await for_each(list(self._candidates), partial(self._check_candidates, destination))
         if self._field is not None:
             await for_each(self._rows, partial(self._check_stream, destination, self._field))
 
-    async def _check_other_fields(self, destination: Destination, sample: tuple[Stored, Fields]) -> None:
-        item, row = sample
-        fields = possible_ids(item.stream, item.event.type, row)
-        if any(own := _own_id(row)):
-            fields[own] = ""
-        fields.pop(item.event.id, None)
-        others = [item._replace(event=NewEvent("?", b"0", id=each)) for each in fields]
-        known = await destination.parts_from(others)
-        if known and self._undelete and (head := await destination.head(item.stream)):
-            known = {id_: part for id_, part in known.items() if part.last >= head.first_version}
-        if known and not await destination.parts_from([item]):
-            field = fields[min(known)]
-            why = _OTHER_FORM if field in ("", self._field) else _OTHER_FIELD
-            message = why.format(stream=item.stream, field=shlex.quote(field))
-            raise at_line(item.place, InvalidRequest(message))
+    async def _check_candidates(self, destination: Destination, stream: str) -> None:
+        """Reject a row that the stream has or had only under another id."""
+        rows = list(_CANDIDATE.iter_unpack(self._candidates.pop(stream, b"")))
+        others = await _known(destination, stream, (row[0] for row in rows))
+        rows = [row for row in rows if row[0] in others]
+        current = await _known(destination, stream, (row[1] for row in rows))
+        for _, id_, number, *place in rows:
+            if id_ not in current:
+                field = list(self._field_numbers)[number]
+                why = _OTHER_FORM if field in ("", self._field) else _OTHER_FIELD
+                raise at_line(
+                    Place(*place), InvalidRequest(why.format(stream=stream, field=shlex.quote(field)))
+                )
 
     async def _check_stream(self, destination: Destination, field: str, stream: str) -> None:
-        stored = _StoredEvents(stream, field)
+        stored, has_lost = _StoredEvents(stream, field), False
         with suppress(AccessDenied):
             if (head := await destination.head(stream)) is not None:
+                has_lost = head.first_version > 1
                 async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
                     async for event in events:
                         stored.add(event)
         rows = self._rows[stream]
         is_in_use = stored.has_field_ids or any(stored.has(row[0]) for row in _ROW.iter_unpack(rows))
         until_us = stored.originals_until_us if is_in_use else stored.others_until_us
-        for id_, own, type_, whole, time_us, *place in _ROW.iter_unpack(rows):
-            is_equal, has_own = whole in stored.data, any(own) and stored.has(own)
+        for id_, other, type_, whole, time_us, *place in _ROW.iter_unpack(rows):
+            is_equal, has_other = whole in stored.data, any(other) and stored.has(other)
             is_in_doubt = not self._new_events and time_us <= until_us.get(type_, -1)
-            if (has_own or is_equal or is_in_doubt) and not stored.has(id_):
-                why = _OTHER_FORM if has_own else _OTHER_KIND
+            if (has_other or is_equal or is_in_doubt) and not stored.has(id_):
+                why = _OTHER_FORM if has_other else _OTHER_KIND
                 message = why.format(stream=stream, has="has" if is_equal else "may have")
                 raise at_line(Place(*place), InvalidRequest(message))
+            if has_lost and any(other) and not stored.has(id_):
+                self._add_candidate(stream, other, id_, "", Place(*place))
+        await self._check_candidates(destination, stream)
+
+
+async def _known(destination: Destination, stream: str, ids: Iterable[bytes]) -> set[bytes]:
+    """Those that the stream has indexed, also for deleted events."""
+    items = [Stored(stream, 0, NewEvent("?", b"0", id=each), Place(0, 0)) for each in ids]
+    return set(await destination.parts_from(items))
 
 
 class _StoredEvents:

@@ -53,6 +53,11 @@ def is_from_field(event_id: bytes, field: str) -> bool:
     return event_id.endswith(_suffix(field))
 
 
+def field_mark(field: str) -> str:
+    """The name of the mark in partition 0 which shows that an import has used this field."""
+    return f"import:id/{_suffix(field).hex()}"
+
+
 @lru_cache
 def _suffix(field: str) -> bytes:
     return blake2b(json.dumps(field.lower()).encode(), digest_size=_SUFFIX_BYTES).digest()

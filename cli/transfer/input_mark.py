@@ -24,6 +24,7 @@ from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.deletions import copy_key
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.events import NO_ID, Derivation
+from allsource.cli.transfer.id_field import field_mark
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.reading import Reading
 from allsource.cli.transfer.repeats import is_derived
@@ -109,6 +110,10 @@ class InputMark:
         """Returns at most how many rows an earlier import has stored under the same ids. Raises
         `InvalidRequest` if other options may have stored rows that the check has not seen."""
         self._is_recorded = True
+        if (field := self._reading.id_field) is not None:
+            with suppress(AccessDenied, InvalidRequest):  # `IdChanges` then relies on its samples
+                used = Mark(field_mark(field), 1, 1)
+                await destination.move_marks(0, (used,), keep_times=self._keep_times)
         try:
             partition, old = await self._read(destination)
         except (AccessDenied, InvalidRequest) as error:

@@ -255,3 +255,62 @@ def test_events_keep_their_data_and_their_uuids(cli):
 def test_a_value_that_identifies_no_row_stores_nothing(cli, data):
     assert "line 2" in refused(cli, lines(event({"no": 1}), event(data)), "--id=data.no")
     assert cli.data() == []
+
+
+def with_uuids(numbers, **more):
+    return lines(
+        *[{"id": str(UUID(int=n)), "device": "s", "kind": "T", "data": n, **more} for n in numbers]
+    )
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("options", [[], ["--assume-new=*"], ["--assume-new=*", "--undelete"]])
+def test_one_erased_row_among_many_shows_that_the_fields_have_changed(cli, order, options):
+    earlier, later = [{}, {"new": 0}][::order]
+    load(cli, with_uuids([150], **earlier), *NAMES, "--id=id")
+    remove(cli, "erase")
+    if options:
+        expire(cli, 2)
+    printed = refused(cli, with_uuids(range(1, 300), **later), *NAMES, "--id=id", *options)
+    assert "line 150: stream 's' has or had this event" in printed
+
+
+@pytest.mark.parametrize("options", [[], ["--id=n"], ["--undelete"]])
+def test_one_erased_row_among_many_shows_that_the_option_has_changed(cli, options):
+    load(cli, table(150), *BY_NO)
+    remove(cli, "erase")
+    expire(cli, 2)
+    later = table(*range(1, 300)), *NAMES, "--assume-new=*", *options
+    assert "line 151: stream 's' has or had this event" in refused(cli, *later)
+    assert "299 events imported" in load(cli, *later, "--new-events")
+
+
+def test_a_sample_shows_a_changed_option_without_the_mark(cli, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("allsource.cli.transfer.input_mark.field_mark", lambda field: "import:other")
+        load(cli, table(1), *BY_NO)
+    expire(cli, 2)
+    assert "--id no gives" in refused(cli, table(1, 2), *NAMES)
+
+
+def test_undelete_gives_a_new_row_with_a_uuid_no_other_id(cli):
+    load(cli, with_uuids([1, 2, 3]), *NAMES)
+    expire(cli, 3)
+    assert "--assume-new" in refused(cli, with_uuids([9, 3]), *NAMES, "--undelete")
+    load(cli, with_uuids([9, 3]), *NAMES, "--undelete", "--assume-new=s")
+    assert cli.events()[-1].id == UUID(int=9).bytes
+
+
+def test_sorting_is_not_advised_after_a_later_truncation(cli):
+    load(cli, table(1, 2), *BY_NO, "--time=day")
+    remove(cli, "truncate", 2)
+    assert "Add --new-times" in refused(cli, table(4, 3, 2), *BY_NO, "--time=day")
+    load(cli, table(4, 3, 2), *BY_NO, "--time=day", "--new-times")
+
+
+def test_edited_metadata_is_reported_in_a_truncated_stream(cli):
+    load(cli, lines(event({"no": 1}), event({"no": 2}, metadata={"a": 1, "b": 2})), "--id=data.no")
+    expire(cli, 2)
+    for a in (1, 3):
+        printed = load(cli, lines(event({"no": 2}, metadata={"b": 2, "a": a})), "--id=data.no")
+        assert ("other content" in printed) == (a == 3)
