@@ -688,11 +688,15 @@ async def change_cluster(world: World, model: Model, cluster: Cluster) -> dict[s
     running = await stop_members(world)
     await world.client.close()
     await world.cluster.remove()
-    # These events are lost, although their timers may fire again into the same positions.
+    # These events are lost, although their timers may fire, or have fired, into the same positions there.
     pending = {timer.data for timer in model.timers.values()}
-    unfired = {key for key, event in world.model.events.items() if event.data in pending}
+    lost = {
+        key
+        for key, event in world.model.events.items()
+        if event.data in pending or model.events.get(key, event).step != event.step
+    }
     for name, group in world.groups.items():
-        group.is_unaccounted |= not unfired.isdisjoint(group.reached)
+        group.is_unaccounted |= not lost.isdisjoint(group.reached)
         group.released = set(model.done.get(name, ()))
         group.done = group.done if group.has_table else set(group.released)
         group.is_unaccounted |= model.origin != world.model.origin
