@@ -267,7 +267,9 @@ class InputCheck:
         self._is_partial = is_partial
         self._is_sorted = is_sorted
         self._new_events = new_events
-        self._id_changes = IdChanges(self._reader.id_field, new_events=new_events)
+        self._id_changes = IdChanges(
+            self._reader.id_field, new_events=new_events, undelete=forgotten.undelete
+        )
         self._has_stored_rows = False
         self._earliest_us = self._latest_us
         """After `_collect`, the time of the oldest row."""
@@ -353,8 +355,7 @@ class InputCheck:
         self._mark.note(record, item.stream, reader.derivation)
         if self._may_be_imported and not is_reserved(item.stream):
             self._streams.add(item.stream)
-            if reader.has_computed_id or reader.id_field:
-                self._id_changes.sample(item, fields)
+            self._id_changes.sample(item, fields)
             if reader.id_field:
                 time_us = _time_of(item, reader, record, fields)
                 self._id_changes.add(item, fields, time_us, is_wrapped=reader.wraps)

@@ -206,7 +206,7 @@ class Forgotten:
 
     def __init__(self, assumptions: Assumptions, warn: Callable[[str], None], *, undelete: bool) -> None:
         self.streams: dict[str, _Stream] = {}
-        self._assumptions, self._warn, self._undelete = assumptions, warn, undelete
+        self._assumptions, self._warn, self.undelete = assumptions, warn, undelete
         self.imported_rows = 0
         """How many of the input's first events an earlier import has read."""
         self._has_warned = False
@@ -307,7 +307,7 @@ class Forgotten:
                 self._warn(f"{item.place}: {_doubt(stream, item)}. They count as deleted")
             return True
         needs_id = by_field or (has_kept_ids and not stream.has_derived)
-        if self._undelete and not (stream.has_erasures or needs_id):  # its data is stored either way
+        if self.undelete and not (stream.has_erasures or needs_id):  # its data is stored either way
             return True
         name = shlex.quote(item.stream)
         advice = (

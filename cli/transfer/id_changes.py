@@ -19,7 +19,7 @@ from functools import partial
 from allsource.cli.event_fields import Fields, id_in
 from allsource.cli.records import Place
 from allsource.cli.transfer.deleted_copies import COPY_KEY_BYTES
-from allsource.cli.transfer.deletions import copy_key
+from allsource.cli.transfer.deletions import copy_key, stream_mark
 from allsource.cli.transfer.destination import Destination, at_line
 from allsource.cli.transfer.events import NO_ID, comparable
 from allsource.cli.transfer.forgotten import ZONE_US
@@ -28,6 +28,8 @@ from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.repeats import is_derived
 from allsource.client import AccessDenied, Event, InvalidRequest, NewEvent
 from allsource.storage.concurrency.tasks import for_each
+from allsource.storage.model.deletions import LABEL_ERASURE_MARK
+from allsource.storage.model.partition import partition_of
 
 _SAMPLES = 100
 """The first and last rows of this many streams are looked up, and up to as many evenly spaced rows."""
@@ -44,7 +46,8 @@ _OTHER_FIELD = (
 _OTHER_FORM = (
     "stream {stream!r} has or had this event under another id, because a UUID in 'id' counts only if the"
     " other fields are those of an event. Repeat the earlier options with the earlier fields, or remove the"
-    " imported events from the input"
+    " imported events from the input. To replace them, delete their streams first, and add --new-times"
+    " --undelete --new-events. That also brings erased data back"
 )
 _OTHER_KIND = (
     "stream {stream!r} {has} this event from an import with other options or without this --id, so it would"
@@ -55,10 +58,11 @@ _OTHER_KIND = (
 
 
 class IdChanges:
-    """`field` is the value of `--id`. With `new_events`, only an equal row counts as imported."""
+    """`field` is the value of `--id`. With `new_events`, only an equal row counts as imported. With
+    `undelete`, a deleted row may come back under another id."""
 
-    def __init__(self, field: str | None, *, new_events: bool) -> None:
-        self._field, self._new_events = field, new_events
+    def __init__(self, field: str | None, *, new_events: bool, undelete: bool) -> None:
+        self._field, self._new_events, self._undelete = field, new_events, undelete
         self._candidates: dict[str, bytearray] = {}
         self._field_numbers: dict[str, int] = {}
         """The empty name stands for a row's other form."""
@@ -141,6 +145,13 @@ class IdChanges:
         rows = list(_CANDIDATE.iter_unpack(self._candidates.pop(stream, b"")))
         others = await _known(destination, stream, (row[0] for row in rows))
         rows = [row for row in rows if row[0] in others]
+        if (
+            rows
+            and self._undelete
+            and (self._new_events or not await _may_have_erased(destination, stream))
+        ):
+            stored = await _read(destination, stream, self._field or "")
+            rows = [row for row in rows if stored is None or stored.has(row[0])]
         current = await _known(destination, stream, (row[1] for row in rows))
         for _, id_, number, *place in rows:
             if id_ not in current:
@@ -151,13 +162,8 @@ class IdChanges:
                 )
 
     async def _check_stream(self, destination: Destination, field: str, stream: str) -> None:
-        stored, has_lost = _StoredEvents(stream, field), False
-        with suppress(AccessDenied):
-            if (head := await destination.head(stream)) is not None:
-                has_lost = head.first_version > 1
-                async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
-                    async for event in events:
-                        stored.add(event)
+        if (stored := await _read(destination, stream, field)) is None:
+            return
         rows = self._rows[stream]
         is_in_use = stored.has_field_ids or any(stored.has(row[0]) for row in _ROW.iter_unpack(rows))
         until_us = stored.originals_until_us if is_in_use else stored.others_until_us
@@ -168,9 +174,35 @@ class IdChanges:
                 why = _OTHER_FORM if has_other else _OTHER_KIND
                 message = why.format(stream=stream, has="has" if is_equal else "may have")
                 raise at_line(Place(*place), InvalidRequest(message))
-            if has_lost and any(other) and not stored.has(id_):
+            if stored.has_lost and any(other) and not stored.has(id_):
                 self._add_candidate(stream, other, id_, "", Place(*place))
         await self._check_candidates(destination, stream)
+
+
+async def _read(destination: Destination, stream: str, field: str) -> _StoredEvents | None:
+    """None if the stream is deleted forever, or the user may not read it."""
+    with suppress(AccessDenied):
+        if (head := await destination.head(stream)) is not None:
+            stored = _StoredEvents(stream, field, has_lost=head.first_version > 1)
+            async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
+                async for event in events:
+                    stored.add(event)
+            return stored
+    return None
+
+
+async def _may_have_erased(destination: Destination, stream: str) -> bool:
+    """Whether an erasure can concern the stream's deleted events."""
+    with suppress(AccessDenied):
+        records = (await destination.records(partition_of(stream, destination.partitions))).records
+        marks = (
+            await destination.mark(0, LABEL_ERASURE_MARK),
+            await stream_mark(destination, "erased", stream),
+        )
+        return any(mark.position for mark in marks) or any(
+            each.state.erased or each.erased_deleted for each in records if each.stream == stream
+        )
+    return True
 
 
 async def _known(destination: Destination, stream: str, ids: Iterable[bytes]) -> set[bytes]:
@@ -182,8 +214,8 @@ async def _known(destination: Destination, stream: str, ids: Iterable[bytes]) ->
 class _StoredEvents:
     """What the check needs of a stream's events."""
 
-    def __init__(self, stream: str, field: str) -> None:
-        self._stream, self._field = stream, field
+    def __init__(self, stream: str, field: str, *, has_lost: bool) -> None:
+        self._stream, self._field, self.has_lost = stream, field, has_lost
         self._keys: set[bytes] = set()
         self.has_field_ids = False
         self.data: set[int] = set()

@@ -42,7 +42,7 @@ def field_id(stream: str, type_: str, row: Fields, field: str) -> bytes:
 
 def possible_ids(stream: str, type_: str, row: Fields) -> dict[bytes, str]:
     """The ids that `--id` can give the row, each with its field. Only the first fields count."""
-    found, values = {}, {**row, **scalars(row)}
+    found, values = {}, {**row, **scalars(row), **scalars(row, depth=_FIELDS_MAX)}  # deep ones last
     for field in islice(values, _FIELDS_MAX):
         with suppress(InvalidRequest):
             found[field_id(stream, type_, values, field)] = field

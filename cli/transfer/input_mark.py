@@ -110,11 +110,11 @@ class InputMark:
         """Returns at most how many rows an earlier import has stored under the same ids. Raises
         `InvalidRequest` if other options may have stored rows that the check has not seen."""
         self._is_recorded = True
-        if (field := self._reading.id_field) is not None:
-            with suppress(AccessDenied, InvalidRequest):  # `IdChanges` then relies on its samples
-                used = Mark(field_mark(field), 1, 1)
-                await destination.move_marks(0, (used,), keep_times=self._keep_times)
         try:
+            if (field := self._reading.id_field) is not None:
+                await destination.move_marks(
+                    0, (Mark(field_mark(field), 1, 1),), keep_times=self._keep_times
+                )
             partition, old = await self._read(destination)
         except (AccessDenied, InvalidRequest) as error:
             self._report(error)
@@ -139,7 +139,7 @@ class InputMark:
 
     def _report(self, error: AccessDenied | InvalidRequest) -> None:
         """Warn that the options are not recorded, unless `OtherReading` finds a change without a mark."""
-        if self._reading.has_time_format or self._reading.encoding:
+        if self._reading.has_time_format or self._reading.encoding or self._reading.id_field:
             is_old = isinstance(error, InvalidRequest)
             self.warn(_NOT_RECORDED.format(reason="a node runs 0.4" if is_old else error.message))
 

@@ -10,7 +10,8 @@ events:
 - otherwise (`whole` is false: filtered by type or time), events are appended after the existing ones.
 
 In a stream that others write continuously, no expected version is ever met. After `_CONFLICTS_MAX`, an
-append that need not keep its versions therefore relies on its indexed ids alone.
+append that need not keep its versions therefore relies on its indexed ids alone. Undeleted copies cannot,
+because two imports can give them different ids. Their append is halved, and waits for a pause.
 
 The cluster indexes only the first id of each part of an append. An exported event whose id a handler may
 have derived therefore begins a part, so that the handler's append is still recognized as a retry. That is
@@ -27,7 +28,7 @@ import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import groupby, product, starmap
+from itertools import groupby, pairwise, product, starmap
 from operator import attrgetter
 from typing import Literal, NamedTuple
 
@@ -70,6 +71,8 @@ PASSED_MAX = 1_000_000
 """How many stored events are remembered that the search for other events has passed."""
 _CONFLICTS_MAX = 3
 """The first conflict only shows that the stream has events."""
+_SILENT_CONFLICTS = 20
+_BUSY = "allsource: --undelete waits because stream {!r} keeps changing; pause its writers"
 _SHARED_BYTES = 7
 """The ids that allsource generates together are UUIDs of version 7 that share this many bytes."""
 _GENERATED_MIN = 8
@@ -279,7 +282,7 @@ class Storing:
         may_merge = not keeps_ids or any(incoming.version for incoming in events)
         conflicts = 0
         while events:
-            is_contended = conflicts >= _CONFLICTS_MAX
+            is_contended = conflicts >= _CONFLICTS_MAX and not any(each.copy_id for each in events)
             parts = self._parts(events, index, is_contended)
             try:
                 request = append_request("parts", parts, None, (), None, compress=self._client._compress)
@@ -290,8 +293,10 @@ class Storing:
                 events = await self._append_first_half(events, error)
             except (WrongExpectedVersion, EventIdConflict) as error:
                 events = await self._not_there(await self._sorted_again(events))
-                if self._parts(events, index, is_contended) != parts:
-                    conflicts += 1
+                was_deleted = error.details.get("expected") == "exists"  # and may be open again
+                if was_deleted or self._parts(events, index, is_contended) != parts:
+                    conflicts = 0 if was_deleted else conflicts + 1
+                    events = await self._halve_copies(events, conflicts)
                     continue
                 if may_merge and self._parts(events, "first", is_contended) != parts:
                     index = "first"  # the source can have an id twice
@@ -319,6 +324,23 @@ class Storing:
                 if is_contended:
                     await self._search_between(events, searched, done)
                 return
+
+    async def _halve_copies(self, events: Sequence[Stored], conflicts: int) -> Sequence[Stored]:
+        """Append about half of a contended append with copies, and return the missing events. A stream's
+        exported events stay together, because a later export identifies them by their timestamp."""
+        if conflicts < _CONFLICTS_MAX or not any(each.copy_id for each in events):
+            return events
+        cuts = [
+            at
+            for at, (before, each) in enumerate(pairwise(events), 1)
+            if each.place not in self.unindexed and not (each.version and each.stream == before.stream)
+        ]
+        if not cuts:
+            if conflicts == _SILENT_CONFLICTS:
+                note(_BUSY.format(events[0].stream))
+            return events
+        await self._append(events[: (half := cuts[len(cuts) // 2])])
+        return await self._not_there(await self._sorted_again(events[half:]))
 
     async def _search_between(
         self, events: Sequence[Stored], searched: dict[str, int], done: AppendResult

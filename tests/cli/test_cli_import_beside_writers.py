@@ -6,7 +6,7 @@ import pytest
 
 from allsource.cli.transfer import storing
 from allsource.cli.transfer.destination import Destination
-from allsource.client import NewEvent
+from allsource.client import NewEvent, WrongExpectedVersion
 from allsource.storage.model.expected import EXISTS
 from allsource.testing.node import MemoryNode
 from tests.support.imports import Commands, event, lines, remove
@@ -115,3 +115,34 @@ def test_a_removal_is_applied_to_the_imported_events_only(
     status, printed = cli("import", file, "--behind")
     assert (status, imported(cli)) == (0, left), printed
     assert sum(each.type == "U" and not each.erased for each in cli.events()) == len(appended)
+
+
+def test_a_stream_that_is_deleted_and_reopened_takes_the_row(cli, monkeypatch):
+    start_writer(monkeypatch)
+    errors, original = [WrongExpectedVersion("s", "exists", 0)], Destination.append
+
+    async def append(destination, request, **options):
+        if errors and request.parts[0].expected == EXISTS:
+            raise errors.pop()
+        return await original(destination, request, **options)
+
+    monkeypatch.setattr(Destination, "append", append)
+    assert (cli.load(rows(1))[0], errors, imported(cli)) == (0, [], [1])
+
+
+def test_copies_keep_their_expected_version_and_say_why_they_wait(cli, monkeypatch):
+    cli.load(rows(1, 2))
+    remove(cli, "delete")
+    expected, original = [], Destination.append
+
+    async def append(destination, request, *, is_lookup=False):
+        if not is_lookup:
+            expected.append(request.parts[0].expected)
+            if len(expected) < 40:
+                await destination.client.append("s", NewEvent.json("U", 0))
+        return await original(destination, request, is_lookup=is_lookup)
+
+    monkeypatch.setattr(Destination, "append", append)
+    status, printed = cli.load(rows(1, 2), "--undelete")
+    assert (status, imported(cli), printed.count("pause its writers")) == (0, [1, 2], 1)
+    assert min(expected) >= 0

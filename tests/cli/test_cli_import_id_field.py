@@ -4,6 +4,7 @@ import asyncio
 import json
 from datetime import timedelta
 from random import Random
+from unittest.mock import AsyncMock
 from uuid import UUID
 
 import pytest
@@ -11,7 +12,7 @@ import pytest
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.forgotten import Forgotten
 from allsource.cli.transfer.id_field import field_id, possible_ids
-from allsource.client import NewEvent
+from allsource.client import AccessDenied, NewEvent
 from tests.support.imports import Commands, event, lines, refused, remove
 from tests.support.transfers import Node
 
@@ -191,6 +192,11 @@ def test_the_ids_that_are_looked_up_do_not_grow_with_the_row():
     assert 0 < len(possible_ids("s", "T", row)) <= 50
 
 
+def test_a_deeply_nested_field_is_looked_up():
+    row = {"a": b'{"b": {"c": {"d": {"e": 1}}}}'}
+    assert field_id("s", "T", row, "a.b.c.d.e") in possible_ids("s", "T", row)
+
+
 def test_tables_number_their_rows_separately(cli):
     load(cli, table(1, 2), *BY_NO)
     load(cli, table(1, 2, kind="U"), *BY_NO)
@@ -287,8 +293,8 @@ def test_one_erased_row_among_many_shows_that_the_option_has_changed(cli, option
 
 def test_a_sample_shows_a_changed_option_without_the_mark(cli, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr("allsource.cli.transfer.input_mark.field_mark", lambda field: "import:other")
-        load(cli, table(1), *BY_NO)
+        patch.setattr(Destination, "move_marks", AsyncMock(side_effect=AccessDenied("no role")))
+        assert "cannot record the options" in load(cli, table(1), *BY_NO)
     expire(cli, 2)
     assert "--id no gives" in refused(cli, table(1, 2), *NAMES)
 
@@ -314,3 +320,30 @@ def test_edited_metadata_is_reported_in_a_truncated_stream(cli):
     for a in (1, 3):
         printed = load(cli, lines(event({"no": 2}, metadata={"b": 2, "a": a})), "--id=data.no")
         assert ("other content" in printed) == (a == 3)
+
+
+@pytest.mark.parametrize("is_erased", [False, True])
+def test_undelete_replaces_deleted_rows_in_another_form(cli, is_erased):
+    load(cli, with_uuids([1, 2], new=0), *NAMES, "--id=id")
+    if is_erased:
+        remove(cli, "erase", [1])
+    remove(cli, "delete")
+    later = [with_uuids([1, 2]), *NAMES, "--id=id", "--undelete", "--assume-new=s"]
+    if is_erased:
+        assert "--undelete --new-events" in refused(cli, *later)
+        later.append("--new-events")
+    for _ in range(2):
+        load(cli, *later)
+        assert cli.data() == [1, 2]
+
+
+def test_undelete_does_not_replace_a_row_that_has_come_back(cli):
+    load(cli, table(1), *BY_NO)
+    remove(cli, "delete")
+    load(cli, table(1), *BY_NO, "--undelete")
+    assert "--id no gives" in refused(cli, table(1), *NAMES, "--undelete")
+
+
+def test_a_dropped_option_is_found_in_rows_that_now_keep_their_uuids(cli):
+    load(cli, with_uuids([1], new=0), *NAMES, "--id=id")
+    assert "--id id gives" in refused(cli, with_uuids([1]), *NAMES)
