@@ -4,8 +4,8 @@ A field id can be computed again, so a lookup proves that a row has had one, eve
 derived id cannot, because the input may have gained the field or lost its first rows. With `--id`, a row is
 therefore in doubt if it is old enough to be an imported event of its type that has another kind of id.
 
-Every row is looked up by the fields that have a `field_mark`. Exports carry no marks, so some rows are also
-looked up by all their fields.
+Every row is looked up by the fields that have a `field_mark`. Exports carry no marks, so some rows without
+an id of their own are also looked up by all their fields.
 """
 
 from __future__ import annotations
@@ -105,10 +105,13 @@ class IdChanges:
         """After all rows, their other fields that an import has used. If there are any, pass every row to
         `add_earlier` before the `check`."""
         rows = () if self._new_events else (*self._first.values(), *self._last.values(), *self._spaced)
+        fields: set[str] = set()
         for item, row in {item.place: (item, row) for item, row in rows}.values():
             ids = possible_ids(item.stream, item.event.type, row) | {_own_id(row): ""}
-            for other, field in ids.items():
-                self._add_candidate(item.stream, other, item.event.id, field, item.place)
+            fields.update(ids.values())
+            if is_derived(item.event.id):  # lookups count towards a user's rate limits
+                for other, field in ids.items():
+                    self._add_candidate(item.stream, other, item.event.id, field, item.place)
         used: list[str] = []
 
         async def read(field: str) -> None:
@@ -116,7 +119,7 @@ class IdChanges:
                 if (await destination.mark(0, field_mark(field))).position:
                     used.append(field)
 
-        await for_each(self._field_numbers.keys() - {"", self._field or ""}, read)
+        await for_each(fields - {"", self._field or ""}, read)
         return used
 
     def add_earlier(self, item: Stored, row: Fields, fields: Iterable[str]) -> None:
@@ -145,13 +148,10 @@ class IdChanges:
         rows = list(_CANDIDATE.iter_unpack(self._candidates.pop(stream, b"")))
         others = await _known(destination, stream, (row[0] for row in rows))
         rows = [row for row in rows if row[0] in others]
-        if (
-            rows
-            and self._undelete
-            and (self._new_events or not await _may_have_erased(destination, stream))
-        ):
-            stored = await _read(destination, stream, self._field or "")
-            rows = [row for row in rows if stored is None or stored.has(row[0])]
+        if rows and (stored := await _read(destination, stream, self._field or "")) is not None:
+            rows = [row for row in rows if not stored.has(row[1])]
+            if self._undelete and (self._new_events or not await _may_have_erased(destination, stream)):
+                rows = [row for row in rows if stored.has(row[0])]
         current = await _known(destination, stream, (row[1] for row in rows))
         for _, id_, number, *place in rows:
             if id_ not in current:

@@ -347,7 +347,7 @@ class Storing:
     ) -> None:
         """Read what others have stored between each stream's `searched` version and this append. That can
         include events of the input. Raises `StreamMismatch`."""
-        places = {(each.stream, each.copy_id or each.event.id): each.place for each in events}
+        places = {(each.stream, each.event.id): each.place for each in events}
         for stream, first_version, _ in done.streams:
             async for event in self._destination.events(stream, searched[stream] + 1, first_version - 1):
                 if place := places.get((stream, event.id)):

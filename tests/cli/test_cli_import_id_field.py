@@ -347,3 +347,17 @@ def test_undelete_does_not_replace_a_row_that_has_come_back(cli):
 def test_a_dropped_option_is_found_in_rows_that_now_keep_their_uuids(cli):
     load(cli, with_uuids([1], new=0), *NAMES, "--id=id")
     assert "--id id gives" in refused(cli, with_uuids([1]), *NAMES)
+
+
+def test_rows_with_uuids_are_not_looked_up_by_unused_fields(cli, monkeypatch):
+    """Each looked-up id counts towards the user's `events_per_s`."""
+    load(cli, table(1), *BY_NO)
+    monkeypatch.setattr(Destination, "_conflict", lookup := AsyncMock(return_value=None))
+    load(cli, with_uuids([1, 2]), *NAMES)
+    lookup.assert_not_called()
+
+
+def test_a_row_that_is_stored_under_an_unindexed_id_is_not_rejected(cli):
+    load(cli, lines(event({"n": 2})), "--id=data.n")
+    remove(cli, "append", [NewEvent.json("T", {"n": n}, id=UUID(int=n)) for n in (1, 2)])
+    assert "1 was there" in load(cli, lines(event({"n": 2}, id=str(UUID(int=2)))))
