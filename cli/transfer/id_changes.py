@@ -66,6 +66,8 @@ class IdChanges:
         self._candidates: dict[str, bytearray] = {}
         self._field_numbers: dict[str, int] = {}
         """The empty name stands for a row's other form."""
+        self._erased: dict[int, set[str]] = {}
+        """By partition, the streams that have had an erasure."""
         self._rows: dict[str, bytearray] = {}
         self._first: dict[str, tuple[Stored, Fields]] = {}
         self._last: dict[str | None, tuple[Stored, Fields]] = {}
@@ -150,7 +152,9 @@ class IdChanges:
         rows = [row for row in rows if row[0] in others]
         if rows and (stored := await _read(destination, stream, self._field or "")) is not None:
             rows = [row for row in rows if not stored.has(row[1])]
-            if self._undelete and (self._new_events or not await _may_have_erased(destination, stream)):
+            if self._undelete and (
+                self._new_events or not await self._may_have_erased(destination, stream)
+            ):
                 rows = [row for row in rows if stored.has(row[0])]
         current = await _known(destination, stream, (row[1] for row in rows))
         for _, id_, number, *place in rows:
@@ -160,6 +164,21 @@ class IdChanges:
                 raise at_line(
                     Place(*place), InvalidRequest(why.format(stream=stream, field=shlex.quote(field)))
                 )
+
+    async def _may_have_erased(self, destination: Destination, stream: str) -> bool:
+        """Whether an erasure can concern the stream's deleted events."""
+        with suppress(AccessDenied):
+            if (partition := partition_of(stream, destination.partitions)) not in self._erased:
+                records = (await destination.records(partition)).records
+                self._erased[partition] = {
+                    each.stream for each in records if each.state.erased or each.erased_deleted
+                }
+            return bool(
+                stream in self._erased[partition]
+                or (await destination.mark(0, LABEL_ERASURE_MARK)).position
+                or (await stream_mark(destination, "erased", stream)).position
+            )
+        return True
 
     async def _check_stream(self, destination: Destination, field: str, stream: str) -> None:
         if (stored := await _read(destination, stream, field)) is None:
@@ -189,20 +208,6 @@ async def _read(destination: Destination, stream: str, field: str) -> _StoredEve
                     stored.add(event)
             return stored
     return None
-
-
-async def _may_have_erased(destination: Destination, stream: str) -> bool:
-    """Whether an erasure can concern the stream's deleted events."""
-    with suppress(AccessDenied):
-        records = (await destination.records(partition_of(stream, destination.partitions))).records
-        marks = (
-            await destination.mark(0, LABEL_ERASURE_MARK),
-            await stream_mark(destination, "erased", stream),
-        )
-        return any(mark.position for mark in marks) or any(
-            each.state.erased or each.erased_deleted for each in records if each.stream == stream
-        )
-    return True
 
 
 async def _known(destination: Destination, stream: str, ids: Iterable[bytes]) -> set[bytes]:
