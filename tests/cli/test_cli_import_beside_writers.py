@@ -130,19 +130,23 @@ def test_a_stream_that_is_deleted_and_reopened_takes_the_row(cli, monkeypatch):
     assert (cli.load(rows(1))[0], errors, imported(cli)) == (0, [], [1])
 
 
-def test_copies_keep_their_expected_version_and_say_why_they_wait(cli, monkeypatch):
-    cli.load(rows(1, 2))
+@pytest.mark.parametrize("has_versions", [False, True])
+def test_copies_keep_their_expected_version_and_say_why_they_wait(cli, monkeypatch, has_versions):
+    """Their append is halved, unless that splits an exported one."""
+    cli.load(text := rows(1, 2, has_versions=has_versions))
     remove(cli, "delete")
-    expected, original = [], Destination.append
+    expected, sizes, original = [], [], Destination.append
 
     async def append(destination, request, *, is_lookup=False):
         if not is_lookup:
             expected.append(request.parts[0].expected)
+            sizes.append(len(request.parts))
             if len(expected) < 40:
                 await destination.client.append("s", NewEvent.json("U", 0))
         return await original(destination, request, is_lookup=is_lookup)
 
     monkeypatch.setattr(Destination, "append", append)
-    status, printed = cli.load(rows(1, 2), "--undelete")
+    status, printed = cli.load(text, "--undelete")
     assert (status, imported(cli), printed.count("pause its writers")) == (0, [1, 2], 1)
     assert min(expected) >= 0
+    assert sizes[39:] == ([2] if has_versions else [1, 1])
