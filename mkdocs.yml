@@ -35,7 +35,9 @@ nav:
       - Subscriptions: guides/subscriptions.md
       - Read in order: guides/ordering.md
       - Consumer groups: guides/consumer-groups.md
+      - Resolve a stuck event: guides/stuck-events.md
       - Read models: guides/read-models.md
+      - Send a webhook: guides/webhooks.md
       - TypeScript and JavaScript: guides/typescript.md
       - Workers in any language: guides/http-workers.md
       - Delete events: guides/deleting.md
@@ -79,12 +81,15 @@ nav:
       - Reverse proxy: operating/proxy.md
       - Audit log: operating/audit.md
   - Reference:
+      - Consumer groups: reference/consumer-groups.md
+      - Read models: reference/read-models.md
       - JSON: reference/json.md
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
       - Errors: reference/errors.md
       - Compatibility: reference/compatibility.md
       - Metrics: reference/metrics.md
+      - Benchmarks: reference/benchmarks.md
       - Native protocol: source/cluster/protocol/PROTOCOL.md
   - Python API:
       - Overview: reference/python.md

@@ -16,7 +16,7 @@ from allsource.cli.output import markdown_table, plain_table
 from scripts.benchmarks import shared
 from scripts.benchmarks.manual import command, readme, views
 from scripts.benchmarks.manual.blocks import block, markers, replace_block
-from scripts.benchmarks.manual.page import MACHINE, PAGE, Page
+from scripts.benchmarks.manual.page import DETAILS, MACHINE, PAGE, Page
 from scripts.benchmarks.manual.sections import SECTIONS, Section
 from scripts.benchmarks.manual.tables import rows_of, tables
 from scripts.benchmarks.shared import ROOT
@@ -50,7 +50,7 @@ def test_only_the_text_between_the_markers_is_replaced():
 
 
 def test_the_manual_has_each_block_once_and_in_order():
-    found = re.findall(r"<!-- (begin|end): (.+) -->", PAGE.read_text())
+    found = re.findall(r"<!-- (begin|end): (.+) -->", PAGE.read_text() + DETAILS.read_text())
     assert found == [(edge, name) for name in (MACHINE, *SECTIONS) for edge in ("begin", "end")]
 
 
@@ -140,6 +140,17 @@ async def test_a_run_writes_the_machine_once_and_each_command_with_its_table(man
     assert (page.count("Z80"), page.count("prose"), page.count("old")) == (1, 3, 0)
     assert "first --usual" in manual.page.read("subscriptions")
     assert "| replay | 123,000 events/s | 2 µs |" in manual.page.read("subscriptions")
+    assert "123,000 events/s" in manual.readme.read_text()
+
+
+async def test_a_section_is_written_to_the_page_that_has_its_block(manual):
+    details = manual.page.path.parent / "reference/benchmarks.md"
+    details.parent.mkdir()
+    details.write_text(with_blocks("other"))
+    manual.page.path.write_text(with_blocks(MACHINE, "subscriptions"))
+    assert await manual.run() == 0
+    assert "123,000" in block(details.read_text(), "other")
+    assert "second" not in manual.page.path.read_text()
     assert "123,000 events/s" in manual.readme.read_text()
 
 

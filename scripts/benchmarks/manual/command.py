@@ -1,4 +1,5 @@
 """Runs the benchmarks of docs/performance.md one after the other, and rewrites the page's tables.
+It does the same for docs/reference/benchmarks.md.
 
 It takes about 20 minutes on two cores, and needs an idle machine and compiled nodes (`scripts/compile`).
 Each section is written when it has finished, and the README's figures follow the page. The tables of all
@@ -8,7 +9,7 @@ lacks a program says so on the page, and makes the exit status 1.
 --only     Redo these sections. If the commit or the machine is not the page's, each section says so.
 --long     More rounds and more data, which takes over an hour.
 --quick    The smallest sizes, to check the commands. It writes to a copy, and accepts pure Python.
---into     Write to copies of the page and the README in this directory.
+--into     Write to copies of the pages and the README in this directory.
 --minutes  The time after which a command counts as failed. `--long` allows five times as much.
 """
 
@@ -29,7 +30,7 @@ from pathlib import Path
 
 from allsource.cli.output import echo_table, note
 from allsource.node.compiled import loading
-from scripts.benchmarks.manual.page import MACHINE, PAGE, Page, facts
+from scripts.benchmarks.manual.page import DETAILS, MACHINE, PAGE, Page, facts
 from scripts.benchmarks.manual.sections import SECTIONS, Section
 from scripts.benchmarks.shared import ROOT
 
@@ -108,8 +109,8 @@ def _viewed(section: Section, commands: Sequence[str], outputs: Sequence[str]) -
 
 
 def copy_of_page(directory: Path) -> Path:
-    """Copy the page and the README, unless an earlier run has."""
-    for source in (PAGE, ROOT / "README.md"):
+    """Copy the page, its details and the README, unless an earlier run has."""
+    for source in (PAGE, DETAILS, ROOT / "README.md"):
         target = directory / source.relative_to(ROOT)
         if not target.exists():
             target.parent.mkdir(parents=True, exist_ok=True)

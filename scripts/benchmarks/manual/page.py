@@ -1,4 +1,7 @@
-"""The generated blocks of docs/performance.md, and the machine and commit that they were measured on."""
+"""The manual's generated blocks of figures, and the machine and commit that they were measured on.
+
+The headline results are in docs/performance.md, and the others in docs/reference/benchmarks.md.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ from scripts.benchmarks.manual.tables import markdown, tables
 from scripts.benchmarks.shared import ROOT, THREE_NODES
 
 PAGE = ROOT / "docs" / "performance.md"
+DETAILS = PAGE.parent / "reference" / "benchmarks.md"
 MACHINE = "machine"
 """The block that describes the run of all sections."""
 
@@ -46,10 +50,11 @@ def facts() -> dict[str, str]:
 
 
 class Page:
-    """The page, and the README in the directory above it. Each change is written at once."""
+    """The page, its details, and the README in the directory above it. Each change is written at once."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self._details = path.parent / DETAILS.relative_to(PAGE.parent)
         self._readme = path.resolve().parent.parent / "README.md"
 
     def check(self, *names: str) -> None:
@@ -61,12 +66,17 @@ class Page:
             raise SystemExit(f"cannot write the results into {self.path}: {error}") from None
 
     def read(self, name: str) -> str:
-        return block(self.path.read_text(), name)
+        return block(self._path_of(name).read_text(), name)
+
+    def _path_of(self, name: str) -> Path:
+        is_detail = self._details.exists() and has_block(self._details.read_text(), name)
+        return self._details if is_detail else self.path
 
     def write(self, name: str, text: str) -> None:
-        page = replace_block(self.path.read_text(), name, text)
-        self.path.write_text(page)
-        if self.path.resolve().match("docs/performance.md") and self._readme.exists():
+        path = self._path_of(name)
+        page = replace_block(path.read_text(), name, text)
+        path.write_text(page)
+        if path.resolve().match("docs/performance.md") and self._readme.exists():
             before = self._readme.read_text()
             if has_block(before, readme.BLOCK):
                 self._readme.write_text(replace_block(before, readme.BLOCK, readme.figures(page)))

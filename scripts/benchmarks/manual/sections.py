@@ -1,4 +1,4 @@
-"""The sections of docs/performance.md that have figures, in the page's order, with their commands."""
+"""The sections of docs/performance.md and docs/reference/benchmarks.md, in order, with their commands."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What docs/performance.md shows of each command's output.
+"""What the manual shows of each command's output.
 
 A workload has its absolute figure in one section. Many benchmarks also measure such a workload as their
 baseline, with a somewhat different result each. Their views keep only the ratios to that baseline.
@@ -65,7 +65,6 @@ def bulk(output: str) -> str:
             "per append": row["per append"],
             "events/s": rounded(row["events/s"]),
             "query p99": f"{row['p99 ms']} ms",
-            "target reached": row["target reached"],
         }
         for row in rows_of(output)
     )
