@@ -7,19 +7,25 @@ import asyncio
 import inspect
 import re
 import sqlite3
-from collections.abc import AsyncIterator
-from contextlib import closing
+import sys
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
-import sqlalchemy
+from aiohttp import web
+from aiohttp.test_utils import TestServer as Server
 
 import allsource.client
-from allsource.client import Client, NewEvent
+from allsource.cli.app import run as run_command
+from allsource.client import Backoff, Client, Context, Event, NewEvent
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page, replaced
 from tests.waiting import until
+
+Load = Callable[[str, str], ModuleType]
 
 
 @pytest.fixture
@@ -45,21 +51,20 @@ async def types_of(client: Client, stream: str) -> list[str]:
     return [event.type async for event in client.stream(stream)]
 
 
-async def test_appending(names: dict[str, Any]) -> None:
-    first, retry, several = snippets("appending")
+async def test_appending(names: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    connect, first, several, retry = snippets("appending")
+    monkeypatch.setenv("ALLSOURCE_SECRET", names["secret"])
+    await run(replaced(connect, {"127.0.0.1:7101": names["node"].address}), names)
     client = names["client"]
-    await run(replaced(first, {"127.0.0.1:7101": names["node"].address}), dict(names))
-    names["event"] = NewEvent.json("OrderPaid")
-    for is_repeated in (False, True):
-        await run(retry, names)
-        assert names["result"].duplicate is is_repeated
-    assert await types_of(client, "order-1") == ["OrderPlaced", "OrderPaid"]
-    await client.append("{ada}-account", [NewEvent.json("Earlier") for _ in range(7)])
-    await run(several, {**names, "paid": NewEvent.json("Paid"), "noted": NewEvent.json("Noted")})
-    assert [event.type for event in (await client.read_tag("ada", from_number=8)).events] == [
-        "Paid",
-        "Noted",
-    ]
+    try:
+        for snippet in (first, several, retry):
+            await run(snippet, names)
+        await run(replaced(retry, {'event = NewEvent.json("OrderPaid")': ""}), names)
+        assert names["result"].duplicate
+        assert await types_of(client, "order-1") == ["OrderPlaced", "OrderPaid"]
+        assert [event.type for event in (await client.read_tag("ada")).events] == ["Opened", "Noted"]
+    finally:
+        await client.close()
 
 
 async def test_reading(names: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
@@ -176,42 +181,102 @@ async def consume(consumer: Any, client: Client, group: str) -> None:
     await running
 
 
-async def test_consumer_groups(names: dict[str, Any], tmp_path: Path) -> None:
-    billing, ordered = snippets("consumer-groups")
-    totals, _, rebuild = snippets("read-models")[:3]
-    client = names["client"]
-    await client.append("order-1", [NewEvent.json("OrderPaid", {"amount": 21}) for _ in range(2)])
-    await run(replaced(billing, {"await bill.run()": ""}), names)
-    await consume(names["bill"], client, "billing")
-    await run(ordered, names)
-    await consume(names["project"], client, "read-model")
-    names["sqlite3"] = sqlite3
-    await run(replaced(totals, {"totals.db": str(tmp_path / "totals.db")}), names)
-    db = names["db"]
-    try:
-        db.execute("create table totals as select 0 as paid")
-        await consume(names["total"], client, "totals")
-        assert db.execute("select paid from totals").fetchall() == [(42,)]
-        await run(rebuild, names)
-        assert db.execute("select paid from totals").fetchall() == [(0,)]
-        await consume(names["total"], client, "totals")
-        assert db.execute("select paid from totals").fetchall() == [(42,)]
-    finally:
-        db.close()
+@pytest.fixture
+def load(names: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Load:
+    """Imports a snippet that is a whole module, with the node's address. Its files go to `tmp_path`."""
+    monkeypatch.setenv("ALLSOURCE_SECRET", names["secret"])
+    monkeypatch.chdir(tmp_path)
+
+    def load(name: str, snippet: str) -> ModuleType:
+        module = ModuleType(name)
+        monkeypatch.setitem(sys.modules, name, module)
+        exec(replaced(snippet, {"127.0.0.1:7101": names["node"].address}), vars(module))
+        return module
+
+    return load
 
 
-async def test_a_blocking_read_model(names: dict[str, Any], tmp_path: Path) -> None:
+async def test_consumer_groups(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
+    billing = load("billing", "".join(snippets("consumer-groups")))
+    async with billing.client as client:
+        await client.append("order-1", NewEvent.json("OrderPaid", {"amount": 21}))
+        for _ in range(2):
+            await consume(billing.bill, client, "billing")
+            assert await types_of(client, "invoice-order-1") == ["InvoiceIssued"]
+            await client.group("billing").reset()
+        await consume(billing.journal, client, "journal")
+    assert capsys.readouterr().out == "order-1 OrderPaid\n"
+
+
+async def test_a_read_model(names: dict[str, Any], load: Load, capsys: pytest.CaptureFixture[str]) -> None:
+    module, _, own_write, rebuild = snippets("read-models")
+    worker = load("totals", module)
+    with closing(worker.db):
+        async with worker.client:
+            running = asyncio.create_task(worker.total.run())
+            with closing(load("totals", module).db):
+                await run(replaced(own_write, {"timeout_s=2": "timeout_s=60"}), {})
+            assert capsys.readouterr().out == "(5,)\n"
+            worker.total.stop()
+            await running
+        with closing(load("totals", module).db):
+            await run(rebuild, {})
+        assert worker.db.execute("select paid from totals").fetchall() == [(0,)]
+        assert (await names["client"].group("totals").state()).lag == 1
+        assert worker.db.execute(fenced(page("guides/read-models"), "sql")[0]).rowcount == 1
+
+
+async def test_a_blocking_read_model(names: dict[str, Any], load: Load) -> None:
     await names["client"].append("order-1", [NewEvent.json("OrderPaid", {"amount": 21}) for _ in range(2)])
-    path = tmp_path / "totals.db"
-    with names["node"].blocking_client() as client, closing(sqlite3.connect(path, timeout=60)) as db:
-        db.execute("create table totals as select 0 as paid")
-        names.update(client=client, sqlalchemy=sqlalchemy)
-        await run(replaced(snippets("read-models")[3], {"totals.db": str(path)}), names)
-        running = asyncio.create_task(asyncio.to_thread(names["total"].run))
+    totals = load("totals", snippets("read-models")[1])
+    with totals.client, closing(sqlite3.connect("totals.db", timeout=60)) as db:
+        running = asyncio.create_task(asyncio.to_thread(totals.total.run))
         await until(lambda: running.done() or db.execute("select paid from totals").fetchall() == [(42,)])
-        names["total"].stop()
+        totals.total.stop()
         await running
-    names["engine"].dispose()
+    totals.engine.dispose()
+
+
+async def test_a_webhook_repeats_its_key(load: Load, monkeypatch: pytest.MonkeyPatch) -> None:
+    received = []
+
+    async def receive(request: web.Request) -> web.Response:
+        received.append((request.headers["Idempotency-Key"], await request.json()))
+        return web.Response(status=503 if len(received) == 1 else 204)
+
+    app = web.Application()
+    app.router.add_post("/", receive)
+    async with Server(app, host="127.0.0.1") as server:
+        monkeypatch.setenv("WEBHOOK_URL", str(server.make_url("/")))
+        module = load("webhook", replaced(snippets("webhooks")[0], {"first_s=1,": "first_s=0.01,"}))
+        async with module.client as client, asynccontextmanager(module.webhook)() as send:
+            await client.append("order-1", NewEvent.json("OrderPaid", {"amount": 21}))
+            await consume(send, client, "webhook")
+            (event,) = (await client.read_stream("order-1")).events
+    body = {"stream": "order-1", "type": "OrderPaid", "data": {"amount": 21}}
+    assert received == [(str(event.uuid), body)] * 2
+
+
+def test_the_commands_for_a_stuck_event(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def park(node: MemoryNode) -> None:
+        async with node.client(timeout_s=60) as client:
+
+            @client.consumer("billing", retry=Backoff(attempts=1), poison="park")
+            async def bill(event: Event, context: Context) -> None:
+                raise ValueError("no such customer")
+
+            await client.append("order-77", NewEvent.json("OrderPaid"))
+            await consume(bill, client, "billing")
+
+    with MemoryNode() as node, node.blocking_client(timeout_s=60) as client:
+        monkeypatch.setenv("ALLSOURCE_SECRET", node.secret)
+        asyncio.run(park(node))
+        later = client.append("order-77", NewEvent.json("OrderPaid"))
+        typed = {"8 120": f"{later.partition} {later.last_position}", "--version 1": "--version 1 --yes"}
+        for line in replaced("".join(fenced(page("guides/stuck-events"), "sh")), typed).splitlines():
+            assert run_command([*line.split()[1:], "--node", node.address]) == 0, line
+        assert [event.version for event in client.group("billing").discarded()] == [1]
+        assert client.group("billing").state().lag == 0
 
 
 async def test_labels(names: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:

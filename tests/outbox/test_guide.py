@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import ast
-import asyncio
 import shlex
 from typing import Any
 
-import asyncpg
 import pytest
 
 from allsource.cli.app import run as run_command
@@ -29,9 +27,8 @@ async def run(snippet: str, names: dict[str, Any]) -> None:
 async def test_the_python_snippets(postgres: Shop, client: Client) -> None:
     blocking, asynchronous, relay = fenced(GUIDE, "python")
     postgres.sql("DROP TABLE allsource_outbox; CREATE TABLE orders (id int, total int)")
-    names: dict[str, Any] = {"url": postgres.url, "client": client, "asyncio": asyncio}
-    await run(blocking, names)
-    names["connection"] = await asyncpg.connect(postgres.url)
+    names: dict[str, Any] = {"client": client}
+    await run(replaced(blocking, {'"postgresql://shop@localhost/shop"': repr(postgres.url)}), names)
     await run(asynchronous, names)
     await names["connection"].close()
     names["relayed"] = lambda: until(lambda: not postgres.rows())
