@@ -10,6 +10,7 @@ import sqlite3
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
+from datetime import datetime, timedelta
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -20,7 +21,7 @@ from aiohttp.test_utils import TestServer as Server
 
 import allsource.client
 from allsource.cli.app import run as run_command
-from allsource.client import Backoff, Client, Context, Event, NewEvent
+from allsource.client import Backoff, Client, Context, Event, NewEvent, TimerFired
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page, replaced
 from tests.waiting import until
@@ -30,11 +31,10 @@ Load = Callable[[str, str], ModuleType]
 
 @pytest.fixture
 async def names() -> AsyncIterator[dict[str, Any]]:
-    """The names that a snippet may assume: the client's exports, a node and a connected `client`."""
+    """The names that a snippet runs with. It may assume a connected `client`, and imports the rest."""
     with MemoryNode() as node:
         async with node.client(timeout_s=60) as client:
-            exported = {name: getattr(allsource.client, name) for name in allsource.client.__all__}
-            yield {**exported, "node": node, "client": client, "secret": node.secret}
+            yield {"node": node, "client": client, "secret": node.secret}
 
 
 def snippets(guide: str) -> list[str]:
@@ -74,7 +74,6 @@ async def test_reading(names: dict[str, Any], capsys: pytest.CaptureFixture[str]
     assert "250 Counted 249\n" in capsys.readouterr().out
     await run(pages, names)
     assert [event.version for event in names["page"].events] == list(range(201, 251))
-    names["event"] = NewEvent.json("OrderPaid")
     await run(token, names)
     assert names["page"].current_version == 251
 
@@ -86,10 +85,11 @@ async def test_a_bad_token_raises_what_the_guide_says(names: dict[str, Any]) -> 
         foreign = stranger.append("order-1", event).token
     tokens = ("nonsense", foreign, f"{partition}:{int(index) + 1000}")
     rows = re.findall(r"^\| [^|]+ \| `(\w+)` \| `(\w+)`[^|]*\|$", page("guides/reading"), re.MULTILINE)
-    for token, errors in zip(tokens, [row for row in rows if row[0] in names], strict=True):
+    rows = [row for row in rows if row[0] in allsource.client.__all__]
+    for token, errors in zip(tokens, rows, strict=True):
         for consistency, error in zip(("linearizable", "local"), errors, strict=True):
             timeout_s = 0.5 if error == "Unavailable" else 60
-            with pytest.raises(names[error]):
+            with pytest.raises(getattr(allsource.client, error)):
                 await client.read_stream(
                     "order-1", consistency=consistency, token=token, timeout_s=timeout_s
                 )
@@ -119,7 +119,7 @@ async def test_conditions(names: dict[str, Any]) -> None:
 
 
 async def test_timers(names: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
-    place, pay, listing = snippets("timers")
+    place, pay, listing = snippets("timers")[:3]
     client = names["client"]
     await run(place, names)
     await run(listing, names)
@@ -139,9 +139,9 @@ async def test_timers(names: dict[str, Any], capsys: pytest.CaptureFixture[str])
 async def test_subscribing(names: dict[str, Any]) -> None:
     snippet, _ = snippets("subscriptions")
     await names["client"].append("order-1", [NewEvent.json(name) for name in ("Paid", "Sent", "Paid")])
-    names["cursor"] = ""
-    for version in (1, 3):
-        await run(replaced(snippet, {"...": "cursor = events.cursor; break"}), names)
+    snippet = replaced(snippet, {"= events.cursor": "= events.cursor; break"})
+    for version, code in ((1, snippet), (3, replaced(snippet, {'cursor = ""': ""}))):
+        await run(code, names)
         assert names["event"].version == version
 
 
@@ -151,24 +151,21 @@ async def test_ordering(names: dict[str, Any], capsys: pytest.CaptureFixture[str
     wanted = ["CustomerRegistered", "OrderPlaced", "PaymentReceived"]
     assert capsys.readouterr().out.split() == wanted
     async with names["node"].client(timeout_s=60) as billing:
-        await run(observe, {**names, "shop": names["client"], "billing": billing})
-    applied: list[str] = []
-    names |= {"cursor": "", "apply": lambda events, _: applied.extend(event.type for event in events)}
-    await run(
-        replaced(follow, {"batch.cursor)": "batch.cursor)\n        if batch.caught_up: break"}), names
-    )
-    assert applied == [*wanted, "OrderPlaced", "InvoiceIssued"]
+        await run(observe, {**names, "billing": billing})
+    await run(replaced(follow, {"batch.cursor": "batch.cursor\n        if batch.caught_up: break"}), names)
+    assert capsys.readouterr().out.split() == [*wanted, "OrderPlaced", "InvoiceIssued"]
 
 
 async def test_receiving_notices(names: dict[str, Any]) -> None:
     _, snippet = snippets("subscriptions")
     await names["client"].append("customer-1", [NewEvent.json("Noted") for _ in range(3)])
     await names["client"].truncate("customer-1", 3)
-    seen = []
-    names["apply"] = lambda event: seen.append(event.version)
-    names["purge"] = lambda stream, before, erased: seen.append((stream, before))
-    await run(replaced(snippet, {"notice.erased)": "notice.erased); break"}), names)
-    assert seen == [3, ("customer-1", 3)]
+    copied = {
+        "copies = {}": "copies = {('customer-1', 1): b''}",
+        "        else:": "            break\n        else:",
+    }
+    await run(replaced(snippet, copied), names)
+    assert list(names["copies"]) == [("customer-1", 3)]
 
 
 async def consume(consumer: Any, client: Client, group: str) -> None:
@@ -206,6 +203,36 @@ async def test_consumer_groups(load: Load, capsys: pytest.CaptureFixture[str]) -
             await client.group("billing").reset()
         await consume(billing.journal, client, "journal")
     assert capsys.readouterr().out == "order-1 OrderPaid\n"
+
+
+async def test_a_recurring_timer(
+    names: dict[str, Any], load: Load, capsys: pytest.CaptureFixture[str]
+) -> None:
+    module, start, end = snippets("timers")[3:]
+    reports = load("reports", module)
+    await run(start, names)
+    days = [names["due"] + timedelta(days=number) for number in range(4)]
+    async with reports.client as client:
+
+        async def pending() -> list[datetime]:
+            return [timer.due for timer in await client.timers("report-sales")]
+
+        names["node"].advance(days[2] - names["node"].now() + timedelta(hours=1))
+        with pytest.raises(TimerFired):
+            await run(end, names)
+        running = asyncio.create_task(reports.report.run())
+        async with asyncio.timeout(60):
+            while await pending() != days[3:] and not running.done():  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        reports.report.stop()
+        await running
+        assert capsys.readouterr().out.splitlines() == [f"report for {day.date()}" for day in days[:3]]
+
+        await run(end, names)
+        await client.group("reports").reset()
+        await consume(reports.report, client, "reports")
+        assert await pending() == []
+        assert await types_of(client, "report-sales") == ["ReportDue"] * 3
 
 
 async def test_a_read_model(names: dict[str, Any], load: Load, capsys: pytest.CaptureFixture[str]) -> None:
