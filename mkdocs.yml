@@ -60,17 +60,22 @@ nav:
       - Kubernetes: operating/kubernetes.md
       - Workers: operating/workers.md
       - Sizing: operating/sizing.md
+      - Large machines: operating/large-machines.md
       - Tuning: operating/tuning.md
       - Web console: operating/console.md
       - Monitoring: operating/monitoring.md
       - Drills: operating/drills.md
       - Membership: operating/membership.md
       - Backup and restore: operating/backup-and-restore.md
+      - After a restore: operating/after-a-restore.md
+      - Checkpoints: operating/checkpoints.md
       - Backups in S3: operating/s3.md
       - Retention: operating/retention.md
       - Scavenging: operating/scavenging.md
-      - Export and import: operating/export-import.md
+      - Move a cluster: operating/move-a-cluster.md
+      - Import files: operating/import-files.md
       - Upgrade: operating/upgrades.md
+      - Upgrade from 0.4 or earlier: operating/upgrade-from-0.4.md
       - The data directory: operating/data-directory.md
       - Troubleshooting: operating/troubleshooting.md
       - PostgreSQL: operating/postgresql.md
@@ -83,12 +88,21 @@ nav:
   - Reference:
       - Consumer groups: reference/consumer-groups.md
       - Read models: reference/read-models.md
+      - Timers: reference/timers.md
+      - TypeScript client: reference/typescript.md
       - JSON: reference/json.md
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
       - Errors: reference/errors.md
       - Compatibility: reference/compatibility.md
       - Metrics: reference/metrics.md
+      - Import: reference/import.md
+      - Messages of import and export: reference/import-messages.md
+      - The export format: reference/export-format.md
+      - Backup and restore: reference/restore.md
+      - PostgreSQL: reference/postgresql.md
+      - Web console: reference/console.md
+      - Releases 0.1 to 0.3: reference/early-releases.md
       - Benchmarks: reference/benchmarks.md
       - Native protocol: source/cluster/protocol/PROTOCOL.md
   - Python API:
@@ -124,6 +138,7 @@ nav:
       - Subscriptions: internals/subscriptions.md
       - Ordered reading: internals/ordering.md
       - Deletion and scavenging: internals/deletion.md
+      - Import: internals/import.md
       - Admission: internals/admission.md
       - Kernels: internals/kernels.md
       - Compiled nodes: internals/compiled.md

@@ -56,7 +56,15 @@ async def test_the_http_page_shows_the_actual_responses(clusters: Clusters, tmp_
 
 # -- operating/
 
-RUN_IN_ORDER = ("upgrades", "backup-and-restore", "export-import", "membership", "monitoring")
+RUN_IN_ORDER = (
+    "upgrades",
+    "backup-and-restore",
+    "checkpoints",
+    "move-a-cluster",
+    "import-files",
+    "membership",
+    "monitoring",
+)
 """The pages whose `sh` blocks run here, one after the other, against one cluster."""
 
 RUN_ELSEWHERE = ("audit", "deploy", "tls", "users", "secure-running-cluster", "workers")
@@ -120,6 +128,8 @@ SAID = {
     "allsource cluster apply config/three-nodes.yaml --dry-run": "24 replicas to create",
     "allsource cluster status": "4 members",
     "allsource import events.jsonl.zst": "0 events imported",
+    "allsource import tuesday.csv --stream account --type kind --id payment_no --skip-deleted"
+    " --assume-new '*'": "1 event imported, 1 was there already",
     "allsource drill stop-node --rounds 1": "PASSED: 1 round of stop-node on 3 nodes with rocksdb",
     "allsource verify --data-dir config/data/three-nodes/n1/checkpoints/monday": "all is well",
     "curl -s localhost:8101/metrics": "allsource_ready 1.0",
