@@ -90,6 +90,8 @@ nav:
       - Read models: reference/read-models.md
       - Timers: reference/timers.md
       - TypeScript client: reference/typescript.md
+      - Embedded stores: reference/embedded.md
+      - Parquet exports: reference/parquet.md
       - JSON: reference/json.md
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md

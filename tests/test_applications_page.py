@@ -43,8 +43,9 @@ def test_the_shop_prints_the_documented_output(project: Path) -> None:
     assert run(project, "shop.py", "memory://") == shown
 
 
-def test_the_strict_registry_is_valid(project: Path) -> None:
-    run(project, "strict.py")
+@pytest.mark.parametrize("name", ["strict.py", "redacted.py", "traced.py"])
+def test_the_other_programs_run(project: Path, name: str) -> None:
+    run(project, name)
 
 
 def test_the_tests_of_the_page_pass(project: Path) -> None:

@@ -306,6 +306,17 @@ def test_the_commands_for_a_stuck_event(monkeypatch: pytest.MonkeyPatch) -> None
         assert client.group("billing").state().lag == 0
 
 
+async def test_threads(names: dict[str, Any], load: Load) -> None:
+    (snippet,) = snippets("threads-and-processes")
+    await asyncio.to_thread(load, "orders", snippet)
+    assert len([event async for event in names["client"].scan(prefix="order-")]) == 100
+
+
+def test_scavenging_an_embedded_store(tmp_path: Path) -> None:
+    _, snippet = snippets("embedded")
+    exec(replaced(snippet, {"/var/lib/orders": str(tmp_path / "orders")}), {})
+
+
 async def test_labels(names: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
     for snippet in snippets("labels"):
         await run(snippet, names)
