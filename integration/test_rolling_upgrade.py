@@ -13,14 +13,14 @@ import pytest
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end, faults, written_to
-from tests.releases.builds import FORMAT_2, FORMAT_3, ROOT, Build, build_of, upgrade
+from tests.releases.builds import FORMAT_2, FORMAT_3, FORMAT_5, ROOT, Build, build_of, upgrade
 
 pytestmark = pytest.mark.tooling
 
 LOAD = ROOT / "tests" / "releases" / "programs" / "load_103af6a.py"
 
 
-@pytest.fixture(params=[FORMAT_2, FORMAT_3])
+@pytest.fixture(params=[FORMAT_2, FORMAT_3, FORMAT_5])
 def release(request: pytest.FixtureRequest) -> Build:
     return build_of(request.param)
 

@@ -32,9 +32,14 @@ FORMAT_3 = "74fe1e89"
 """The release with log format 3 and protocol 2."""
 FORMAT_4 = "ba217a2f"
 """The release with log format 4 and protocol 3."""
-RELEASES = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4)
+FORMAT_5 = "a15e9f0e"
+"""The release with log format 5 and protocol 3."""
+RELEASES = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5)
+WITH_TABLES = RELEASES[RELEASES.index(FORMAT_5) :]
+"""The releases that have an outbox."""
 
 ROOT = Path(__file__).resolve().parents[2]
+PROGRAMS = Path(__file__).with_name("programs")
 _CACHE = ROOT / ".pytest_cache" / "releases"
 
 # The editable install's finder would supply today's code for every module that the release lacks.

@@ -9,6 +9,12 @@ Run it once for each new release. The archives of earlier releases never change.
     postgres-repository.sql    a dump of a PostgreSQL repository
     postgres-cluster.sql       a dump of the schemas of three nodes after kill -9
     NAME.json                  what the release itself read from that store (`programs/write_store.py`)
+
+Since log format 5, it also holds:
+
+    features/, postgres-features.sql     a repository with labels, timers and each kind of deletion
+    application/, postgres-application/  a node, and the database of an application with an outbox and a
+                                         read model (`programs/use_tables.py`)
 """
 
 from __future__ import annotations
@@ -25,11 +31,11 @@ from pathlib import Path
 
 from allsource.cli.control.cluster import ClusterProcess, write_config
 from allsource.storage.model.partition import partition_of
-from tests.releases.builds import FORMAT_1, Build, build_of
+from tests.releases.builds import FORMAT_1, PROGRAMS, WITH_TABLES, Build, build_of
 from tests.releases.stores import ARCHIVES, CLUSTERS, SETTINGS, UNACKNOWLEDGED
 from tests.storage.postgres_server import PostgresServer, find_binaries
 
-PROGRAM = Path(__file__).with_name("programs") / "write_store.py"
+PROGRAM = PROGRAMS / "write_store.py"
 
 
 async def make(build: Build, out: Path) -> None:
@@ -48,6 +54,31 @@ async def make(build: Build, out: Path) -> None:
         written = await run_cluster(build, Path(scratch), 3, f"{server.dsn}&schema=nodes")
         (out / "postgres-cluster.json").write_text(written)
         (out / "postgres-cluster.sql").write_text(dump(server, "nodes_*"))
+        if build.commit in WITH_TABLES:
+            await make_features(build, server, out)
+
+
+async def make_features(build: Build, server: PostgresServer, out: Path) -> None:
+    for address in (f"rocksdb://{out}/features", f"{server.dsn}&schema=features"):
+        build.run(PROGRAMS / "write_timers.py", address)
+        build.run(PROGRAMS / "write_deletions.py", address)
+    (out / "postgres-features.sql").write_text(dump(server, "features"))
+    await run_application(build, out / "application", f"sqlite:///{out}/application/shop.db")
+    await run_application(build, out / "postgres-application", server.dsn)
+    (out / "postgres-application/shop.sql").write_text(dump(server, "public.*", "--table"))
+
+
+async def run_application(build: Build, out: Path, url: str) -> None:
+    await asyncio.to_thread(out.mkdir)
+    with tempfile.TemporaryDirectory() as scratch:
+        async with ClusterProcess(write_config(Path(scratch), CLUSTERS[1], **SETTINGS)) as cluster:
+            build.put_into(cluster)
+            cluster.start()
+            await cluster.ready(timeout_s=120)
+            secret = cluster.settings.client_secret
+            build.run(PROGRAMS / "use_tables.py", "begin", url, secret, *cluster.addresses)
+            cluster.kill()
+        shutil.move(cluster.settings.nodes[0].data_dir, out)
 
 
 async def run_cluster(build: Build, directory: Path, size: int, dsn: str = "") -> str:
@@ -91,9 +122,9 @@ async def leave_uncommitted_entry(build: Build, cluster: ClusterProcess, secret:
     assert writer.returncode == 0
 
 
-def dump(server: PostgresServer, schemas: str) -> str:
+def dump(server: PostgresServer, pattern: str, of: str = "--schema") -> str:
     """Plain SQL that needs neither psql nor the newest server."""
-    line = [find_binaries() / "pg_dump", server.dsn, "--schema", schemas, "--inserts", "--no-owner"]
+    line = [find_binaries() / "pg_dump", server.dsn, of, pattern, "--inserts", "--no-owner"]
     lines = subprocess.run(line, capture_output=True, text=True, check=True).stdout.splitlines(True)
     return "".join(line for line in lines if not line.startswith(("\\", "SET transaction_timeout")))
 

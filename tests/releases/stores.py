@@ -5,12 +5,18 @@ from __future__ import annotations
 import json
 import tarfile
 from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
-from allsource.client import Event, NewEvent
+import asyncpg
+
+from allsource.client import Client, Event, NewEvent
+from allsource.config.load import load_settings
 from allsource.config.schema import default_cluster_id
 from allsource.storage.interface import Storage
 from allsource.storage.open import open_storage
+from tests.support.nodes import Nodes
 
 ARCHIVES = Path(__file__).with_name("archives")
 
@@ -36,7 +42,7 @@ RENAMED = {"$cluster": "${$cluster}", "$audit": "${$audit}", "${$audit}": "$${$a
 def unpack(commit: str, name: str, into: Path) -> Path:
     """Extract a file or directory of a release's archive, and return its path."""
     with tarfile.open(ARCHIVES / f"{commit}.tar.xz") as archive:
-        members = [member for member in archive if member.name.partition("/")[0] == name]
+        members = [member for member in archive if Path(member.name).is_relative_to(name)]
         assert members, f"{commit} has no {name}"
         archive.extractall(into, members, filter="data")
     return into / name
@@ -109,3 +115,32 @@ def contents(directory: Path) -> dict[Path, bytes]:
     """All files below a directory, except the lock."""
     files = [path for path in directory.rglob("*") if path.is_file() and path.name != "LOCK"]
     return {path.relative_to(directory): path.read_bytes() for path in files}
+
+
+@asynccontextmanager
+async def running(config, *node_ids) -> AsyncIterator[tuple[Nodes, Client]]:
+    nodes = Nodes(load_settings(config))
+    try:
+        await nodes.start(*node_ids)
+        await nodes.ready()
+        addresses = [f"{node.host}:{node.port}" for node in nodes.settings.nodes]
+        async with Client(addresses, secret=nodes.settings.client_secret, timeout_s=60) as client:
+            yield nodes, client
+    finally:
+        await nodes.stop()
+
+
+async def execute(url, script):
+    connection = await asyncpg.connect(url)
+    try:
+        await connection.execute(script)
+    finally:
+        await connection.close()
+
+
+async def fetch(url, query):
+    connection = await asyncpg.connect(url)
+    try:
+        return [tuple(row) for row in await connection.fetch(query)]
+    finally:
+        await connection.close()

@@ -1,6 +1,6 @@
 """Lists what a build of allsource offers to programs, one item a line.
 
-    python -m tests.releases.surface          records the releases in tests/releases/surfaces/
+    python -m tests.releases.surface          records the new releases in tests/releases/surfaces/
     python surface.py COMMIT                  prints the items of the release that this Python imports
     python surface.py - < NAMES               the same for today's code and these Python names
 
@@ -40,6 +40,7 @@ PUBLIC_MODULES = {
     " storage.model.partition storage.model.streams telemetry testing typed",
 }
 PUBLIC_MODULES["ba217a2f"] = PUBLIC_MODULES["74fe1e89"] = PUBLIC_MODULES["103af6a"]
+PUBLIC_MODULES["a15e9f0e"] = f"{PUBLIC_MODULES['ba217a2f']} django outbox testing.node worker"
 
 _EVENTS = [
     {"type": "T", "data": 1, "metadata": 1, "id": "0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c"},
@@ -307,7 +308,8 @@ def main(arguments: list[str]) -> None:
 
     SURFACES.mkdir(exist_ok=True)
     for commit in RELEASES:
-        (SURFACES / f"{commit}.txt").write_text(build_of(commit).run(__file__, commit))
+        if not (path := SURFACES / f"{commit}.txt").exists():
+            path.write_text(build_of(commit).run(__file__, commit))
 
 
 if __name__ == "__main__":

@@ -8,8 +8,7 @@ import shutil
 import subprocess
 import sys
 import warnings
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing
+from contextlib import closing
 from itertools import count
 
 import asyncpg
@@ -18,7 +17,7 @@ import yaml
 
 from allsource.cli.app import run
 from allsource.cli.control.cluster import write_config
-from allsource.client import Client, NewEvent
+from allsource.client import NewEvent
 from allsource.config.load import load_settings
 from allsource.storage.migration.format1 import MIGRATED_FROM
 from allsource.storage.model.errors import (
@@ -43,46 +42,16 @@ from tests.releases.stores import (
     acknowledged,
     check_log,
     contents,
+    execute,
+    fetch,
     open_node,
+    running,
     unpack,
 )
 from tests.support.nodes import Nodes, _quiet  # noqa: F401
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
-
-_databases = count()
-
-
-@pytest.fixture
-def load_dump(postgres_server, tmp_path) -> Callable:
-    """Loads a release's dump into a new database, and returns the database's URL."""
-
-    async def load(commit, name):
-        database = f"release_{next(_databases)}"
-        url = postgres_server.dsn.replace("/postgres?", f"/{database}?")
-        await execute(postgres_server.dsn, f"CREATE DATABASE {database}")
-        await execute(url, unpack(commit, f"{name}.sql", tmp_path).read_text())
-        return url
-
-    return load
-
-
-async def execute(url, script):
-    connection = await asyncpg.connect(url)
-    try:
-        await connection.execute(script)
-    finally:
-        await connection.close()
-
-
-async def fetch(url, query):
-    connection = await asyncpg.connect(url)
-    try:
-        return [tuple(row) for row in await connection.fetch(query)]
-    finally:
-        await connection.close()
-
 
 # -- repositories
 
@@ -188,19 +157,6 @@ async def test_nodes_keep_their_logs_and_votes(commit, name, tmp_path, request):
 
 
 # -- clusters
-
-
-@asynccontextmanager
-async def running(config, *node_ids) -> AsyncIterator[tuple[Nodes, Client]]:
-    nodes = Nodes(load_settings(config))
-    try:
-        await nodes.start(*node_ids)
-        await nodes.ready()
-        addresses = [f"{node.host}:{node.port}" for node in nodes.settings.nodes]
-        async with Client(addresses, secret=nodes.settings.client_secret, timeout_s=60) as client:
-            yield nodes, client
-    finally:
-        await nodes.stop()
 
 
 async def check_cluster(client, recorded):
