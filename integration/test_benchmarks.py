@@ -1,4 +1,7 @@
-"""The benchmarks run against real servers, and leave nothing behind. Their figures are not checked."""
+"""The benchmarks run against real servers, and leave nothing behind. Their figures are not checked.
+
+CI runs the headline and the comparison with the peers. It only loads the others, which are marked slow.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ from xml.etree import ElementTree
 import pytest
 
 from integration.deploy.tools import ROOT, attempt, run, unavailable, wait_for
+from scripts.bench import NAMES, main
 from scripts.benchmarks.manual.blocks import markers
 from scripts.benchmarks.peers.command import SYSTEMS
 from scripts.benchmarks.peers.report import BLOCK, CHART
@@ -91,6 +95,13 @@ def test_an_interrupted_run_leaves_no_server(name, number, scratch):
         assert (status, list(scratch.iterdir())) == (130, [])
 
 
+@pytest.mark.parametrize("name", NAMES)
+def test_a_benchmark_loads_and_describes_its_options(name, capsys):
+    with pytest.raises(SystemExit, match="0"):
+        main([name, "--help"])
+    assert f"usage: bench.py {name}" in capsys.readouterr().out
+
+
 def test_the_headline_has_a_row_for_each_store_and_form(scratch):
     options = ("--seconds", "0.2", "--batch", "100", "--store", "rocksdb", "node-rocksdb")
     table = run(sys.executable, ROOT / "scripts/bench.py", "headline", *options)
@@ -102,6 +113,7 @@ def test_the_headline_has_a_row_for_each_store_and_form(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+@pytest.mark.slow
 def test_the_embedded_store_is_measured_beside_its_peers(scratch):
     options = ("--rounds", "1", "--seconds", "0.2", "--workload", "writer", "queries-400")
     table = run(sys.executable, ROOT / "scripts/bench.py", "embedded", *options)
@@ -110,6 +122,7 @@ def test_the_embedded_store_is_measured_beside_its_peers(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+@pytest.mark.slow
 def test_conditional_appends_are_compared_with_plain_ones(scratch):
     options = ("--rounds", "1", "--seconds", WINDOW_S, "--writers", "4")
     table = run(sys.executable, ROOT / "scripts/bench.py", "conditions", *options)
@@ -119,6 +132,7 @@ def test_conditional_appends_are_compared_with_plain_ones(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)  # it needs a minute of CPU time
 def test_requests_at_their_limits_are_accepted_and_measured(scratch):
     table = run(sys.executable, ROOT / "scripts/bench.py", "stalls", "--bound-ms", "1e9", timeout=880)
@@ -128,6 +142,7 @@ def test_requests_at_their_limits_are_accepted_and_measured(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+@pytest.mark.slow
 def test_timers_are_measured_beside_a_cluster_without_them(scratch):
     options = ("--timers", "200", "--per-stream", "2", "--failovers", "1")
     table = run(sys.executable, ROOT / "scripts/bench.py", "timers", *options)
@@ -135,6 +150,7 @@ def test_timers_are_measured_beside_a_cluster_without_them(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+@pytest.mark.slow
 def test_the_relay_of_an_outbox_is_measured(scratch):
     options = ("--rows", "20", "--seconds", "0.1", "--writers", "2")
     table = run(sys.executable, ROOT / "scripts/bench.py", "outbox", *options)
@@ -142,6 +158,7 @@ def test_the_relay_of_an_outbox_is_measured(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+@pytest.mark.slow
 def test_two_processes_are_compared_with_one(scratch):
     options = ("--only", "gain", "--rounds", "1", "--batch", "10", "--partitions", "4")
     table = run(sys.executable, ROOT / "scripts/bench.py", "processes", "--seconds", WINDOW_S, *options)
@@ -151,6 +168,7 @@ def test_two_processes_are_compared_with_one(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+@pytest.mark.slow
 def test_find_is_measured_in_two_stores(scratch):
     options = ("--small", "200", "--large", "2000", "--searches", "2")
     table = run(sys.executable, ROOT / "scripts/bench.py", "find", *options)
@@ -158,6 +176,7 @@ def test_find_is_measured_in_two_stores(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+@pytest.mark.slow
 def test_ordered_reading_is_compared_with_unordered_reading(scratch):
     options = ("--events", "500", "--singles", "100", "--rounds", "1", "--rate", "100", "--seconds", "0.2")
     table = run(sys.executable, ROOT / "scripts/bench.py", "ordering", *options)
@@ -165,6 +184,7 @@ def test_ordered_reading_is_compared_with_unordered_reading(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+@pytest.mark.slow
 def test_the_idle_cost_is_measured_with_slower_heartbeats_where_needed(scratch):
     options = ("--nodes", "3", "--seconds", "0.3", "--heartbeats-per-core", "30")
     table = run(sys.executable, ROOT / "scripts/bench.py", "idle", *options)
@@ -172,6 +192,7 @@ def test_the_idle_cost_is_measured_with_slower_heartbeats_where_needed(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+@pytest.mark.slow
 def test_the_typescript_client_is_measured_beside_the_python_client(scratch):
     node()
     options = ("--events", "500", "--seconds", "0.05", "--rounds", "1")

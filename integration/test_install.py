@@ -23,6 +23,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from allsource.node.compiled import building, loading
+from tests.support.samples import slow_after
 
 pytestmark = pytest.mark.tooling
 
@@ -111,12 +112,15 @@ class Installation:
         assert launch.returncode == 0
 
 
-def check_first_steps(installation: Installation, *, compiled: bool) -> None:
+def check_files(installation: Installation) -> None:
     tracked = run("git", "ls-files", *PACKAGES, ":!*.md", cwd=ROOT).stdout.splitlines()
     assert any(name.endswith(".sql") for name in tracked)
     installed = installation.packages / "allsource"
     assert [name for name in tracked if not (installed / name.removeprefix("sdk/")).is_file()] == []
 
+
+def check_first_steps(installation: Installation, *, compiled: bool) -> None:
+    check_files(installation)
     with installation.launched():
         installation.allsource("append", "order-1", '{"total": 42}', "--type", "Placed", "--timeout", "60")
         event = json.loads(installation.allsource("read", "order-1", "--json", "--timeout", "60").stdout)
@@ -149,12 +153,16 @@ def test_without_a_compiler(source: Path, tmp_path: Path, monkeypatch: pytest.Mo
         assert "42" in installation.allsource("read", "order-1", "--timeout", "60").stdout
 
 
-def test_from_a_git_url(source: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("runs_nodes", slow_after(1, [False, True]))
+def test_from_a_git_url(source: Path, tmp_path: Path, runs_nodes: bool) -> None:
     git = ("git", "-c", "user.name=test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false")
     for arguments in (["init"], ["add", "."], ["commit", "--no-verify", "--message", "Source"]):
         run(*git, *arguments, cwd=source)
     installation = Installation(f"git+{source.as_uri()}", tmp_path)
-    check_first_steps(installation, compiled=False)
+    check_files(installation)
+    if runs_nodes:
+        check_first_steps(installation, compiled=False)
     if not building.missing_tool():
+        assert "without a C compiler" not in installation.allsource("--version").stderr
         refused = installation.allsource("compile", status=building.FAILED)
         assert f"mypy=={building.MYPY_VERSION}" in refused.stderr

@@ -24,6 +24,7 @@ from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, append_body
 from tests.storage.postgres_server import PostgresServer
 from tests.support.command_line import ALLSOURCE, allsource
 from tests.support.postgres import files_with, marked
+from tests.support.samples import slow_after
 
 SEED = 20260801
 HEALTH = "SELECT health_status, count(*) FROM {}.stream_health GROUP BY 1"
@@ -56,7 +57,7 @@ async def test_nodes_on_postgres_survive_the_drill_and_it_leaves_no_schema(
     assert await _drilled(server) == []
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("number", slow_after(1, [signal.SIGINT, signal.SIGTERM]))
 async def test_an_interrupted_drill_leaves_nothing(
     clusters: Clusters, server: PostgresServer, number: signal.Signals, tmp_path: Path
 ) -> None:

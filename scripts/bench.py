@@ -34,9 +34,14 @@ NAMES = (
     "stalls",
 )
 
-if __name__ == "__main__":
+
+def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("name", choices=NAMES)
-    name = parser.parse_args(sys.argv[1:2]).name
+    name = parser.parse_args(arguments[:1]).name
     module = import_module(f"scripts.benchmarks.{'manual.command' if name == 'manual' else name}")
-    sys.exit(command_line(module.run, sys.argv[2:], f"bench.py {name}"))
+    return command_line(module.run, arguments[1:], f"bench.py {name}")
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

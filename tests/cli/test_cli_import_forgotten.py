@@ -8,6 +8,7 @@ import pytest
 
 from allsource.storage.model.partition import partition_of
 from tests.support.imports import Commands, event, lines, refused, remove
+from tests.support.samples import slow_after
 from tests.support.transfers import Node, starting
 
 AS_IN_0_4 = "--index=first"
@@ -231,7 +232,7 @@ def test_a_named_stream_stays_deleted_during_the_window(in_window):
     assert in_window.data() == [7]
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", slow_after(4, range(12)))
 def test_a_growing_file_is_stored_once_whatever_is_removed_between_imports(tmp_path, capsys, seed):
     random, node, rows, first = Random(seed), Node(partitions=1), [], 1
     node.window_ms, has_ids, has_times = (0, Node.window_ms)[seed % 2], seed // 2 % 2, seed // 4 % 3
@@ -307,7 +308,7 @@ def only_ids(*numbers):
     return lines(*[event(n, id=str(UUID(int=n))) for n in numbers])
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", slow_after(4, range(10)))
 def test_any_selection_of_rows_with_ids_is_stored_once_during_the_window(in_window, seed):
     cli, random, imported = in_window, Random(seed), set()
     for _ in range(4):

@@ -14,6 +14,7 @@ from allsource.cli.transfer.forgotten import Forgotten
 from allsource.cli.transfer.id_field import field_id, possible_ids
 from allsource.client import AccessDenied, NewEvent
 from tests.support.imports import Commands, event, lines, refused, remove
+from tests.support.samples import slow_after
 from tests.support.transfers import Node
 
 NAMES = ("--stream=device", "--type=kind")
@@ -54,7 +55,7 @@ def test_the_id_never_changes():
     assert ids == {"ea8f817cc7dd8f0fad11e2ac48bef6ee"}
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", slow_after(2, range(4)))
 def test_any_selection_of_rows_is_stored_once_whatever_expires_between_imports(cli, seed):
     random, expected, lost = Random(seed), [], 0
     options = [*BY_NO, "--skip-deleted", "--assume-new=*", *["--time=day", "--new-times"] * (seed % 2)]

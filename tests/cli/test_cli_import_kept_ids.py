@@ -9,6 +9,7 @@ import pytest
 from allsource.client import InvalidRequest, Mark, NewEvent
 from allsource.storage.model.partition import KEPT_IDS_MARK
 from tests.support.imports import Commands, event, lines, refused, remove
+from tests.support.samples import slow_after
 from tests.support.transfers import Node
 
 
@@ -44,7 +45,7 @@ def expire_six(cli, *options):
     expire(cli, "truncate", 7)
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", slow_after(3, range(8)))
 def test_any_selection_of_rows_is_stored_once_whatever_is_removed_between_imports(cli, seed):
     random, rows, stored, lost = Random(seed), (undated, dated)[seed % 2], [], 0
     options = ["--new-times", "--skip-deleted", "--assume-new=*"]

@@ -13,6 +13,7 @@ from allsource.cli.transfer.destination import Destination
 from allsource.storage.model.events import new_event_id
 from allsource.storage.subscriptions.causes import HandlerCall
 from allsource.storage.subscriptions.outputs import batch_handler
+from tests.support.samples import slow_after
 from tests.support.transfers import starting
 
 pytestmark = pytest.mark.long
@@ -101,7 +102,7 @@ def test_an_import_takes_an_id_that_begins_a_later_append_of_the_source(start, b
     assert all(handle(target, outputs(number)).duplicate for number in (2, 3))
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", slow_after(3, range(8)))
 def test_an_import_takes_any_reuse_of_ids_that_the_source_has_taken(start, seed):
     source, target, chance = start(1), start(1), random.Random(seed)
     for numbers in ([0], [1, 0], *(chance.sample(range(40), chance.randint(1, 4)) for _ in range(60))):

@@ -6,6 +6,7 @@ import pytest
 
 from tests.lifecycle.run import parse, run
 from tests.lifecycle.steps import STEPS
+from tests.support.samples import slow_after
 
 pytestmark = pytest.mark.long
 
@@ -38,7 +39,7 @@ EVERY_STEP = parse("""
 
 
 @pytest.mark.timeout(1800)  # each step has a deadline of its own
-@pytest.mark.parametrize("backend", ["rocksdb", "postgres"])
+@pytest.mark.parametrize("backend", slow_after(1, ["rocksdb", "postgres"]))
 def test_a_run_of_every_step_holds(backend: str) -> None:
     outcome = run(0, EVERY_STEP, backend=backend)
     assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")

@@ -8,6 +8,7 @@ import pytest
 
 from tests.lifecycle.mutants import MUTANTS
 from tests.lifecycle.run import parse, run
+from tests.support.samples import slow_after
 
 pytestmark = pytest.mark.long
 
@@ -18,9 +19,13 @@ PATIENCE = 40
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_mutant_is_detected(name: str) -> None:
     mutant = MUTANTS[name]
-    healthy = run(0, parse(mutant.steps))
-    assert not healthy.failure, healthy.report()
     with mutant.broken():
         outcome = run(0, parse(mutant.steps), patience=PATIENCE)
     assert mutant.complaint in outcome.failure, outcome.report()
     shutil.rmtree(outcome.directory)
+
+
+@pytest.mark.parametrize("name", slow_after(3, MUTANTS))
+def test_the_steps_of_a_mutant_hold_without_it(name: str) -> None:
+    healthy = run(0, parse(MUTANTS[name].steps))
+    assert not healthy.failure, healthy.report()

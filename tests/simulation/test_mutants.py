@@ -11,6 +11,7 @@ import pytest
 from tests.simulation.draw import THEMES
 from tests.simulation.mutants import MUTANTS
 from tests.simulation.run import describe_failure, first_failure, plan_of, run_many, run_plan, shrink
+from tests.support.samples import slow_after
 
 pytestmark = pytest.mark.long
 
@@ -60,8 +61,9 @@ def test_a_mutant_is_detected(name: str) -> None:
 
 
 @pytest.mark.parametrize("theme", [theme for theme in THEMES if theme != "large"])
-def test_the_themes_that_catch_the_mutants_pass_without_them(theme: str) -> None:
-    failures = [outcome for outcome in run_many(range(10), theme=theme) if outcome.failed]
+@pytest.mark.parametrize("seeds", slow_after(1, [range(3), range(3, 10)]), ids=str)
+def test_the_themes_that_catch_the_mutants_pass_without_them(theme: str, seeds: range) -> None:
+    failures = [outcome for outcome in run_many(seeds, theme=theme) if outcome.failed]
     assert not failures, "\n".join(describe_failure(outcome, theme=theme) for outcome in failures)
 
 

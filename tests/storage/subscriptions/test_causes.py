@@ -21,6 +21,7 @@ from allsource.storage.subscriptions import causes
 from allsource.storage.subscriptions.causes import HandlerCall
 from allsource.storage.subscriptions.outputs import batch_handler
 from tests.support.deliveries import CLOSE, NOTE, OPEN, Crash, Handler, cuts_of, describe, events_of
+from tests.support.samples import sample
 
 pytestmark = pytest.mark.long
 
@@ -33,6 +34,10 @@ def pending_after(events, before=()):
 
 
 def scenarios():
+    return sample(every_scenario(), one_in=10)
+
+
+def every_scenario():
     """The events, the first delivery, and the second one."""
     for types in [*product((OPEN, CLOSE, NOTE), repeat=3), "OCOC", "COCO"]:
         events = events_of(types)
@@ -384,7 +389,7 @@ async def test_an_ordered_group_makes_each_change_once_whatever_the_clocks_say(s
     """Events arrive while the group works, its members are replaced, and another writer sets the timer.
     A member gets the events that are stored by then in the order of their timestamps. A handler that
     `nets` would omit the change of a late event, so its clocks agree."""
-    for seed in range(SEEDS):
+    for seed in sample(range(SEEDS), one_in=10):
         rng, handler, model = random.Random(seed), Handler(store, outputs, nets), Deliveries()
         handler.partition = None
         coming, stored, trace = list(skewed_events(rng, [0] if nets else [0, 25, 45])), [], []
@@ -468,7 +473,7 @@ class FailingGroup(Handler):
 @pytest.mark.parametrize("partition", [0, None], ids=["one partition", "ordered"])
 @pytest.mark.parametrize("outputs", ["", OPEN, CLOSE], ids="[{}]".format)
 async def test_each_change_is_made_once_after_failed_batches_replays_and_resets(store, outputs, partition):
-    for seed in range(SEEDS // 3):
+    for seed in sample(range(SEEDS // 3), one_in=10):
         rng, group = random.Random(seed), FailingGroup(store, outputs)
         group.partition, events, stored = partition, events_of(rng.choices("OOCCN", k=8)), 0
         faults = [None] * 8 + ["before", "before", "after", "outage"]

@@ -24,6 +24,7 @@ from allsource.storage.repository import open_repository
 from allsource.storage.subscriptions.causes import HandlerCall
 from allsource.storage.subscriptions.outputs import batch_handler
 from tests.support.deliveries import CLOSE, NOTE, OPEN, Crash, Handler, cuts_of, describe, events_of
+from tests.support.samples import sample
 
 pytestmark = pytest.mark.long
 
@@ -96,7 +97,8 @@ def with_resets(events, fails_at):
 async def check_all(store, length, redeliveries, partition=0, *, has_other=True):
     """Let each batch of this length fail before each later event, or after the last."""
     wrong = []
-    for types, fails_at in product(product("cCsSmn", repeat=length), range(2, length + 2)):
+    cases = product(product("cCsSmn", repeat=length), range(2, length + 2))
+    for types, fails_at in sample(cases, one_in=1 if length < 3 else 6):
         events = events_of(types)
         for steps in redeliveries(events, fails_at):
             group = Group(store, partition)

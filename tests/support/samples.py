@@ -1,0 +1,34 @@
+"""Fixed samples of enumerations that repeat one rule with more inputs.
+
+`scripts/test --all` runs every case.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from random import Random
+from typing import Any, TypeVar
+
+import pytest
+
+ALL_VARIABLE = "ALLSOURCE_TEST_ALL"
+_T = TypeVar("_T")
+
+
+def sample(cases: Iterable[_T], one_in: int) -> list[_T]:
+    """A share of the cases, in their order, for a loop inside a test. The test's id is the seed, so each
+    test has its own sample, which is the same in every run."""
+    cases = list(cases)
+    if os.environ.get(ALL_VARIABLE):
+        return cases
+    random = Random(os.environ["PYTEST_CURRENT_TEST"].rpartition("::")[2])
+    return [cases[at] for at in sorted(random.sample(range(len(cases)), -(-len(cases) // one_in)))]
+
+
+def slow_after(count: int, cases: Iterable[Any]) -> list[Any]:
+    """For `parametrize` with one argument: the cases after the first `count` are marked slow."""
+    return [
+        case if number < count else pytest.param(case, marks=pytest.mark.slow)
+        for number, case in enumerate(cases)
+    ]
