@@ -21,6 +21,7 @@ from packaging.version import Version
 
 from allsource.node.compiled.building import MYPY_VERSION
 from tests.support.checkout import ROOT, Checkout
+from tests.support.samples import ALL_VARIABLE
 
 pytestmark = pytest.mark.process
 
@@ -140,7 +141,7 @@ def test_an_old_python_is_one_clear_line(checkout: Checkout) -> None:
 
 
 CHECKS = ["ruff format --check .", "ruff check --quiet .", "mypy --no-error-summary"]
-WORKERS = "-n 5 --maxschedchunk 4"
+WORKERS = "-n 4 --dist loadfile --no-loadscope-reorder"
 COMPILED = "-p tests.compiled"
 PATIENT = "--timeout 1500"
 ANY = "slow or not slow"
@@ -155,17 +156,17 @@ def stages(markers: str = "not slow") -> dict[str, str]:
         "lint/rules": CHECKS[1],
         "types": "mypy ",
         "unit": f"{workers} tests --ignore tests/simulation",
-        "newest": f"pytest -m {markers} --quick -n 3",
-        "compiled": f"{workers} {COMPILED} tests/cluster tests/node tests/storage/model",
+        "newest": f"pytest -m {markers} --selection newest --quick -n 3",
+        "compiled": f"{workers} {COMPILED} --selection compiled",
         "integration/shared": f"pytest -m ({markers}) and not alone -n 3 --maxschedchunk 1 integration",
         "integration/alone": f"pytest -m ({markers}) and alone integration",
-        "simulation/compiled": f"{patient} {COMPILED} tests/simulation/test_simulation.py",
-        "simulation/pure": f"{patient} tests/simulation",
+        "simulation": f"{patient} tests/simulation",
     }
 
 
 def commands(done: subprocess.CompletedProcess[str]) -> list[str]:
-    return [line for line in done.stdout.splitlines() if not line.startswith(("Setting up ", "FAILED "))]
+    lines = re.sub(r" --costs \S+", "", done.stdout).splitlines()
+    return [line for line in lines if not line.startswith(("Setting up ", "FAILED "))]
 
 
 def results(done: subprocess.CompletedProcess[str]) -> dict[str, str]:
@@ -176,7 +177,6 @@ def results(done: subprocess.CompletedProcess[str]) -> dict[str, str]:
 @pytest.mark.parametrize(
     ("arguments", "calls"),
     [
-        ([], ["pytest -m not slow --quick -n 3"]),
         (["tests/config", "-x"], ["pytest -m not slow tests/config -x"]),
         (["--coverage", "a"], [f"{MEASURED} -m not slow a", "coverage combine --quiet", "coverage report"]),
         (
@@ -210,6 +210,30 @@ def test_a_test_that_fails_fails_the_command(
     assert done.returncode == 1
 
 
+@pytest.mark.parametrize("failing", ["", "mypy", "pytest"])
+def test_the_quick_run_checks_the_types_beside_the_tests(checkout: Checkout, failing: str) -> None:
+    python = checkout.python()
+    checkout.run("tool", python, "ruff")
+    if failing:
+        with (checkout.root / ".venv/bin" / failing).open("a") as script:
+            script.write("exit 1\n")
+    done = checkout.run("test", python)
+    assert commands(done) == [*CHECKS[:2], "pytest -m not slow --selection quick --quick -n 2", CHECKS[2]]
+    assert done.returncode == bool(failing)
+
+
+@pytest.mark.parametrize(("option", "everything"), [("--full", ""), ("--all", "1")])
+def test_a_full_run_reports_its_costs_and_only_all_ends_the_sampling(
+    checkout: Checkout, option: str, everything: str
+) -> None:
+    python = checkout.python()
+    checkout.run("tool", python, "ruff")
+    with (checkout.root / ".venv/bin/pytest").open("a") as script:
+        script.write(f'echo costs >>"$2"; echo "all=${ALL_VARIABLE}."\n')
+    assert f"all={everything}." in checkout.run("test", python, option).stdout
+    assert checkout.calls()[-1].startswith("-m tests.costs ")
+
+
 @pytest.mark.parametrize(("option", "markers"), [("--full", "not slow"), ("--all", ANY)])
 def test_a_full_run_ends_with_a_summary(checkout: Checkout, option: str, markers: str) -> None:
     done = checkout.run("test", checkout.python(), option)
@@ -238,6 +262,7 @@ def test_each_stage_can_fail_a_full_run_and_the_others_still_run(checkout: Check
     tool, _, arguments = stages()[failing].partition(" ")
     environment = ".venv-newest" if failing == "newest" else ".venv"
     with (checkout.root / environment / "bin" / tool).open("a") as script:
+        script.write('[ "$1" != --costs ] || shift 2\n')
         script.write(f'[ "$*" != "{arguments}" ] || {{ echo "FAILED a.py::test[b c] - why"; exit 1; }}\n')
     done = checkout.run("test", python, "--full")
     assert (done.returncode, commands(done)) == (1, list(stages().values()))
@@ -280,7 +305,7 @@ def test_an_interrupted_run_ends_the_tests_in_the_background(checkout: Checkout)
         script.write("""
             case "$*" in
             *--timeout*) touch "started.$$"; exec sleep 600 ;;
-            *integration) until [ "$(ls | grep -c ^started)" = 2 ]; do sleep 0.01; done; kill $PPID ;;
+            *integration) until [ "$(ls | grep -c ^started)" = 1 ]; do sleep 0.01; done; kill $PPID ;;
             esac
         """)
     assert checkout.run("test", python, "--full").returncode == -signal.SIGTERM

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import tiers
+from tests import selections, tiers
 
 pytestmark = pytest.mark.process
 
@@ -39,6 +39,8 @@ def collect(root: Path, *options: str) -> tuple[set[str], set[str]]:
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / f"{name}.py").write_text(f"import pytest\n{source}{IMPORTED}")
     shutil.copy(tiers.__file__, root / "tests")
+    listed = '\nQUICK.clear()\nQUICK["why"] = "tests/test_mixed.py integration/test_other.py"\n'
+    (root / "tests/selections.py").write_text(Path(selections.__file__).read_text() + listed)
     command = [sys.executable, "-m", "pytest", "-p", "tests.tiers", "--collect-only", "-q", *options]
     lines = subprocess.check_output(command, cwd=root, text=True).splitlines()
     selected = {line.partition("::")[2] for line in lines if "::" in line}
@@ -56,3 +58,14 @@ def test_every_test_is_selected_by_default(tmp_path: Path) -> None:
 
 def test_a_folder_marks_its_tests(tmp_path: Path) -> None:
     assert collect(tmp_path, "-m", "tooling")[0] == {"test_tool", "test_page"}
+
+
+def test_a_selection_runs_only_its_modules(tmp_path: Path) -> None:
+    assert collect(tmp_path, "--selection", "quick", "--quick")[0] == {"test_plain"}
+    assert collect(tmp_path, "--selection", "quick", "-m", "process")[0] == {"test_other"}
+
+
+@pytest.mark.parametrize("name", selections.SELECTIONS)
+def test_a_selection_names_existing_paths(name: str) -> None:
+    paths = [path.partition("::")[0] for path in selections.paths_of(name)]
+    assert [path for path in paths if not (tiers.ROOT / path).exists()] == []

@@ -1,8 +1,8 @@
-"""Selects the quick tier, which `scripts/test` runs: the tests that need nothing but the test process.
+"""Selects tests by what they need, and by the lists in `selections.py`.
 
-A test states what else it needs with a marker from `NEEDS`. It also gets the marker of its folder, and
-`postgres` if it uses the shared server. A few `smoke` tests are in the quick tier whatever they need, so
-that it still starts a real cluster and kills a node. `scripts/test --full` runs every test.
+A test states what it needs beside the test process with a marker from `NEEDS`. It also gets the marker of
+its folder, and `postgres` if it uses the shared server. `--quick` leaves those tests out, except for a few
+`smoke` tests, so that `scripts/test` still starts a real cluster and kills a node.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 from hypothesis import settings
+
+from tests.selections import SELECTIONS, paths_of
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -33,18 +35,23 @@ settings.register_profile("quick", settings.get_profile("full"), max_examples=15
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--quick", action="store_true", help="run only the quick tier (tests/tiers.py)")
+    parser.addoption(
+        "--quick", action="store_true", help="leave out the tests that need more (tests/tiers.py)"
+    )
+    parser.addoption("--selection", choices=SELECTIONS, help="run a list of tests/selections.py")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     for name, meaning in NEEDS.items():
         config.addinivalue_line("markers", f"{name}: {meaning}")
-    config.addinivalue_line("markers", "smoke: is in the quick tier whatever it needs")
+    config.addinivalue_line("markers", "smoke: runs with --quick whatever it needs")
+    if name := config.getoption("selection"):
+        config.args = [str(ROOT / path) for path in paths_of(name)]
     settings.load_profile("quick" if config.getoption("quick") else "full")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import a module or a folder that has no test in the quick tier."""
+    """Do not import a module or a folder that has no test for `--quick`."""
     if not config.getoption("quick"):
         return None
     if collection_path.is_dir() and _needs_of_folders(collection_path):

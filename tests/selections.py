@@ -1,0 +1,62 @@
+"""The tests of the runs that do not need all of them: `pytest --selection NAME`.
+
+The stages `unit`, `integration` and `simulation` run every test once. A selection is for another purpose,
+and its entries say what they tell.
+"""
+
+from __future__ import annotations
+
+QUICK = {
+    "the layers and the manual match the tree": """tests/test_architecture.py tests/test_complexity.py
+        tests/test_architecture_page.py tests/test_manual.py""",
+    "a config file means what it says": "tests/config",
+    "an append is decided correctly, and stays stored": """tests/storage/model tests/storage/kernels
+        tests/storage/test_memory.py tests/storage/test_repository.py tests/storage/rocksdb/test_rocksdb.py
+        tests/storage/embedded tests/storage/subscriptions""",
+    "nodes agree, also under simulated faults": "tests/cluster tests/simulation",
+    "a node serves and guards its requests": """tests/node/requests tests/node/replica tests/node/admission
+        tests/node/reconcile tests/node/retention tests/node/consumer_groups
+        tests/node/http/test_http.py""",
+    "the client retries, and groups handle each event": """tests/client/test_client.py
+        tests/client/test_failures.py tests/client/test_blocking.py tests/client/test_subscriptions.py
+        tests/client/consuming/test_consumers.py tests/client/consuming/test_tables.py""",
+    "the guides' code runs": "tests/test_guides.py tests/typed tests/testing tests/outbox/test_writer.py",
+    "exports and backups bring the events back": """tests/cli/test_cli_transfer.py
+        tests/cli/test_cli_backup.py tests/cli/test_cli_restore.py""",
+    "released names still work": "tests/releases/test_old_forms.py",
+    "three real nodes lose nothing when one is killed": "integration/test_readme.py",
+}
+"""`scripts/test` adds `--quick`, which leaves out the tests that need more than the test process."""
+
+NEWEST = {
+    "asyncio, threads, sockets and TLS": """tests/cluster/transport tests/cluster/sockets tests/client
+        tests/storage/concurrency tests/storage/test_sync_thread.py tests/worker tests/testing""",
+    "annotations at run time": """tests/config tests/typed tests/cluster/protocol/test_codec.py
+        tests/node/http/test_openapi.py tests/test_python_reference.py""",
+    "the C extension and the other wheels": """tests/storage/kernels tests/storage/model
+        tests/storage/rocksdb/test_rocksdb.py tests/node/http/test_http.py tests/node/observe""",
+    "the standard library's parsers": """tests/cli/test_cli_csv.py tests/cli/test_cli_lines.py
+        tests/cli/test_cli_inflow.py tests/cli/test_cli_transfer.py tests/node/http/test_http_bodies.py""",
+    "sqlite3's modes, and the newest Django": "tests/outbox",
+    "the import system": "tests/releases/test_old_forms.py tests/test_package.py",
+    "whole nodes": "tests/node/test_daemon.py integration/test_readme.py",
+}
+"""What can differ on another Python. It also runs with `--quick`."""
+
+COMPILED = {
+    "the compiled modules": """tests/cluster tests/storage/model tests/node/requests tests/node/replica
+        tests/node/observe/test_metrics.py tests/node/compiled""",
+    "bad input, whose types compiled code checks itself": """tests/node/test_strange_requests.py
+        tests/node/admission/test_pipeline.py tests/node/http/test_http.py
+        tests/node/http/test_http_bad_input.py tests/node/http/test_http_hostile.py""",
+    "50 of the simulation's schedules": " ".join(
+        f"tests/simulation/test_simulation.py::test_schedules_hold[{start}]" for start in range(0, 50, 10)
+    ),
+}
+"""What can differ on the compiled build. The integration tests run on that build too."""
+
+SELECTIONS = {"quick": QUICK, "newest": NEWEST, "compiled": COMPILED}
+
+
+def paths_of(name: str) -> list[str]:
+    return " ".join(SELECTIONS[name].values()).split()
