@@ -9,7 +9,7 @@ from traceback import walk_tb
 from django.db import connections
 from django.db.utils import DatabaseErrorWrapper
 
-from allsource.client.consuming.outages import error_chain, is_read_only
+from allsource.client.consuming.database_errors import Cause, cause_of, error_chain
 
 
 def return_pooled() -> None:
@@ -32,7 +32,7 @@ class Connections:
         """Close the calling thread's connections. After a failure, its exception must be active."""
         if (error := sys.exception()) is not None:
             for alias in _aliases_in(error):
-                self._failed[alias, is_read_only(error)] = object()
+                self._failed[alias, cause_of(error) is Cause.READ_ONLY] = object()
         connections.close_all()
 
     def probe_database(self) -> None:

@@ -16,15 +16,10 @@ from contextlib import suppress
 from itertools import groupby
 
 from allsource.client.consuming.claim import Claim
+from allsource.client.consuming.database_errors import kind_of
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import BatchContext, Context, Handle, Options, ReplayContext
-from allsource.client.consuming.outages import (
-    Allowance,
-    is_lost_connection,
-    is_pool_timeout,
-    is_read_only,
-    kind_of,
-)
+from allsource.client.consuming.outages import Allowance
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, Parking
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.retry_reports import Report, RetryReports
@@ -347,12 +342,11 @@ class Attempts:
                 self._given_up.set()  # the next claim reads them again, with those that were prefetched
 
     async def _is_excused(self, error: BaseException, allowance: Allowance, report: Report) -> bool:
-        """Whether the database has caused the error. Without a table, the error must show that."""
-        if self._database is not None:
-            return await self._database.excuses(error, allowance, report)
-        return (
-            is_lost_connection(error) or is_pool_timeout(error) or is_read_only(error)
-        ) and await self._vitals.database.excuses(error, allowance, report, self._given_up)
+        """`Database.excuses`. The next attempt needs a position that is not in doubt."""
+        is_excused = await self._vitals.database.excuses(error, allowance, report, self._given_up)
+        if self._database is not None and self._database.release_if_doubtful():
+            raise RetryAbandoned
+        return is_excused
 
     def _check_held(self) -> None:
         """Raise `RetryAbandoned` unless a call may start."""

@@ -1,7 +1,10 @@
-"""Tells an outage of a table's database from a failure of the handler, and waits until it ends.
+"""Decides which failures are no attempt, because the database has caused them, and waits out its outages.
 
-An exception alone does not tell: a handler may wrap it, or use other servers. So after each failure, the
-table probes its database. If the probe fails too, the consumer waits, and the attempt does not count.
+A conflict with another transaction is never an attempt, because a repetition can succeed.
+
+For an outage, an exception alone does not tell: a handler may wrap it, or use other servers. So after each
+failure, the table probes its database. If the probe fails too, the consumer waits, and the attempt does not
+count.
 
 A probe that succeeds does not prove that the event is at fault. The database may have restarted since the
 failure, which the probe's result shows. Or the handler got a connection that an earlier restart has left
@@ -18,10 +21,13 @@ cancels no handler, gives only bounded free attempts, and is void if a handler h
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from random import SystemRandom
 
+from allsource.client.consuming.database_errors import Cause, cause_of, is_timeout, kind_of
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.retry import RetryAbandoned, pause, unless_given_up
 from allsource.client.consuming.retry_reports import Report
@@ -44,71 +50,12 @@ QUICK_ATTEMPTS, PACE_S = 10, 0.2
 """Further free attempts wait, because the error may be that of another server."""
 SERVERS_MAX = 64
 """How many results of probes a member remembers. A load balancer can alternate between servers."""
+QUIET_CONFLICTS = 16
+"""A call's conflicts are logged as warnings from this number on. Fewer are normal under contention."""
 
-_DRIVERS = ("asyncpg", "psycopg", "psycopg2")
-_LOST_STATES = ("08", "57P")
-"""The SQLSTATE classes of a broken connection, and of a server that shuts down or starts."""
-_POOL_TIMEOUTS = (("psycopg_pool", "PoolTimeout"), ("sqlalchemy.exc", "TimeoutError"))
-_SQLITE_BUSY = 5
-
-
-def error_chain(error: BaseException | None) -> Iterator[BaseException]:
-    """An exception, and those that it wraps or that led to it."""
-    seen = set()
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
-        yield error
-        error = error.__cause__ or error.__context__
-
-
-def _own_state(error: BaseException) -> str:
-    return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or "")
-
-
-def sqlstate_of(error: BaseException) -> str:
-    """PostgreSQL's code of an error, which SQLAlchemy or Django may have wrapped; empty if it has none."""
-    return next(filter(None, map(_own_state, error_chain(error))), "")
-
-
-def is_lost_connection(error: BaseException) -> bool:
-    """Whether a PostgreSQL driver reports that its connection has ended, or could not be made."""
-    for each in error_chain(error):
-        kind, state = type(each), _own_state(each)
-        if kind.__module__.partition(".")[0] in _DRIVERS and (
-            state.startswith(_LOST_STATES)
-            or (not state and kind.__name__ == "OperationalError")
-            or (kind.__name__ == "InterfaceError" and "closed" in str(each))
-        ):
-            return True
-    return False
-
-
-def is_read_only(error: BaseException) -> bool:
-    """Whether PostgreSQL has refused a write, as a standby does."""
-    return sqlstate_of(error) == "25006"
-
-
-def is_pool_timeout(error: BaseException) -> bool:
-    """Whether a pool had no connection in time."""
-    return any(
-        (type(each).__module__, type(each).__name__) in _POOL_TIMEOUTS for each in error_chain(error)
-    )
-
-
-def is_timeout(error: BaseException) -> bool:
-    """Whether a probe's error may only mean that slow handlers hold all connections."""
-    return isinstance(error, TimeoutError) or is_pool_timeout(error)
-
-
-def is_busy(error: BaseException) -> bool:
-    """Whether another connection holds the lock of a SQLite database."""
-    return any(getattr(each, "sqlite_errorcode", 0) & 0xFF == _SQLITE_BUSY for each in error_chain(error))
-
-
-def kind_of(error: BaseException) -> str:
-    """An error as the cluster may store it for good. Its text can quote a password, or any event."""
-    state = sqlstate_of(error)
-    return f"{type(error).__name__} (SQLSTATE {state})" if state else type(error).__name__
+_SHOW_AN_OUTAGE = (Cause.LOST_CONNECTION, Cause.POOL_TIMEOUT, Cause.READ_ONLY)
+"""Without a table, only these errors lead to a probe."""
+_jitter = SystemRandom().random
 
 
 def waiting_for(error: BaseException) -> str:
@@ -120,8 +67,8 @@ class Allowance:
     """The free attempts that one call has left."""
 
     def __init__(self) -> None:
-        self.busy = 0
-        """How often the database was busy, which has no bound."""
+        self.conflicts = 0
+        """How often another transaction was in the way, which has no bound."""
         self.renew()
 
     def renew(self) -> None:
@@ -145,8 +92,11 @@ class Allowance:
 class Database:
     """The database of a table, as one run of a member sees it. Without a probe, it has no outages."""
 
-    def __init__(self, table: object, group: str) -> None:
-        self._probe: Callable[[], Awaitable[object]] | None = getattr(table, "probe_database", None)
+    def __init__(self, table: object, group: str, probed: object = None) -> None:
+        """`probed` has the probe of a consumer without a table."""
+        self._has_table = table is not None
+        self._probe: Callable[[], Awaitable[object]] | None
+        self._probe = getattr(probed or table, "probe_database", None)
         if self._probe is not None and not is_async(self._probe):
             LOG.get().warning("group %s: `probe_database` is not used: it must be `async def`", group)
             self._probe = None
@@ -214,21 +164,22 @@ class Database:
     ) -> bool:
         """Whether a call has failed because of the database, and is to be repeated without counting. Waits
         until the database is available. Raises `RetryAbandoned`."""
-        if self._is_sqlite and is_busy(error):
-            allowance.busy += 1
-            if allowance.busy.bit_count() == 1:
-                LOG.get().warning("group %s: the database is busy, trying again: %r", self._group, error)
-            report(waiting_for(error), allowance.busy)
-            await pause(backoff_s(allowance.busy, FIRST_S, MOST_S), given_up)
+        cause = cause_of(error)
+        if cause is Cause.CONFLICT:
+            await self._yield_to_conflict(error, allowance, report, given_up)
             return True
-        lacks_connection = is_pool_timeout(error) or (not self._is_sqlite and is_lost_connection(error))
-        if self._probe is None or (given_up.is_set() and not lacks_connection):
+        if self._probe is None or not (self._has_table or cause in _SHOW_AN_OUTAGE):
+            return False
+        lacks_connection = cause is Cause.POOL_TIMEOUT or (
+            cause is Cause.LOST_CONNECTION and not self._is_sqlite
+        )
+        if given_up.is_set() and not lacks_connection:
             return False
         now = asyncio.get_running_loop().time
         epoch, slow_at = self.epoch, now() + SLOW_S
         try:
             errors = await self.wait(report, given_up)
-        except InvalidRequest:  # the application has closed its pool, so waiting cannot help
+        except InvalidRequest:  # waiting cannot help, as with a closed pool
             return False
         is_silent = bool(errors) or now() >= slow_at
         if (errors and lacks_connection) or not all(map(is_timeout, errors)):
@@ -239,6 +190,17 @@ class Database:
             await pause(allowance.wait_s, given_up)
             return True
         return False
+
+    async def _yield_to_conflict(
+        self, error: BaseException, allowance: Allowance, report: Report, given_up: asyncio.Event
+    ) -> None:
+        """The delay is random, because transactions that repeat together conflict again."""
+        count = allowance.conflicts = allowance.conflicts + 1
+        if count.bit_count() == 1:
+            level = logging.WARNING if self._is_sqlite or count >= QUIET_CONFLICTS else logging.DEBUG
+            LOG.get().log(level, "group %s: the database is busy, trying again: %r", self._group, error)
+        report(waiting_for(error), count)
+        await pause(_jitter() * backoff_s(count, FIRST_S, MOST_S), given_up)
 
     async def _look(self) -> Exception | None:
         """Probe once, and return the error."""

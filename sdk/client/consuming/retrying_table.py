@@ -9,10 +9,11 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
+from allsource.client.consuming.database_errors import is_timeout, kind_of
 from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Backoff, Context, ParkingTable, Table
-from allsource.client.consuming.outages import Allowance, Database, is_timeout, kind_of, waiting_for
+from allsource.client.consuming.outages import Allowance, Database, waiting_for
 from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.consuming.retry_reports import Report, RetryReports
 from allsource.client.consuming.tables import TABLE, LineageTable, RowsTable, SqlTable
@@ -201,14 +202,6 @@ class RetryingTable:
             database.checks_left = CHECKED_CALLS
             with self._reports.retrying() as report, suppress(InvalidRequest):
                 await database.wait(report, self._given_up)
-
-    async def excuses(self, error: BaseException, allowance: Allowance, report: Report) -> bool:
-        """`Database.excuses`, for the error of a handler. Its next attempt needs a position that is not in
-        doubt."""
-        is_excused = await self._database.excuses(error, allowance, report, self._given_up)
-        if self.release_if_doubtful():
-            raise RetryAbandoned
-        return is_excused
 
     async def has_committed(self, context: Context) -> bool:
         """Whether a handler that has lost its connection is known to have committed. If the table cannot

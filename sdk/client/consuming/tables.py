@@ -30,9 +30,9 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, runtime_checkable
 from weakref import WeakValueDictionary
 
+from allsource.client.consuming.database_errors import kind_of, sqlstate_of
 from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.options import BatchContext, Context, replay_row
-from allsource.client.consuming.outages import kind_of, sqlstate_of
 from allsource.client.consuming.threads import Threads
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.concurrency.threads import start_thread

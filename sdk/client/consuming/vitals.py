@@ -165,7 +165,7 @@ class Vitals:
         self.early_saves = SaveBudget()
         self.advances = AdvanceCheck(options)
         self.outages = OutageLog(options.group)
-        self.database = Database(probed or options.table, options.group)
+        self.database = Database(options.table, options.group, probed)
         self.losses = Losses()
         self.histories: dict[int, int] = {}
         """By partition, the history in which the member first met it."""
