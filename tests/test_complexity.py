@@ -47,7 +47,7 @@ EXCEPTIONS = {
     "node/requests/write/batcher.py __init__ PLR0913": 16,
     "node/requests/write/batcher.py _decide C901": 20,
     "scripts/benchmarks/retention.py run PLR0917": 9,
-    "sdk/client/client.py consumer PLR0913": 15,
+    "sdk/client/client.py consumer PLR0913": 16,
     "sdk/client/consuming/attempts.py __init__ PLR0917": 9,
     "sdk/client/consuming/claim.py claim C901": 13,
     "storage/model/entry.py decode_entry C901": 13,

@@ -27,7 +27,7 @@ or timer of its own; in return, deadlines are accurate to 20 ms.
 from allsource.client.arguments import tls_context
 from allsource.client.blocking import BlockingClient
 from allsource.client.client import Client
-from allsource.client.consuming.blocking_tables import PsycopgTable, SqlAlchemyTable
+from allsource.client.consuming.blocking_tables import PsycopgTable
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import (
     ConsumerGroup,
@@ -37,6 +37,7 @@ from allsource.client.consuming.group import (
     ParkedEvent,
 )
 from allsource.client.consuming.options import Backoff, Context
+from allsource.client.consuming.sqlalchemy_table import SqlAlchemyTable
 from allsource.client.consuming.tables import PostgresTable, SqliteTable
 from allsource.client.errors import (
     ClientClosed,

@@ -30,7 +30,7 @@ from allsource.client.calls import Call
 from allsource.client.cluster_map import Address
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import ConsumerGroup
-from allsource.client.consuming.options import Backoff, Options, Poison, Table
+from allsource.client.consuming.options import Backoff, OnEmptyTable, Options, Poison, Table
 from allsource.client.consuming.prefetch import PREFETCH_BYTES
 from allsource.client.consuming.store import Access
 from allsource.client.dialler import Dialler
@@ -891,6 +891,7 @@ class Client:
         total_concurrency: int | None = None,
         prefetch_bytes: int = PREFETCH_BYTES,
         ordered: bool = False,
+        on_empty_table: OnEmptyTable = "replay",
     ) -> Callable[[_H], Consumer[_H]]:
         """Make a function the handler of a consumer group. The group's members share the events, and each
         stream is handled in order::
@@ -909,6 +910,8 @@ class Client:
         - `poison`: what happens after the last attempt. `"stop"` raises `HandlerFailed`, and `"park"` parks
           the event and the later events of its stream.
         - `table`: a table such as `SqliteTable`, for exactly-once effects in your database.
+        - `on_empty_table`: what a started group does if the table has lost its positions. `"replay"` logs a
+          warning and begins at `start` again, and `"raise"` raises `HandlerFailed`.
         - `prefetch_bytes`: the memory for events that this member has fetched and not handled.
         - `ordered`: one member handles all partitions, every cause before its effects, and the others stand
           by. A batch then has events of several partitions.
@@ -928,6 +931,7 @@ class Client:
             total_concurrency,
             prefetch_bytes,
             ordered,
+            on_empty_table,
         ).check()
         access = self._access._replace(feed=self._feed.among(options.selection.prefix))
         return lambda handler: Consumer(access, options, handler)

@@ -2,7 +2,8 @@
 
 import asyncio
 import sqlite3
-from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
+import sys
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager
 from functools import partial
 
 import asyncpg
@@ -13,15 +14,40 @@ from asgiref.local import Local
 from django.apps import apps
 from django.conf import UserSettingsHolder, global_settings, settings
 from django.db import connections, transaction
+from psycopg_pool import ConnectionPool
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from allsource.client import Backoff, PostgresTable, PsycopgTable, SqlAlchemyTable, SqliteTable
-from allsource.client.consuming.tables import _CREATE
+from allsource.client.consuming.tables import _CREATE, commits_each
 from allsource.django import DjangoTable
 
-ON_SQLITE = ("sqlite3", "sqlalchemy-sqlite", "django-sqlite")
-ON_POSTGRES = ("asyncpg", "psycopg", "psycopg-function", "sqlalchemy-postgres", "django-postgres")
-EVERY_KIND = (*ON_SQLITE, *(pytest.param(kind, marks=pytest.mark.postgres) for kind in ON_POSTGRES))
+SQLITE_MODES = {
+    "sqlite3": {},
+    "sqlite3-manual": {"isolation_level": None},
+    "sqlite3-autocommit": {"autocommit": True},
+    "sqlite3-pep249": {"autocommit": False},
+}
+"""The transaction modes of the standard library. `autocommit` needs Python 3.12."""
+ASYNC_DRIVERS = {
+    "async-aiosqlite": "sqlite+aiosqlite",
+    "async-asyncpg": "postgresql+asyncpg",
+    "async-psycopg": "postgresql+psycopg",
+}
+"""For an `AsyncEngine` of SQLAlchemy."""
+SQLITE3 = [
+    kind for kind, mode in SQLITE_MODES.items() if "autocommit" not in mode or sys.version_info >= (3, 12)
+]
+ON_SQLITE = (*SQLITE3, "sqlalchemy-sqlite", "django-sqlite")
+ON_POSTGRES = (
+    *("asyncpg", "psycopg", "psycopg-function", "sqlalchemy-postgres", "django-postgres"),
+    *("async-asyncpg", "async-psycopg"),
+)
+EVERY_KIND = (
+    *ON_SQLITE,
+    "async-aiosqlite",
+    *(pytest.param(kind, marks=pytest.mark.postgres) for kind in ON_POSTGRES),
+)
 
 
 class Projection:
@@ -59,17 +85,17 @@ class Projection:
 
     async def handle_async(self, events, context):
         numbers, insert = self._numbers(events, context)
-        async with self.begin() as connection, connection.transaction():
-            await connection.execute(insert)
-            await self.table.advance(connection, context)
-            if (pending := self.inside(numbers, connection.execute)) is not None:
+        async with self.begin() as (execute, advance):
+            await execute(insert)
+            await advance(context)
+            if (pending := self.inside(numbers, execute)) is not None:
                 await pending
         self.after(numbers, None)
 
     def member(self, client, blocking, **options):
         """A consumer with `await`, whichever client the table needs."""
         options = {"table": self.table, "retry": Backoff(1), **options}
-        if isinstance(self.table, PostgresTable):
+        if self.table._sql_is_awaited:
             return client.consumer("g", **options)(self.handle_async)
         return InThread(blocking.consumer("g", **options)(self.handle))
 
@@ -94,22 +120,62 @@ async def projection(kind, path, server):
         connection.execute("CREATE TABLE applied (number integer)")
         if kind.startswith("django"):
             connection.execute(_CREATE)
-    if kind == "asyncpg":
+    server = server if kind in ON_POSTGRES else None
+    make = {
+        **{name: partial(_sqlite3, mode) for name, mode in SQLITE_MODES.items()},
+        **{name: partial(_sqlalchemy_async, driver) for name, driver in ASYNC_DRIVERS.items()},
+        **dict.fromkeys(("sqlalchemy-sqlite", "sqlalchemy-postgres"), _sqlalchemy),
+        **dict.fromkeys(("django-sqlite", "django-postgres"), _django),
+        "asyncpg": _asyncpg,
+        "psycopg": _psycopg,
+        "psycopg-function": _psycopg_function,
+    }
+    async with AsyncExitStack() as stack:
+        made = make[kind](path, server)
+        is_async = hasattr(made, "__aenter__")
+        table, begin, run = await stack.enter_async_context(made) if is_async else stack.enter_context(made)
 
-        async def clear(connection):
-            await connection.execute("DELETE FROM applied")
+        def clear(connection):
+            return run(connection, "DELETE FROM applied")
 
-        async with asyncpg.create_pool(server.dsn, min_size=1, max_size=4) as pool:
-            yield Projection(await PostgresTable(pool).open(), pool.acquire, admin, clear)
-        return
-    make = {"sqlite3": _sqlite3, "psycopg": _psycopg, "sqlalchemy": _sqlalchemy, "django": _django}
-    make["psycopg-function"] = _psycopg_function
-    with make.get(kind, make[kind.partition("-")[0]])(path, server if kind in ON_POSTGRES else None) as (
-        table,
-        begin,
-        run,
-    ):
-        yield Projection(table, begin, admin, lambda connection: run(connection, "DELETE FROM applied"))
+        async def clear_async(connection):
+            await clear(connection)
+
+        yield Projection(table, begin, admin, clear_async if is_async else clear)
+
+
+@asynccontextmanager
+async def _asyncpg(path, server):
+    async with asyncpg.create_pool(server.dsn, min_size=1, max_size=4) as pool:
+        table = await PostgresTable(pool).open()
+
+        @asynccontextmanager
+        async def begin():
+            async with pool.acquire() as connection, connection.transaction():
+                yield connection.execute, partial(table.advance, connection)
+
+        yield table, begin, asyncpg.pool.PoolConnectionProxy.execute
+
+
+@asynccontextmanager
+async def _sqlalchemy_async(driver, path, server):
+    """A session on PostgreSQL, and a connection on SQLite."""
+    url = f"{driver}:///{path}" if server is None else server.dsn.replace("postgresql:", f"{driver}:")
+    engine = create_async_engine(url)
+    table = SqlAlchemyTable(engine)
+
+    def run(connection, sql):
+        return connection.execute(sqlalchemy.text(sql))
+
+    @asynccontextmanager
+    async def begin():
+        async with AsyncSession(engine) if server else engine.connect() as connection, connection.begin():
+            yield partial(run, connection), partial(table.advance, connection)
+
+    try:
+        yield table, begin, run
+    finally:
+        await engine.dispose()
 
 
 def _execute(connection, sql):
@@ -117,9 +183,11 @@ def _execute(connection, sql):
 
 
 @contextmanager
-def _sqlite3(path, server):
+def _sqlite3(mode, path, server):
     with closing(sqlite3.connect(path, check_same_thread=False, timeout=60)) as db:
         db.execute("PRAGMA synchronous = OFF")
+        for name, value in mode.items():
+            setattr(db, name, value)
         table = SqliteTable(db)
 
         @contextmanager
@@ -127,37 +195,23 @@ def _sqlite3(path, server):
             with db:
                 yield db.execute, table.advance
 
-        yield table, begin, _execute
+        @contextmanager
+        def begin_explicitly():
+            db.execute("BEGIN")
+            try:
+                yield db.execute, table.advance
+            except BaseException:
+                db.execute("ROLLBACK")
+                raise
+            db.execute("COMMIT")
 
-
-class Pool:
-    """Like psycopg's pool, it hands out its oldest connection unchecked, and drops one that has broken."""
-
-    def __init__(self, dsn, size=0):
-        self._connect = partial(psycopg.connect, dsn, row_factory=psycopg.rows.dict_row)
-        self.idle = [self._connect() for _ in range(size)]
-
-    @contextmanager
-    def connection(self):
-        try:
-            connection = self.idle.pop(0)
-        except IndexError:
-            connection = self._connect()
-        try:
-            with connection.transaction():
-                yield connection
-        finally:
-            if not connection.closed:
-                self.idle.append(connection)
-
-    def close(self):
-        for connection in self.idle:
-            connection.close()
+        yield table, begin_explicitly if commits_each(db) else begin, _execute
 
 
 @contextmanager
 def _psycopg(path, server):
-    with closing(Pool(server.dsn, 3)) as pool:
+    options = {"row_factory": psycopg.rows.dict_row}
+    with ConnectionPool(server.dsn, kwargs=options, min_size=3, timeout=1, open=False) as pool:
         table = PsycopgTable(pool)
 
         @contextmanager

@@ -20,6 +20,8 @@ failures          records why a member stopped; log has its logger
 retry_reports     records the retry that a partition is in
 tables            store the group's position in the user's database; table_parking adds dead letters to it
 blocking_tables   tables for libraries without `await`; threads runs them and blocking handlers
+sqlalchemy_table  the table for SQLAlchemy, with or without `await`
+row_locks         ends the transaction of a frozen member; held_positions notices a restore of the table
 database_errors   classifies the errors of the user's database
 outages           decides which of them are no attempt, and waits out an outage
 vitals            logs an outage of the cluster and a forgotten `advance`, and bounds early saves

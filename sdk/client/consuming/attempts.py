@@ -366,7 +366,13 @@ class Attempts:
         """Count a failed attempt, and wait for the next. Returns False if there is none."""
         retry, attempt, failed = self._options.retry, context.attempt, _failed_of(events, error)
         what = named(failed[0]) if len(failed) == 1 else f"a batch of {len(failed)} events"
-        LOG.get().warning("group %s: attempt %d at %s failed: %r", context.group, attempt, what, error)
+        # The first and the last attempt show the traceback. A reported error has none, and a private text.
+        is_shown = attempt in (1, retry.attempts) and not isinstance(error, ReportedError | LastAttempt)
+        LOG.get().warning(
+            "group %s: attempt %d at %s failed: %r",
+            *(context.group, attempt, what, error),
+            exc_info=error if is_shown else None,
+        )
         if attempt >= retry.attempts or self._given_up.is_set() or isinstance(error, LastAttempt):
             return False
         # A stored error is removed with one event, and that of a batch may quote any of them.

@@ -1,4 +1,4 @@
-"""Tables for libraries without `await`: psycopg, SQLAlchemy, and an application's own class.
+"""Tables for libraries without `await`: their base class, psycopg, and an application's own class.
 
 Their statements run in threads, so that they do not delay the member's heartbeats. The SQL is that of
 `tables.SqlTable`. No library is imported before a table of its kind is made.
@@ -17,7 +17,6 @@ from typing import Any
 from allsource.client.consuming.options import Context
 from allsource.client.consuming.tables import (
     Outcome,
-    PostgresTable,
     SqliteTable,
     SqlTable,
     Statement,
@@ -129,46 +128,6 @@ class PsycopgTable(BlockingTable):
             return send_to_cursor(cursor, statement)
 
 
-class SqlAlchemyTable(BlockingTable):
-    """A table in PostgreSQL or SQLite, on a SQLAlchemy `Engine`. It is created at its first use."""
-
-    def __init__(self, engine: Any) -> None:
-        import sqlalchemy
-
-        super().__init__()
-        if not isinstance(engine, sqlalchemy.Engine):
-            raise InvalidRequest(f"a SqlAlchemyTable needs an Engine, not {describe_value(engine)}")
-        self._set_dialect(engine.dialect.name)
-        if isinstance(engine.pool, sqlalchemy.StaticPool | sqlalchemy.SingletonThreadPool):
-            raise InvalidRequest(
-                "the threads of a consumer need connections of their own to one database: use a SQLite file"
-                " instead of a database in memory, and the default pool"
-            )
-        self._engine, self._text = engine, sqlalchemy.text
-
-    def advance(self, connection: Any, context: Context) -> None:
-        """As `SqliteTable.advance`, within the transaction of a `Connection` or a `Session`."""
-        if hasattr(connection, "run_sync"):
-            raise InvalidRequest("`advance` needs a Connection or a Session, and not their asyncio forms")
-        if callable(connection.connection):  # a session
-            connection = connection.connection()
-        in_transaction = not commits_each(connection.connection.dbapi_connection)
-        self._sql_advance(context, partial(self._sql_send, connection), in_transaction=in_transaction)
-
-    @contextmanager
-    def _transaction(self) -> Iterator[Any]:
-        with self._engine.begin() as connection:
-            if commits_each(connection.connection.dbapi_connection):
-                raise InvalidRequest("a SqlAlchemyTable needs an engine that is not in AUTOCOMMIT mode")
-            yield connection
-
-    def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
-        sql, *arguments = statement
-        named = {f"p{number}": value for number, value in enumerate(arguments, 1)}
-        result = connection.execute(self._text(sql.replace("$", ":p")), named)
-        return Outcome(result.rowcount, result.all() if result.returns_rows else [])
-
-
 class OwnTable:
     """An application's table with plain methods, as one with `async def` methods. It has only those that
     the application's has."""
@@ -196,17 +155,18 @@ class TableThreads:
         """`connections` has `release_thread`, `after_call` and `probe_database` for what a framework opens
         in the handlers' threads. Raises `InvalidRequest` if the table cannot be used from threads."""
         self._guard: AbstractContextManager[object] = nullcontext()
+        if isinstance(table, SqlTable) and table._sql_is_awaited:
+            raise _not_blocking(
+                f"a {type(table).__name__} on an asynchronous driver, which needs a `Client`"
+            )
         if isinstance(table, SqliteTable):
             self._guard = table._share_between_threads()
         elif isinstance(table, BlockingTable):
             self._guard = table._writer if table._sql_is_sqlite else self._guard
         elif table is not None:
             claim = getattr(table, "claim", None)
-            if isinstance(table, PostgresTable) or not callable(claim) or is_async(claim):
-                raise InvalidRequest(
-                    "a blocking consumer needs a SqliteTable, a PsycopgTable, a SqlAlchemyTable, a"
-                    f" DjangoTable or a table with plain methods, not {describe_value(table)}"
-                )
+            if not callable(claim) or is_async(claim):
+                raise _not_blocking(describe_value(table))
             table = OwnTable(table)
         self.table = table
         """The table, as a `Consumer` takes it."""
@@ -243,3 +203,10 @@ class TableThreads:
         self._handlers.close()
         if (threads := getattr(self.probed or self.table, "_sql_threads", None)) is not None:
             threads.close()
+
+
+def _not_blocking(table: str) -> InvalidRequest:
+    return InvalidRequest(
+        "a blocking consumer needs a SqliteTable, a PsycopgTable, a SqlAlchemyTable on an Engine, a"
+        f" DjangoTable or a table with plain methods, not {table}"
+    )

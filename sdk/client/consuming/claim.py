@@ -94,7 +94,7 @@ async def claim(  # noqa: C901
     looked for the end again would skip newer events. Until it is stored, a second mark holds the claim's
     generation, which tells other members that the group has not started. The next generation stores the
     start. With a table, the group has started when the table has, so an empty table of a started group was
-    emptied on purpose. `begin_new` replaces `begin` in a group that has not started.
+    emptied or lost. `begin_new` replaces `begin` in a group that has not started.
 
     After a restore, a table or another mark can have a higher generation than the position. `above` is
     the generation that fenced this member last, so the second attempt succeeds. `check_new` can raise

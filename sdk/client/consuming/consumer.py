@@ -251,9 +251,10 @@ class Consumer(Generic[_H]):
         """Empty a projection with a table, so that the group handles all events again from the beginning.
 
         `clear(connection)` deletes the application's rows, and must not commit. It is an `async def` for a
-        `PostgresTable`, and a plain function for the other tables. The same transaction resets the group's
-        positions and fences its members. Then the parked events are forgotten, and the group resumes. The
-        call does not wait for the replay, which the running members do, or else the next `run`.
+        `PostgresTable` and an `AsyncEngine`, and otherwise a plain function. The same transaction resets
+        the group's positions and fences its members. Then the parked events are forgotten, and the group
+        resumes. The call does not wait for the replay, which the running members do, or else the next
+        `run`.
 
         If it is interrupted, the group may stay paused: call it again. If events of the group's streams
         were deleted, it raises `EventsDeleted` and changes nothing, unless `on_deleted` is `"skip"`.

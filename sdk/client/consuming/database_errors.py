@@ -1,7 +1,7 @@
 """What an exception says about the application's database. This module is pure.
 
-The libraries are optional, so their errors are recognized by SQLSTATE, or by module and name. A handler or a
-framework may wrap an error, so the whole chain counts. `outages` decides what each cause costs.
+The libraries are optional, so their errors are recognized by SQLSTATE, or by module and name. A handler or
+a framework may wrap an error, so the whole chain counts. `outages` decides what each cause costs.
 """
 
 from __future__ import annotations

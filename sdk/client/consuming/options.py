@@ -33,6 +33,7 @@ class Backoff(NamedTuple):
 
 
 Poison: TypeAlias = Literal["stop", "park"]
+OnEmptyTable: TypeAlias = Literal["replay", "raise"]
 
 
 class Context(NamedTuple):
@@ -112,6 +113,7 @@ class Options(NamedTuple):
     total_concurrency: int | None = None
     prefetch_bytes: int = PREFETCH_BYTES
     ordered: bool = False
+    on_empty_table: OnEmptyTable = "replay"
 
     @property
     def filter(self) -> GroupFilter:
@@ -132,6 +134,10 @@ class Options(NamedTuple):
         whole_number("batch", self.batch, 0, BATCH_MAX)
         if self.poison not in ("stop", "park"):
             raise InvalidRequest(f'poison must be "stop" or "park", not {describe_value(self.poison)}')
+        if self.on_empty_table not in ("replay", "raise"):
+            raise InvalidRequest(
+                f'on_empty_table must be "replay" or "raise", not {describe_value(self.on_empty_table)}'
+            )
         if not isinstance(self.retry, Backoff):
             raise InvalidRequest(f"retry must be a Backoff, not {describe_value(self.retry)}")
         whole_number("retry.attempts", self.retry.attempts)

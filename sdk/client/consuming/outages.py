@@ -28,6 +28,7 @@ from contextlib import suppress
 from random import SystemRandom
 
 from allsource.client.consuming.database_errors import Cause, cause_of, is_timeout, kind_of
+from allsource.client.consuming.held_positions import HeldPositions
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.retry import RetryAbandoned, pause, unless_given_up
 from allsource.client.consuming.retry_reports import Report
@@ -108,6 +109,7 @@ class Database:
         self._servers: deque[object] = deque(maxlen=SERVERS_MAX)
         self._has_failed = False
         self._down_at = self._remind_at = 0.0
+        self.positions = HeldPositions(table, group)
         self.error: Exception | None = None
         """The error of the last probe."""
         self.failures = 0
@@ -121,8 +123,21 @@ class Database:
         """Probe periodically until cancelled."""
         while self._probe is not None:
             await asyncio.sleep(PROBE_EVERY_S if self.error is None else MOST_S)
-            with suppress(InvalidRequest):
-                await self._look()
+            with suppress(InvalidRequest, TimeoutError):
+                if await self._look() is None:
+                    async with asyncio.timeout(PROBE_TIMEOUT_S):
+                        await self._check_positions()
+
+    async def _check_positions(self) -> None:
+        epoch = self.epoch
+        if await self.positions.are_lost() and self.epoch == epoch:
+            LOG.get().warning(
+                "group %s: the table has older positions than this member has stored. It was restored or"
+                " emptied, or the database has lost commits. The member continues from the table's"
+                " positions",
+                self._group,
+            )
+            self.epoch += 1
 
     def note_commit(self) -> None:
         """Note that a handler has committed, which proves that the database is available."""

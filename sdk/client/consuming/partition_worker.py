@@ -46,7 +46,7 @@ from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.prefetch import BoundedFeed, size_of, stage_bytes
 from allsource.client.consuming.retry import FIRST_S, RetryAbandoned, pause, persist, unless_given_up
 from allsource.client.consuming.retry_reports import RetryReports
-from allsource.client.consuming.retrying_table import RetryingTable
+from allsource.client.consuming.retrying_table import RetryingTable, report_empty_table
 from allsource.client.consuming.stopping import Stopping
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.table_parking import TableParking
@@ -303,7 +303,9 @@ class PartitionWorker:
                     work.create_task(self._replay_when_asked(links_read, work)),
                 ]
                 if self._table is not None:
-                    beside.append(work.create_task(self._table.watch()))
+                    beside.append(
+                        work.create_task(self._table.watch(self._claim.partition, self._claim.generation))
+                    )
                 await self._follow_and_finish(work)
                 for task in beside:
                     task.cancel()
@@ -360,7 +362,13 @@ class PartitionWorker:
             self._vitals.starts[partition] = await begin() if fixed is None else fixed
             return self._vitals.starts[partition]
 
-        take = partial(claim, self._store, options.group, partition, table, begin, options.selection.prefix)
+        async def begin_again() -> int:
+            if handled := (await self._store.read_mark(partition, mark_of_group(options.group))).position:
+                report_empty_table(options, partition, handled)
+            return await begin()
+
+        prefix = options.selection.prefix
+        take = partial(claim, self._store, options.group, partition, table, begin_again, prefix)
         take = partial(take, lineage=self.lineage, begin_new=begin_new)
         try:
             claimed = await persist(

@@ -17,7 +17,7 @@ from allsource.client.consuming.blocking_tables import OwnTable
 from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Options
 from allsource.client.consuming.store import Access
-from allsource.client.consuming.tables import PostgresTable, SqlTable
+from allsource.client.consuming.tables import SqlTable
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import EventsDeleted, InvalidRequest, NotFound
 from allsource.storage.model.groups import mark_of_group
@@ -68,7 +68,7 @@ def _checked_table(options: Options, clear: object) -> Any:
             f"group {options.group!r} has no table with the methods `rebuild` and `generation`, such as a"
             " SqliteTable or PostgresTable. Stop its consumers, delete their effects, and reset the group"
         )
-    is_awaited = isinstance(table, PostgresTable)
+    is_awaited = isinstance(table, SqlTable) and table._sql_is_awaited
     is_known = isinstance(table, SqlTable | OwnTable)  # another class decides how it calls `clear`
     if not callable(clear) or (is_known and is_async(clear) != is_awaited):
         kind = "an `async def`" if is_awaited else "a plain function"

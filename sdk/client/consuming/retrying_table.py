@@ -12,7 +12,7 @@ from typing import TypeVar
 from allsource.client.consuming.database_errors import is_timeout, kind_of
 from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.log import LOG
-from allsource.client.consuming.options import Backoff, Context, ParkingTable, Table
+from allsource.client.consuming.options import Backoff, Context, Options, ParkingTable, Table
 from allsource.client.consuming.outages import Allowance, Database, waiting_for
 from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.consuming.retry_reports import Report, RetryReports
@@ -150,9 +150,13 @@ class RetryingTable:
             self._given_up.set()
         return is_doubtful
 
-    async def watch(self) -> None:
+    async def watch(self, partition: int, generation: int) -> None:
         """Report outages, also while a handler waits for its pool, until cancelled. Raises `PartitionLost`
         if such a handler delays a release. After a mere timeout, the handler may be healthy."""
+        with self._database.positions.holding(partition, generation, self._last):
+            await self._watch()
+
+    async def _watch(self) -> None:
         database, was_releasing = self._database, False
         while True:
             with self._reports.retrying() as report:
@@ -237,6 +241,28 @@ class RetryingTable:
                 report(waiting_for(error), attempt)
             await pause(self._retry.wait_s(attempt), self._given_up)
             attempt += 1
+
+
+def report_empty_table(options: Options, partition: int, handled: int) -> None:
+    """A started group has no position in its table. `handled` is its position in the cluster. Raises
+    `HandlerFailed` or logs a warning."""
+    group = options.group
+    found = (
+        f"group {group!r} has handled partition {partition} up to position {handled}, and {TABLE} has no"
+        " position for it. A migration may have dropped the table, or a copy of the database lacks it"
+    )
+    if options.on_empty_table == "raise":
+        raise HandlerFailed(
+            f"{found}. Restore the table's rows, or call the consumer's `rebuild`. If the read model is"
+            f" empty too, run `allsource groups delete {group}`",
+            partition=partition,
+            reason="empty_table",
+        )
+    LOG.get().warning(
+        "%s. The group begins at its `start` again, so a read model that was not emptied too counts those"
+        " events twice. The consumer's `rebuild` repairs that",
+        found,
+    )
 
 
 def _history_changed(group: str, partition: int, position: int, end: int | None) -> HandlerFailed:

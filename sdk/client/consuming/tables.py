@@ -25,14 +25,20 @@ import asyncio
 import re
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, runtime_checkable
 from weakref import WeakValueDictionary
 
-from allsource.client.consuming.database_errors import kind_of, sqlstate_of
+from allsource.client.consuming.database_errors import Cause, cause_of, kind_of, sqlstate_of
 from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.options import BatchContext, Context, replay_row
+from allsource.client.consuming.row_locks import (
+    OF_ALL_PARTITIONS,
+    OF_PARTITION,
+    WAITS_BRIEFLY,
+    claim_despite_locks,
+)
 from allsource.client.consuming.threads import Threads
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.concurrency.threads import start_thread
@@ -44,7 +50,7 @@ if TYPE_CHECKING:
 
 TABLE = "allsource_marks"
 STATEMENT_TIMEOUT_S = 30.0
-"""How long a `PostgresTable` waits for one of its own statements."""
+"""How long a table on an asynchronous driver waits for one of its own statements."""
 
 _LINEAGE_COLUMN = "lineage text"
 """JSON, or NULL if an earlier release wrote the row. An older table gets the column at its first claim."""
@@ -138,6 +144,8 @@ class SqlTable(ABC):
 
     _sql_is_initialized = False
     """It stays false in a subclass that skips `__init__`, and forwards the public methods."""
+    _sql_is_awaited = False
+    """Whether the handler awaits `advance`, and a rebuild its `clear`."""
 
     def __init__(self) -> None:
         self._last_parts: dict[tuple[str, int], Context] = {}
@@ -175,20 +183,42 @@ class SqlTable(ABC):
         rows = (await self._sql_execute(*statement)).rows
         return rows[0][0] if rows else None
 
+    async def _sql_write(self, sql: str, *arguments: Any) -> bool:
+        """Run a statement that changes one row at most, and return whether it has."""
+        returning = "" if self._sql_is_sqlite else f" RETURNING {OF_PARTITION}"
+        outcome = await self._sql_execute(sql + returning, *arguments)
+        return outcome.changed == 1 or len(outcome.rows) == 1
+
+    @property
+    def _sql_has_own_rows(self) -> bool:
+        """Whether a group's rows have its name. A subclass that overrides these methods may use others."""
+        return self._sql_is_initialized and all(
+            getattr(getattr(self, name), "__func__", None) is getattr(SqlTable, name)
+            for name in ("claim", "begin")
+        )
+
+    async def _sql_positions(self, group: str) -> dict[int, tuple[int, int]]:
+        """The generation and the position of each of the group's partitions."""
+        return {row[0]: (row[1], row[2]) for row in (await self._sql_execute(_POSITIONS, group)).rows}
+
     async def probe_database(self) -> object:
         """See `ProbedTable`."""
         if not self._sql_is_initialized:
             return None
-        if self._sql_is_sqlite:
-            return await self._sql_value("SELECT 1")
         try:
-            start, is_standby = (await self._sql_execute(_PROBE)).rows[0]
+            if self._sql_is_sqlite:
+                return await self._sql_value("SELECT 1")
+            start, is_standby, has_key = (await self._sql_execute(_PROBE)).rows[0]
         except Exception as error:
+            if cause_of(error) is Cause.CODE:
+                raise InvalidRequest(f"the table cannot use its database: {kind_of(error)}") from error
             if sqlstate_of(error) not in _NO_FUNCTION:
                 raise
             return None
         if is_standby:
             raise ConnectionError("the server is a standby, which accepts no writes")
+        if has_key is False:
+            raise ConnectionError(f"{TABLE} has no primary key, as during a restore")
         return start
 
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
@@ -200,7 +230,7 @@ class SqlTable(ABC):
             is_fenced = (await self._sql_transact(steps)).changed == 1
             position = await self._sql_value(_GET.format("position"), *row) if is_fenced else None
         else:
-            position = await self._sql_value(_CLAIM, *row, _UNKNOWN, generation)
+            position = await claim_despite_locks(self._sql_value, TABLE, (_CLAIM, *row, generation))
         if position is None:
             raise _claimed_since(*row, await self._sql_value(_GET.format("generation"), *row) or 0)
         return _position_of(position)
@@ -211,7 +241,7 @@ class SqlTable(ABC):
 
     async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
         """See `Table`."""
-        if (await self._sql_execute(_BEGIN, group, partition, generation, position)).changed != 1:
+        if not await self._sql_write(_BEGIN, group, partition, generation, position):
             raise _claimed_since(group, partition)
 
     async def lineage(self, group: str, partition: int) -> str | None:
@@ -226,7 +256,7 @@ class SqlTable(ABC):
         if not await self._has_lineage():
             add = add_column_in_sqlite if self._sql_is_sqlite else add_column_in_postgres
             await add(self._sql_value, TABLE, _LINEAGE_COLUMN)
-        await self._sql_execute(_SET_LINEAGE, group, partition, generation, lineage)
+        await self._sql_write(_SET_LINEAGE, group, partition, generation, lineage)
 
     async def _has_lineage(self) -> bool:
         if self._sql_is_sqlite:
@@ -243,7 +273,7 @@ class SqlTable(ABC):
     async def put_row(self, group: str, partition: int, generation: int, name: str, position: int) -> None:
         """See `RowsTable`."""
         put = _SQLITE_PUT if self._sql_is_sqlite else _PUT
-        if (await self._sql_execute(put, group, partition, generation, name, position)).changed != 1:
+        if not await self._sql_write(put, group, partition, generation, name, position):
             raise _claimed_since(group, partition)
 
     async def generation(self, group: str) -> int:
@@ -267,11 +297,12 @@ class SqlTable(ABC):
         check_batch_may_commit()
         if not in_transaction:
             raise _outside(context)
-        sql = _ADVANCE if self._sql_is_sqlite else f"{_ADVANCE} RETURNING 1"  # a pipeline has no count yet
+        lock = OF_ALL_PARTITIONS if isinstance(context, BatchContext) else OF_PARTITION
+        sql = _SQLITE_ADVANCE if self._sql_is_sqlite else f"{_ADVANCE}, {lock}"
         return [(part, (sql, *self._move_of(part))) for part in _parts_of(context)]
 
     def _move_of(self, part: Context) -> tuple[Any, ...]:
-        """The arguments of `_MOVE` and `_ADVANCE`."""
+        """The arguments of `_MOVE` and of an advance."""
         last = self._last_commits.get((part.group, part.partition, part.generation))
         place = (last and last.place) or (part.partition, _UNKNOWN)
         return part.row, part.partition, part.generation, part.position, part.group, *place
@@ -279,7 +310,7 @@ class SqlTable(ABC):
     async def _move_past(self, group: str, partition: int, generation: int, position: int) -> None:
         """As `begin`, if the claim's last commit is there."""
         move = self._move_of(Context(group, partition, position, generation, 1))
-        if (await self._sql_execute(_MOVE, *move)).changed != 1:
+        if not await self._sql_write(_MOVE, *move):
             raise _claimed_since(group, partition)
 
     def _sql_advance(
@@ -290,7 +321,8 @@ class SqlTable(ABC):
 
     def _check_advance(self, context: Context, part: Context, outcome: Outcome) -> None:
         """Raises `PartitionLost` if the row is unchanged, or `InvalidRequest` for a second `advance`."""
-        place, is_done = (part.group, part.partition), outcome.changed == 1 or len(outcome.rows) == 1
+        place = part.group, part.partition
+        is_done = outcome.rows[0][0] if outcome.rows else outcome.changed == 1
         if not is_done and self._last_parts.get(place) is part:
             raise InvalidRequest(
                 f"group {part.group!r}: the handler has called `advance` before: call it once, in one "
@@ -320,7 +352,7 @@ class SqliteTable(SqlTable):
         self._connection = connection
         self._sql_lock = _SQLITE_LOCKS.setdefault(id(connection), threading.RLock())
         self._sql_threads: Threads | None = None
-        with self._sql_lock, connection:
+        with self._sql_lock, _sqlite_transaction(connection):
             connection.execute(_CREATE)
 
     def advance(self, context: Context) -> None:
@@ -355,11 +387,14 @@ class SqliteTable(SqlTable):
         self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
     ) -> Outcome:
         connection = self._connection
-        is_read = statements[0][0].startswith(("SELECT", "PRAGMA"))  # must not commit what a handler left
+        # A read must not commit what a handler has left. But with autocommit=False, only a commit ends its
+        # lock.
+        is_read = statements[0][0].startswith(("SELECT", "PRAGMA"))
+        ends = not is_read or getattr(connection, "autocommit", None) is False
 
         def transact() -> Outcome:
-            with self._sql_lock, nullcontext() if is_read else connection:
-                if then is not None and not connection.in_transaction:
+            with self._sql_lock, _sqlite_transaction(connection) if ends else nullcontext():
+                if not is_read and not connection.in_transaction:
                     connection.execute("BEGIN IMMEDIATE")
                 outcomes = [self._sql_send(statement) for statement in statements]
                 if then is not None:
@@ -374,8 +409,26 @@ class SqliteTable(SqlTable):
         return Outcome(cursor.rowcount, cursor.fetchall())
 
 
+@contextmanager
+def _sqlite_transaction(connection: sqlite3.Connection) -> Iterator[None]:
+    """`with connection`, which does nothing with autocommit=True."""
+    if getattr(connection, "autocommit", None) is not True:
+        with connection:
+            yield
+        return
+    try:
+        yield
+        if connection.in_transaction:
+            connection.execute("COMMIT")
+    finally:
+        if connection.in_transaction:
+            connection.execute("ROLLBACK")
+
+
 class PostgresTable(SqlTable):
     """A table in PostgreSQL, on an `asyncpg` pool. `await table.open()` creates it if necessary."""
+
+    _sql_is_awaited = True
 
     def __init__(self, pool: Any) -> None:
         super().__init__()
@@ -434,21 +487,31 @@ _SQLITE_LOCKS: WeakValueDictionary[int, threading.RLock] = WeakValueDictionary()
 """By the id of a connection, which several tables may share."""
 _NUMBERED = re.compile(r"\$(\d)")
 
-_PROBE = "SELECT pg_postmaster_start_time(), pg_is_in_recovery()"
+_PROBE = f"""SELECT pg_postmaster_start_time(), pg_is_in_recovery(),
+(SELECT relhasindex FROM pg_class WHERE oid = to_regclass('{TABLE}'))"""
 _IS_ROW = "name = $1 AND partition = $2"
 _IS_CLAIMED = f"{_IS_ROW} AND generation = $3"
 _INTO = f"INTO {TABLE} (name, partition, position, generation)"
+_UPSERT = f"INSERT INTO {TABLE} AS known (name, partition, position, generation)"
 _CLAIM = f"""
-INSERT INTO {TABLE} AS known (name, partition, position, generation) VALUES ($1, $2, $3, $4)
+{_UPSERT} SELECT $1, $2, {_UNKNOWN}, $3 WHERE {WAITS_BRIEFLY}
 ON CONFLICT (name, partition) DO UPDATE SET generation = excluded.generation
-WHERE known.generation < excluded.generation RETURNING position"""
+WHERE known.generation < excluded.generation RETURNING position, {OF_PARTITION}"""
 _SQLITE_ADD = f"INSERT OR IGNORE {_INTO} VALUES ($1, $2, $3, $4)"
 _SQLITE_FENCE = f"UPDATE {TABLE} SET generation = $3 WHERE {_IS_ROW} AND generation < $3"
 _BEGIN = f"UPDATE {TABLE} SET position = $4 WHERE {_IS_CLAIMED}"
-_MOVE = f"""
-{_BEGIN} AND EXISTS (SELECT 1 FROM {TABLE} WHERE name = $5 AND partition = $6 AND position >= $7)"""
-"""The subquery looks for the claim's last commit (`last_commit`)."""
-_ADVANCE = f"{_MOVE} AND position < $4"
+_HAS_LAST_COMMIT = f"EXISTS (SELECT 1 FROM {TABLE} WHERE name = $5 AND partition = $6 AND position >= $7)"
+"""See `last_commit`."""
+_MOVE = f"{_BEGIN} AND {_HAS_LAST_COMMIT}"
+_SQLITE_ADVANCE = f"{_MOVE} AND position < $4"
+_ADVANCE = f"""
+{_UPSERT} VALUES ($1, $2, {_UNKNOWN}, 0) ON CONFLICT (name, partition) DO UPDATE SET position = $4
+WHERE known.generation = $3 AND known.position < $4
+AND CASE WHEN known.name = $5 AND known.partition = $6 THEN known.position >= $7 ELSE {_HAS_LAST_COMMIT} END
+RETURNING position = $4"""
+"""An upsert finds its row without a scan. At SERIALIZABLE, the scan of an UPDATE takes a predicate lock on
+the table or on a page of its index, so the handlers of different partitions would conflict."""
+_POSITIONS = f"SELECT partition, generation, position FROM {TABLE} WHERE name = $1"
 _GET = f"SELECT {{}} FROM {TABLE} WHERE {_IS_ROW}"
 _ROWS = f"SELECT name, position FROM {TABLE} WHERE partition = $1 AND substr(name, 1, $2) = $3"
 _COPY = f"{_INTO} SELECT $4, partition, $5, generation FROM {TABLE} WHERE {_IS_CLAIMED}"

@@ -3,11 +3,13 @@
 import asyncio
 import sqlite3
 import threading
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from functools import partial
 
 import psycopg
 import pytest
 import sqlalchemy
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 
 from allsource.client import (
     Backoff,
@@ -21,14 +23,16 @@ from allsource.client import (
     SqlAlchemyTable,
     SqliteTable,
 )
-from allsource.client.consuming import attempts, consumer, outages, retry_reports, retrying_table
+from allsource.client.consuming import attempts, consumer, outages, retry_reports, retrying_table, row_locks
 from allsource.client.consuming.blocking_tables import TableThreads
+from allsource.client.consuming.database_errors import sqlstate_of
 from allsource.client.consuming.tables import _CREATE
+from allsource.storage.model.partition import partition_of
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import until_state
 from tests.storage.postgres_server import PostgresServer
 from tests.support.consumers import until_parked
-from tests.support.databases import EVERY_KIND, ON_POSTGRES, ON_SQLITE, InThread, projection
+from tests.support.databases import EVERY_KIND, ON_POSTGRES, ON_SQLITE, SQLITE3, InThread, projection
 from tests.waiting import DEADLINE_S, until
 
 on_postgres = pytest.mark.parametrize(
@@ -410,8 +414,7 @@ async def test_a_restart_excuses_an_error_that_hides_its_cause(view, clients, se
     def restart(numbers, execute):
         view.before = does_nothing
         asyncio.run_coroutine_threadsafe(restart_server(), loop).result()
-        view.table._connections.close()
-        view.table._connections.idle.clear()
+        view.table._connections.check()
         raise RuntimeError("could not save")
 
     view.before = restart
@@ -502,3 +505,224 @@ async def test_an_own_table_with_plain_methods_runs_in_threads(clients):
     assert {thread.name for thread in table.threads} == {"consumer"}
     with pytest.raises(InvalidRequest, match="`rebuild`"):
         await asyncio.to_thread(handle.rebuild, print)
+
+
+@pytest.fixture
+def isolation(request, server):
+    """The default level of new sessions. Request it before `view`."""
+    with psycopg.connect(server.dsn, autocommit=True) as admin:
+        admin.execute(f"ALTER DATABASE postgres SET default_transaction_isolation = '{request.param}'")
+        yield request.param
+        admin.execute("ALTER DATABASE postgres RESET ALL")
+
+
+LEVELS = ["read committed", "repeatable read", "serializable"]
+
+
+def meeting(view, then=None):
+    """A step inside two transactions, in which each waits for the other at its first attempt."""
+    barrier, met = threading.Barrier(2, timeout=DEADLINE_S), set()
+
+    def meet(numbers):
+        if numbers[0] not in met:
+            met.add(numbers[0])
+            barrier.wait()
+
+    def step(numbers, execute):
+        meet(numbers)
+        then is None or execute(then)
+
+    async def step_async(numbers, execute):
+        await asyncio.to_thread(meet, numbers)
+        then is None or await execute(then)
+
+    return step_async if view.table._sql_is_awaited else step
+
+
+IN_BOTH_PARTITIONS = [next(f"s-{n}" for n in range(9) if partition_of(f"s-{n}", 2) == p) for p in (0, 1)]
+
+
+@on_postgres
+@pytest.mark.parametrize("isolation", LEVELS, indirect=True)
+async def test_partitions_do_not_conflict_and_conflicts_are_no_attempts(isolation, view, clients):
+    async def handle_together(first, then=None):
+        view.inside, view.attempts = meeting(view, then), []
+        await asyncio.gather(*(handled(clients, first + n, IN_BOTH_PARTITIONS[n]) for n in (0, 1)))
+        return view.attempts
+
+    async with running(view.member(*clients)):
+        for number, stream in enumerate(IN_BOTH_PARTITIONS):
+            await handled(clients, number, stream)
+        view.query("ANALYZE")  # the planner then scans the small table
+        assert await handle_together(2) == [1, 1]
+        attempts = await handle_together(4, "UPDATE applied SET number = number WHERE number = 0")
+    assert (set(attempts), len(attempts) > 2) == ({1}, isolation != "read committed")
+    assert view.applied == list(range(6))
+
+
+@pytest.mark.parametrize("error", [psycopg.errors.DeadlockDetected, psycopg.errors.SerializationFailure])
+async def test_a_conflict_is_no_attempt_without_a_table_either(clients, error):
+    attempts = []
+
+    @clients[0].consumer("g", retry=Backoff(1))
+    async def member(event, context):
+        attempts.append(context.attempt)
+        if len(attempts) < 3:
+            raise error
+
+    async with running(member):
+        await handled(clients, 0)
+    assert attempts == [1, 1, 1]
+
+
+@on_postgres
+async def test_a_claim_ends_the_transaction_of_a_frozen_member_and_no_other(view, server, monkeypatch):
+    monkeypatch.setattr(row_locks, "POLL_S", 0.01)
+    monkeypatch.setattr(row_locks, "POLLS_MAX", 1)
+    table, former = view.table, PsycopgTable(lambda: None)
+    for partition in range(8):
+        await table.claim("g", partition, 5)
+    with ExitStack() as stack:
+        operator, *frozen = [stack.enter_context(closing(psycopg.connect(server.dsn))) for _ in range(7)]
+        operator.execute("UPDATE allsource_marks SET position = 1 WHERE partition = 6")
+        for partition, connection in enumerate(frozen):
+            former.advance(connection, Context("g", partition, 1, 5, 1))
+
+        async def is_blocked(partition, generation):
+            (outcome,) = await asyncio.gather(
+                table.claim("g", partition, generation), return_exceptions=True
+            )
+            return outcome is not None and sqlstate_of(outcome) == "55P03"
+
+        monkeypatch.setattr(row_locks, "FROZEN_S", 3600)
+        blocked = await asyncio.gather(*(is_blocked(partition, 6) for partition in range(8)))
+        assert blocked == [True] * 7 + [False], "the transactions are young, and hold no thread"
+        monkeypatch.setattr(row_locks, "FROZEN_S", 0)
+        assert await is_blocked(0, 4), "an outdated member must not end its successor's transaction"
+        assert await is_blocked(6, 6)
+        monkeypatch.setattr(row_locks, "POLLS_MAX", 1000)
+        assert await table.claim("g", 0, 6) is None
+        with pytest.raises(psycopg.OperationalError):
+            frozen[0].commit()
+        for connection in (operator, *frozen[1:]):
+            connection.commit()
+    table._sql_threads.close() if hasattr(table, "_sql_threads") else None
+
+
+@on_every_kind
+async def test_an_idle_member_notices_that_its_table_was_restored(view, clients, monkeypatch, caplog):
+    monkeypatch.setattr(outages, "PROBE_EVERY_S", 0.05)
+    async with running(view.member(*clients)):
+        await handled(clients, 0)
+        dump = view.query("SELECT name, partition, position, generation FROM allsource_marks")
+        await handled(clients, 1)
+    async with running(view.member(*clients, on_empty_table="raise")) as task:  # a deployment
+        await handled(clients, 2)
+        assert "older positions" not in caplog.text
+        view.query("DELETE FROM applied WHERE number > 0")
+        rows = "position = {2}, generation = {3} WHERE name = '{0}' AND partition = {1}"
+        for row in dump:
+            view.query(f"UPDATE allsource_marks SET {rows.format(*row)}")
+        await until_applied(view, task, range(3))
+    assert "older positions" in caplog.text
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("view", ["psycopg"], indirect=True)
+async def test_a_member_waits_until_a_restore_has_built_the_key(view, clients, caplog):
+    view.query(_CREATE.replace(", PRIMARY KEY (name, partition)", ""))
+    await append(clients, [0])
+    async with running(view.member(*clients)) as task:
+        await until(lambda: task.done() or "no primary key" in caplog.text)
+        view.query("ALTER TABLE allsource_marks ADD PRIMARY KEY (name, partition)")
+        await until_applied(view, task, [0])
+
+
+@on_sqlite3
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_a_lost_table_is_reported_or_stops_the_group(view, clients, caplog, ordered):
+    strict = view.member(*clients, ordered=ordered, on_empty_table="raise")
+    async with running(strict):
+        await handled(clients, 0)
+    view.query("DELETE FROM allsource_marks")
+    for _ in range(2):  # a supervisor restarts it
+        with pytest.raises(HandlerFailed, match="rebuild") as failed:
+            await strict.run()
+    assert (failed.value.details["reason"], view.applied) == ("empty_table", [0])
+
+    async with running(view.member(*clients, ordered=ordered)) as task:
+        await until(lambda: task.done() or view.applied == [0, 0])
+    assert "counts those events twice" in caplog.text
+
+    for repair in (partial(strict.rebuild, view.clear), clients[0].group("g").delete):
+        view.query("DELETE FROM allsource_marks")
+        view.query("DELETE FROM applied")
+        await repair()
+        async with running(strict) as task:
+            await until_applied(view, task, [0])
+    with pytest.raises(InvalidRequest, match="on_empty_table"):
+        view.member(*clients, on_empty_table="stop")
+
+
+@pytest.mark.parametrize("view", SQLITE3, indirect=True)
+async def test_an_idle_member_keeps_no_lock_on_sqlite(view, clients):
+    for number in (0, None):  # the second run only reads
+        member = view.member(*clients)
+        async with running(member):
+            await until_state(clients[0], lambda state: all(each.member for each in state.partitions))
+            number is None or await handled(clients, number)
+    await view.table.position("g", 0)
+    with closing(view.admin()) as other:
+        other.execute("PRAGMA busy_timeout = 0")
+        other.execute("DELETE FROM applied")
+    assert view.applied == []
+
+
+@pytest.mark.parametrize("error", [KeyError("DATABASE_URL"), RuntimeError("not configured")])
+async def test_an_error_in_the_applications_code_is_no_outage(clients, caplog, error):
+    def connect():
+        raise error
+
+    member = clients[1].consumer("g", table=PsycopgTable(connect), retry=Backoff(1))(print)
+    with pytest.raises(HandlerFailed, match=error.args[0]):
+        await asyncio.to_thread(member.run)
+    assert "waiting for the database" not in caplog.text
+
+
+@pytest.mark.parametrize("view", ["async-aiosqlite"], indirect=True)
+async def test_an_async_engine_needs_its_client_and_its_sessions(view, clients):
+    engine, context = view.table._engine, Context("g", 0, 1, 1, 1)
+    with pytest.raises(InvalidRequest, match="`Client`"):
+        clients[1].consumer("g", table=view.table)
+    with pytest.raises(InvalidRequest, match="AsyncEngine itself"):
+        SqlAlchemyTable(engine.sync_engine)
+    with pytest.raises(InvalidRequest, match="async def"):
+        await view.member(*clients).rebuild(print)
+    await view.table.claim("g", 0, 1)
+    scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+    await view.table.advance(scoped, context)
+    await scoped.commit()
+    await scoped.remove()
+    assert await view.table.position("g", 0) == 1
+
+
+@pytest.mark.parametrize("view", [kind for kind in EVERY_KIND if "async-" in str(kind)], indirect=True)
+async def test_an_async_engine_needs_a_transaction(view):
+    async with view.table._engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
+        with pytest.raises(InvalidRequest, match="transaction"):
+            await view.table.advance(connection, Context("g", 0, 1, 1, 1))
+
+
+async def test_a_failure_is_logged_with_its_traceback(clients, caplog):
+    @clients[0].consumer("g", poison="park", retry=Backoff(3, 0.001))
+    async def member(event, context):
+        raise ValueError
+
+    await append(clients, [0])
+    async with running(member):
+        await until_parked(clients[0], 1)
+    assert [bool(each.exc_info) for each in caplog.records if "attempt" in each.message] == [
+        True,
+        False,
+        True,
+    ]

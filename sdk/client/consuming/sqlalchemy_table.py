@@ -1,0 +1,103 @@
+"""A table on an engine of SQLAlchemy, which is imported only when such a table is made.
+
+An `AsyncEngine` runs the statements of the blocking one through `run_sync`, on the member's event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from allsource.client.consuming import tables
+from allsource.client.consuming.blocking_tables import BlockingTable
+from allsource.client.consuming.options import Context
+from allsource.client.consuming.tables import Outcome, Statement, commits_each
+from allsource.storage.model.arguments import describe_value
+from allsource.storage.model.errors import InvalidRequest
+
+
+class SqlAlchemyTable(BlockingTable):
+    """A table in PostgreSQL or SQLite, on a SQLAlchemy `Engine` or `AsyncEngine`. An `AsyncEngine` needs a
+    `Client`. The table is created at its first use."""
+
+    def __init__(self, engine: Any) -> None:
+        import sqlalchemy
+
+        super().__init__()
+        blocking = getattr(engine, "sync_engine", engine)
+        if not isinstance(blocking, sqlalchemy.Engine) or hasattr(engine, "run_sync"):
+            raise InvalidRequest(
+                f"a SqlAlchemyTable needs an Engine or an AsyncEngine, not {describe_value(engine)}"
+            )
+        self._sql_is_awaited = blocking is not engine
+        if blocking.dialect.is_async and not self._sql_is_awaited:
+            raise InvalidRequest(
+                f"the driver {blocking.driver} is asynchronous: pass the AsyncEngine itself, not its"
+                " `sync_engine`"
+            )
+        self._set_dialect(blocking.dialect.name)
+        if isinstance(blocking.pool, sqlalchemy.StaticPool | sqlalchemy.SingletonThreadPool):
+            raise InvalidRequest(
+                "the handlers of a consumer need connections of their own to one database: use a SQLite"
+                " file instead of a database in memory, and the default pool"
+            )
+        self._engine, self._text = engine, sqlalchemy.text
+
+    def advance(self, connection: Any, context: Context) -> Any:
+        """As `SqliteTable.advance`, within the transaction of a `Connection` or a `Session`. With an
+        `AsyncEngine`, pass an `AsyncConnection` or an `AsyncSession`, and `await` the result."""
+        if self._sql_is_awaited and callable(connection):  # a scoped session
+            connection = connection()
+        if not hasattr(connection, "run_sync"):
+            return self._sql_advance_on(connection, context)
+        if not self._sql_is_awaited:
+            raise InvalidRequest(
+                "`advance` needs a Connection or a Session. For their asyncio forms, give the table the"
+                " AsyncEngine"
+            )
+        return connection.run_sync(self._sql_advance_on, context)
+
+    def _sql_advance_on(self, connection: Any, context: Context) -> None:
+        if callable(connection.connection):  # a session
+            connection = connection.connection()
+        send = partial(self._sql_send, connection)
+        self._sql_advance(context, send, in_transaction=not _commits_each(connection))
+
+    async def _sql_transact(
+        self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
+    ) -> Outcome:
+        if not self._sql_is_awaited:
+            return await super()._sql_transact(statements, then)
+        timeout_s = tables.STATEMENT_TIMEOUT_S if then is None else None
+        async with asyncio.timeout(timeout_s), self._engine.begin() as connection:
+            await connection.run_sync(_check_transaction)
+            outcomes = [await connection.run_sync(self._sql_send, each) for each in statements]
+            if then is not None:
+                await then(connection)
+        return outcomes[-1]
+
+    @contextmanager
+    def _transaction(self) -> Iterator[Any]:
+        with self._engine.begin() as connection:
+            _check_transaction(connection)
+            yield connection
+
+    def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
+        sql, *arguments = statement
+        named = {f"p{number}": value for number, value in enumerate(arguments, 1)}
+        result = connection.execute(self._text(sql.replace("$", ":p")), named)
+        return Outcome(result.rowcount, result.all() if result.returns_rows else [])
+
+
+def _commits_each(connection: Any) -> bool:
+    """The adapter of asyncpg has the mode, and for the other drivers their own connection has it."""
+    pooled = connection.connection
+    return commits_each(pooled.dbapi_connection) or commits_each(pooled.driver_connection)
+
+
+def _check_transaction(connection: Any) -> None:
+    if _commits_each(connection):
+        raise InvalidRequest("a SqlAlchemyTable needs an engine that is not in AUTOCOMMIT mode")
