@@ -31,6 +31,7 @@ SHORT_TIMERS = {
     "cli.members.command.POLL_INTERVAL_S": 0.02,
     "cli.scavenge.POLL_S": 0.02,
     "client.consuming.consumer.BEAT_S": 0.04,
+    "client.consuming.outages.PROBE_EVERY_S": 0.5,
     "client.consuming.partition_worker.MARK_EVERY_S": 0.01,
     "cluster.membership.clocks.FRESH_US": 500_000,
     "node.consumer_groups.coordinator.SETTLING_US": 200_000,

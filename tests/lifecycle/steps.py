@@ -573,6 +573,22 @@ async def rebuild_table(world: World, name: str) -> None:
         require(not any(e.deleted for e in events), f"{name} is rebuilt without a word of deleted events")
 
 
+@step(1)
+async def restore_table(world: World) -> None:
+    """Restore a read model under its running members, from a dump that lacks its last transaction. No
+    event follows, so only a probe can notice."""
+    group = existing(world, "totals")
+    only_if(oracle.at_work(world, group.name) and group.effects() and not group.is_unaccounted)
+    key, partition, position = group.effects()[-1]
+    only_if(key in world.model.events and not group.failing)
+    with group.database as database:
+        database.execute("DELETE FROM effects WHERE key = ?", [key])
+        older = "position = ?, generation = generation - 1 WHERE name = ? AND partition = ?"
+        database.execute(f"UPDATE allsource_marks SET {older}", [position - 1, group.name, partition])
+    group.done.remove(key)
+    group.released.add(key)
+
+
 @step(1, name=tuple(GROUPS))
 async def delete_group(world: World, name: str) -> None:
     group = existing(world, name)

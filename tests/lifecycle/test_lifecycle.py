@@ -34,7 +34,7 @@ EVERY_STEP = parse("""
     react(); subscribe('ordered'); migrate(True); subscribe('ordered'); subscribe('ordered');
     schedule('order-2', 'set cancel', 5, False); cancel_timer('log-1'); pass_time();
     take_seat('order-b-{hall}', 'delete'); remove_policy(0); import_overlap('log-2', False, False);
-    apply_to_new_machines()
+    append('log-1', 2); start_member('totals', 'logs'); restore_table(); apply_to_new_machines()
 """)
 
 
