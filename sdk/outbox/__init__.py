@@ -11,7 +11,8 @@ A `Relay`, or `allsource relay URL`, moves the committed rows into the store.
 
 from allsource.client.consuming.outbox_wait import OutboxAppend
 from allsource.outbox.held import HeldRow, HeldRows
+from allsource.outbox.metadata import add_tables, include_name
 from allsource.outbox.relay import Relay
 from allsource.outbox.writer import Outbox
 
-__all__ = ["HeldRow", "HeldRows", "Outbox", "OutboxAppend", "Relay"]
+__all__ = ["HeldRow", "HeldRows", "Outbox", "OutboxAppend", "Relay", "add_tables", "include_name"]

@@ -14,6 +14,11 @@ from tests.storage.postgres_server import PostgresServer
 _NUMBERS = count()
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if "server" in getattr(item, "fixturenames", ()):
+        item.add_marker("postgres")
+
+
 @pytest.fixture(scope="session")
 def server() -> Iterator[PostgresServer]:
     with PostgresServer() as started:
@@ -32,7 +37,7 @@ def sqlite(tmp_path: Path) -> Shop:
     return Shop(f"sqlite:///{tmp_path}/shop.db")
 
 
-@pytest.fixture(params=["postgres", "sqlite"])
+@pytest.fixture(params=[pytest.param("postgres", marks=pytest.mark.postgres), "sqlite"])
 def shop(request: pytest.FixtureRequest) -> Shop:
     return request.getfixturevalue(request.param)
 
