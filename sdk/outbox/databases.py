@@ -29,6 +29,13 @@ _BEGIN = (
     " WHERE current_setting('synchronous_commit') = 'off'"
 )
 """A row's receipt is reused after its deletion, so a crash must not bring the row back (`term`)."""
+_BEGIN_READ = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'"
+"""For a database whose default is SERIALIZABLE. There a plain read of the outbox would conflict with every
+append, and make transactions of the application fail that succeed without a relay."""
+_NO_KEY = (
+    "the table allsource_outbox_relay has no primary key, as during pg_restore. If no restore is running,"
+    " run: DELETE FROM allsource_outbox_relay; ALTER TABLE allsource_outbox_relay ADD PRIMARY KEY (id)"
+)
 _SQLITE_TRANSIENT = ("BUSY", "LOCKED", "FULL", "IOERR", "NOMEM", "PROTOCOL")
 
 
@@ -37,6 +44,8 @@ class Database(Protocol):
 
     now_ms: str
     """SQL for the database's time."""
+    location: str
+    """Where the outbox is, without the credentials."""
 
     async def run(self, *statements: Statement) -> list[Any]:
         """Run the statements in one transaction. The last may be a SELECT, which returns the rows and may
@@ -72,13 +81,18 @@ class _Postgres:
     def __init__(self, url: str) -> None:
         self._target = parse_target(url, "public")
         self._schema = f"{quoted(self._target.schema)}." if re.search(r"[?&]schema=", url) else ""
+        place = map(self._target.parameters.get, ("host", "hostaddr", "port", "dbname", "options"))
+        self.location = repr([*place, self._target.schema])
         self._connection: Any = None
+        self._isolation: str | None = None
+        """The connection's default."""
         self._lock = asyncio.Lock()
 
     async def run(self, *statements: Statement) -> list[Any]:
         async with self._lock:
             if self._connection is None:
                 self._connection, _ = await dial(self._target, {}, statement_cache_size=0)
+                self._isolation = None
             try:
                 async with asyncio.timeout(_STATEMENT_S):
                     return await self._run(statements)
@@ -93,7 +107,16 @@ class _Postgres:
         query = texts.pop() if texts[-1].startswith("SELECT") else None
         if texts:  # in one message, so that a relay that is paused or cut off never keeps a lock
             await self._connection.execute(f"{_BEGIN}; {'; '.join(texts)}; COMMIT")
-        return [] if query is None else list(await self._connection.fetch(query))
+        return [] if query is None else await self._read(self._connection, query)
+
+    async def _read(self, connection: Any, query: str) -> list[Any]:
+        self._isolation = self._isolation or await connection.fetchval("SHOW transaction_isolation")
+        if self._isolation != "serializable":
+            return list(await connection.fetch(query))
+        await connection.execute(_BEGIN_READ)
+        rows = list(await connection.fetch(query))
+        await connection.execute("COMMIT")
+        return rows
 
     def _inlined(self, text: str, values: Sequence[str]) -> str:
         first, *rest = text.split("?")
@@ -105,6 +128,8 @@ class _Postgres:
         where, state = self._target.description, getattr(error, "sqlstate", "")
         if state == "42P01":
             return StorageFault(f"{where} {_NO_TABLES}")
+        if state == "42P10":
+            return Unavailable(f"{where}: {_NO_KEY}")
         if state == "42501":
             return StorageFault(
                 f"{where}: {error}; grant this user SELECT, INSERT, UPDATE and DELETE on the tables"
@@ -126,6 +151,7 @@ class _Sqlite:
     now_ms = "CAST((julianday('now') - 2440587.5) * 86400000 AS BIGINT)"
 
     def __init__(self, path: Path) -> None:
+        self.location = str(path)
         self._path = path
         self._connection: sqlite3.Connection | None = None
         self._inode: int | None = None

@@ -7,6 +7,7 @@ clock (`term`).
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import time
 from contextlib import suppress
 
@@ -17,6 +18,7 @@ from allsource.outbox.databases import database_of
 from allsource.outbox.table import OutboxTable
 from allsource.outbox.term import LOG, Term
 from allsource.storage.model.arguments import flag
+from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
@@ -55,6 +57,8 @@ class Relay:
         self._once = flag("once", once)
         self._database = database_of(url)
         self._table = OutboxTable(self._database)
+        self._outbox: str | None = None
+        """The outbox's identity in the last term."""
         self._stop = asyncio.Event()
         self._is_running = False
         self._retry_s = _FIRST_RETRY_S
@@ -97,6 +101,7 @@ class Relay:
             return
         renewing = asyncio.create_task(self._renew(outbox))
         try:
+            await self._warn_if_recreated(outbox)
             await self._lead(Term(self._client, self._table, outbox), renewing)
         finally:
             self.is_active = False
@@ -105,6 +110,21 @@ class Relay:
             with suppress(AllsourceError, TimeoutError):  # the lease then expires
                 async with asyncio.timeout(LEASE_S):
                     await self._table.end_lease()
+
+    async def _warn_if_recreated(self, outbox: str) -> None:
+        """A running relay sees another identity. A starting one finds none, although a mark in the store
+        says that a relay has served this location before."""
+        name = f"outbox:at:{hashlib.sha256(ascii(self._database.location).encode()).hexdigest()[:32]}"
+        was_served = (await self._client.read_mark(0, name)).generation > 0
+        if outbox != self._outbox and (self._outbox or (was_served and outbox == self._table.created)):
+            LOG.warning(
+                "the outbox was recreated, emptied or replaced, so appends that were committed and not yet"
+                " stored may be lost. If that was not intended, look for them in a backup of the table"
+                " allsource_outbox, and keep migrations from dropping it (`allsource.outbox.add_tables`)"
+            )
+        self._outbox = outbox
+        if not was_served:
+            await self._client.move_marks(0, [Mark(name, 0, 1)])
 
     async def _lead(self, term: Term, renewing: asyncio.Task[None]) -> None:
         def must_end() -> bool:
@@ -132,12 +152,13 @@ class Relay:
             renewing.result()
 
     async def _renew(self, outbox: str) -> None:
-        """Return when the lease is lost."""
-        while True:
+        """Return when the lease is lost, or the outbox has another identity."""
+        found: str | None = outbox
+        while found == outbox:
             await asyncio.sleep(LEASE_S / 4)
-            if await self._table.lease(LEASE_S) != outbox:
-                LOG.info("another relay has taken over")
-                return
+            found = await self._table.lease(LEASE_S)
+        if found is None:
+            LOG.info("another relay has taken over")
 
     def _report(self, error: AllsourceError) -> None:
         if isinstance(error, MarkRefused):

@@ -17,6 +17,11 @@ LOCK: Statement = ("UPDATE allsource_outbox_relay SET id = id", ())
 """Begins each transaction that changes `state`. Otherwise a row could start to wait for one that an
 operator is just releasing."""
 
+_IDENTIFY = (
+    "INSERT INTO allsource_outbox_relay (id, outbox, holder, expires_ms) VALUES (1, ?, '', 0)"
+    " ON CONFLICT (id) DO NOTHING"
+)
+"""It names the key, so it fails while pg_restore has not built the key, instead of adding a second row."""
 _HAS_HELD = f"EXISTS (SELECT 1 FROM allsource_outbox WHERE stream = own.stream AND state = {HELD})"
 RELEASE: Statement = (
     f"UPDATE allsource_outbox AS own SET state = {READY} WHERE state = {WAITING} AND NOT {_HAS_HELD}",
@@ -36,21 +41,26 @@ class OutboxTable:
     def __init__(self, database: Database) -> None:
         self._database = database
         self._holder = secrets.token_hex(8)
+        self._proposed = secrets.token_hex(8)
+        self.created: str | None = None
+        """The last identity that this relay has given to an outbox without one."""
 
     async def lease(self, lease_s: float) -> str | None:
         """Take or renew the lease, and return the outbox's identity. None if another relay has it."""
         now, lease_ms = self._database.now_ms, int(lease_s * 1000)
-        create = "INSERT INTO allsource_outbox_relay VALUES (1, ?, '', 0) ON CONFLICT DO NOTHING"
         take = (  # a lease that ends too late means that the clock has stepped back
             f"UPDATE allsource_outbox_relay SET holder = ?, expires_ms = {now} + {lease_ms}"
             f" WHERE holder = ? OR expires_ms NOT BETWEEN {now} AND {now} + {2 * lease_ms}"
         )
         found = await self._database.run(
-            (create, [secrets.token_hex(8)]),
+            (_IDENTIFY, [self._proposed]),
             (take, [self._holder, self._holder]),
             ("SELECT outbox FROM allsource_outbox_relay WHERE holder = ?", [self._holder]),
         )
-        return found[0][0] if found else None
+        outbox = found[0][0] if found else None
+        if outbox == self._proposed:
+            self.created, self._proposed = outbox, secrets.token_hex(8)
+        return outbox
 
     async def end_lease(self) -> None:
         """Let another relay take over at once."""

@@ -7,6 +7,7 @@ import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from typing import Any
+from urllib.parse import quote
 
 import psycopg
 
@@ -29,6 +30,10 @@ class Shop:
         if self.url.startswith("sqlite:///"):
             return sqlite3.connect(self.url.removeprefix("sqlite:///"), timeout=60)
         return psycopg.connect(self.url)
+
+    def url_at(self, isolation: str) -> str:
+        """The URL of PostgreSQL with this default isolation level."""
+        return self.url + quote(" -cdefault_transaction_isolation=" + isolation.replace(" ", "\\ "))
 
     def sql(self, statement: str) -> list[Any]:
         with closing(self.connect()) as connection:

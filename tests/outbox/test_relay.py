@@ -295,6 +295,38 @@ async def test_a_database_without_an_outbox_ends_it(shop: Shop, client: Client) 
         await Relay(client, shop.url).run()
 
 
+async def test_it_waits_until_a_restore_has_built_the_key(postgres: Shop, client: Client) -> None:
+    postgres.append("order-1", "Placed")
+    postgres.sql("ALTER TABLE allsource_outbox_relay DROP CONSTRAINT allsource_outbox_relay_pkey")
+    async with postgres.relaying(client) as relay:
+        await until(lambda: relay.last_error or relay.is_active)
+        assert postgres.sql("SELECT * FROM allsource_outbox_relay") == []
+        postgres.sql(relay.last_error.message.rpartition("run: ")[2])
+    assert await types_of(client, "order-1") == ["Placed"]
+
+
+async def test_it_warns_once_of_an_outbox_that_was_recreated(
+    shop: Shop, client: Client, tmp_path: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    def warnings() -> int:
+        return sum("recreated" in record.getMessage() for record in caplog.records)
+
+    for each in (shop, shop, Shop(f"sqlite:///{tmp_path}/another.db")):
+        await Relay(client, each.url, once=True).run()
+    assert warnings() == 0
+
+    shop.sql("DROP TABLE allsource_outbox_relay")
+    async with Shop(shop.url).relaying(client) as relay:
+        await until(lambda: relay.is_active)
+        assert warnings() == 1
+        shop.sql("DELETE FROM allsource_outbox_relay")
+        await until(lambda: warnings() == 2)
+        shop.append("order-1", "Placed")
+    await Relay(client, shop.url, once=True).run()
+    assert warnings() == 2
+    assert await types_of(client, "order-1") == ["Placed"]
+
+
 async def test_the_url_can_name_a_schema(server: PostgresServer, postgres: Shop, client: Client) -> None:
     postgres.append("order-1", "Placed")
     relay = Relay(client, f"{server.dsn}&schema={postgres.sql('SELECT current_schema()')[0][0]}")
