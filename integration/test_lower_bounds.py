@@ -30,7 +30,7 @@ SMOKE_TESTS = (
     "tests/node/http/test_http_reference.py",
     "tests/node/observe",
     "tests/outbox/test_django.py::test_migrate_append_and_relay",
-    "tests/outbox/test_writer.py::test_sqlalchemy",
+    "tests/outbox/test_writer.py::test_every_connection[postgres-sa-session]",
     "tests/pyeventsourcing/test_postgres.py",
     "tests/storage/model/test_entry.py",
     "tests/storage/postgres/test_postgres_schema.py",

@@ -1,10 +1,12 @@
 """Runs statements on an application's connection, in the transaction that it has open.
 
-Libraries are recognized by the names of their classes, so that none of them has to be installed.
+Libraries are recognized by the names of their classes, so that none of them has to be installed. A tracer's
+proxy is recognized by what it wraps, and the statements go through the proxy.
 """
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from importlib import import_module
@@ -16,7 +18,9 @@ from allsource.storage.model.errors import InvalidRequest
 Statements = Callable[[Dialect], Sequence[str]]
 
 _BLOCKING = "a connection of psycopg or sqlite3, or a Connection or Session of SQLAlchemy"
-_ASYNC = "a connection of asyncpg or psycopg, or an AsyncConnection or AsyncSession of SQLAlchemy"
+_ASYNC = (
+    "a connection of asyncpg, psycopg or aiosqlite, or an AsyncConnection or AsyncSession of SQLAlchemy"
+)
 
 
 def execute(connection: Any, statements: Statements, values: Sequence[object] = ()) -> None:
@@ -47,6 +51,9 @@ async def execute_async(connection: Any, statements: Statements, values: Sequenc
     elif "psycopg.AsyncConnection" in kinds:
         for statement in statements("postgresql"):
             await connection.execute(statement.replace("?", "%s"), values)
+    elif "aiosqlite.Connection" in kinds:
+        for statement in statements("sqlite"):
+            await (await connection.execute(statement, values)).close()
     elif "sqlalchemy.async_scoped_session" in kinds:
         await execute_async(connection(), statements, values)
     elif kinds & {"sqlalchemy.AsyncConnection", "sqlalchemy.AsyncSession"}:
@@ -61,8 +68,9 @@ def _on_cursor(connection: Any, statements: Sequence[str], marker: str, values: 
             cursor.execute(statement.replace("?", marker), values)
 
 
-def _kinds(connection: object) -> set[str]:
-    return {f"{kind.__module__.partition('.')[0]}.{kind.__name__}" for kind in type(connection).__mro__}
+def _kinds(connection: Any) -> set[str]:
+    classes = type(connection), connection.__class__, inspect.unwrap(connection).__class__
+    return {f"{k.__module__.partition('.')[0]}.{k.__name__}" for each in classes for k in each.__mro__}
 
 
 def _dialect(name: str) -> Dialect:

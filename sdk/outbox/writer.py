@@ -91,8 +91,8 @@ class Outbox:
         timers: Iterable[Timer] = (),
         cancel_timers: Iterable[str] = (),
     ) -> OutboxAppend:
-        """`append` for a connection of asyncpg, an `AsyncConnection` of psycopg, or an `AsyncConnection` or
-        `AsyncSession` of SQLAlchemy."""
+        """`append` for a connection of asyncpg or aiosqlite, an `AsyncConnection` of psycopg, or an
+        `AsyncConnection` or `AsyncSession` of SQLAlchemy."""
         append = StreamAppend(
             stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers
         )

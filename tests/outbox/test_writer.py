@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import timedelta
@@ -9,14 +10,17 @@ from typing import Any
 
 import asyncpg
 import psycopg
+import psycopg_pool
 import pytest
 import sqlalchemy
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session
+import wrapt
 
 from allsource.client import Client, InvalidRequest, NewEvent, Timer, TooLarge
-from allsource.outbox import Outbox
+from allsource.outbox import Outbox, Relay
+from tests.outbox.connections import EVERY_KIND, NEED_BEGIN, connected
 from tests.outbox.shop import OUTBOX, Shop, types_of
+
+LEVELS = ("read committed", "repeatable read", "serializable")
 
 
 async def test_only_committed_appends_are_stored(shop: Shop, client: Client) -> None:
@@ -42,59 +46,76 @@ def test_autocommit(shop: Shop) -> None:
     assert shop.rows() == 1
 
 
-async def test_sqlalchemy(shop: Shop, client: Client) -> None:
+class Traced:
+    """A tracer's proxy that does not pretend to have the connection's class."""
+
+    def __init__(self, connection: Any) -> None:
+        self.__wrapped__ = connection
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__wrapped__, name)
+
+    def __call__(self) -> Any:
+        return self.__wrapped__()
+
+
+async def finished(result: Any) -> None:
+    if inspect.isawaitable(result):
+        await result
+
+
+@pytest.mark.parametrize(("database", "kind"), EVERY_KIND)
+async def test_every_connection(
+    database: str, kind: str, request: pytest.FixtureRequest, client: Client
+) -> None:
+    shop: Shop = request.getfixturevalue(database)
     shop.sql("DROP TABLE allsource_outbox")
-    shop.url, plain = shop.url.replace("postgresql:", "postgresql+psycopg:"), shop.url
-    engine = sqlalchemy.create_engine(shop.url, poolclass=sqlalchemy.NullPool)
-    async_relay = shop.relaying(client)
-    with engine.begin() as connection:
-        OUTBOX.create(connection)
-    for kind in (engine.connect, lambda: Session(engine)):
-        with kind() as connection:
-            OUTBOX.append(connection, "order-1", NewEvent.json("Lost"))
-            connection.rollback()
-            OUTBOX.append(connection, "order-1", NewEvent.json(type(connection).__name__))
-            connection.commit()
-    with pytest.raises(InvalidRequest, match="no transaction to join"):
-        OUTBOX.append(engine, "order-1", NewEvent.json("Lost"))
-    async with async_relay:
-        shop.url = plain
-    assert await types_of(client, "order-1") == ["Connection", "Session"]
+    create, append, wrong = OUTBOX.create, OUTBOX.append, OUTBOX.append_async
+    if kind.startswith(("async", "aio")):
+        create, append, wrong = OUTBOX.create_async, OUTBOX.append_async, OUTBOX.append
+    urls = [shop.url_at(level) for level in LEVELS] if database == "postgres" else [shop.url]
+
+    async def transact(connection: Any, end: str, call: Any, *arguments: Any) -> None:
+        if kind in NEED_BEGIN:
+            await finished(connection.execute("BEGIN"))
+        await finished(call(connection, *arguments))
+        await finished(connection.execute(end) if kind in NEED_BEGIN else getattr(connection, end)())
+
+    for url in urls:
+        async with connected(kind, url) as plain:
+            for connection in (plain, wrapt.CallableObjectProxy(plain), Traced(plain)):
+                await transact(connection, "commit", create)
+                await transact(connection, "rollback", append, "order-1", NewEvent.json("Lost"))
+                await transact(connection, "commit", append, "order-1", NewEvent.json("Kept"))
+                with pytest.raises(InvalidRequest):
+                    await finished(wrong(connection, "order-1", NewEvent.json("Lost")))
+    await shop.drain(client)
+    assert await types_of(client, "order-1") == ["Kept"] * 3 * len(urls)
 
 
-async def test_asynchronous_connections(postgres: Shop, client: Client) -> None:
-    async with asyncpg.create_pool(postgres.url, min_size=1) as pool:
-        async with pool.acquire() as pooled, await psycopg.AsyncConnection.connect(postgres.url) as other:
-            for connection in (pooled, other):
-                async with connection.transaction():
-                    await OUTBOX.create_async(connection)
-                    await OUTBOX.append_async(connection, "order-1", NewEvent.json("Kept"))
-                with pytest.raises(ZeroDivisionError):  # noqa: PT012
-                    async with connection.transaction():
-                        await OUTBOX.append_async(connection, "order-1", NewEvent.json("Lost"))
-                        raise ZeroDivisionError
-                with pytest.raises(InvalidRequest, match="append_async"):
-                    OUTBOX.append(connection, "order-1", NewEvent.json("Lost"))
-        with pytest.raises(InvalidRequest):
+async def test_a_pool_or_an_engine_is_rejected(postgres: Shop) -> None:
+    for each in (sqlalchemy.create_engine("sqlite://"), psycopg_pool.ConnectionPool(open=False)):
+        with pytest.raises(InvalidRequest, match="no transaction to join"):
+            OUTBOX.append(each, "order-1", NewEvent.json("Lost"))
+    async with asyncpg.create_pool(postgres.url, min_size=0) as pool:
+        with pytest.raises(InvalidRequest, match="no transaction to join"):
             await OUTBOX.append_async(pool, "order-1", NewEvent.json("Lost"))
+
+
+async def test_the_outbox_causes_no_serialization_failure(postgres: Shop, client: Client) -> None:
+    """Both transactions have read a price that then changes. That is harmless, unless a third serializable
+    transaction reads what they write."""
+    postgres.url = postgres.url_at("serializable")
+    postgres.sql("CREATE TABLE prices AS SELECT 1 AS cents")
+    with postgres.connect() as first, postgres.connect() as second:
+        for connection in (first, second):
+            connection.execute("SELECT * FROM prices")
+        postgres.sql("UPDATE prices SET cents = 2")
+        await Relay(client, postgres.url, once=True).run()
+        for connection in (first, second, first, second):
+            OUTBOX.append(connection, "order-1", NewEvent.json("Placed"))
     await postgres.drain(client)
-    assert await types_of(client, "order-1") == ["Kept", "Kept"]
-
-
-async def test_sqlalchemy_with_asyncpg(postgres: Shop) -> None:
-    engine = create_async_engine(
-        "postgresql+asyncpg://",
-        async_creator=lambda: asyncpg.connect(postgres.url),
-        poolclass=sqlalchemy.NullPool,
-    )
-    for kind in (engine.connect, lambda: AsyncSession(engine)):
-        async with kind() as connection:
-            await OUTBOX.create_async(connection)
-            await OUTBOX.append_async(connection, "lost", NewEvent.json("Placed"))
-            await connection.rollback()
-            await OUTBOX.append_async(connection, "kept", NewEvent.json("Placed"))
-            await connection.commit()
-    assert postgres.sql("SELECT stream FROM allsource_outbox") == [("kept",), ("kept",)]
+    assert await types_of(client, "order-1") == ["Placed"] * 4
 
 
 def test_processes_may_create_the_tables_together(postgres: Shop) -> None:
