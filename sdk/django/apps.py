@@ -2,11 +2,46 @@
 
 from __future__ import annotations
 
-from django.apps import AppConfig
+from typing import Any
+
+import django
+from django.apps import AppConfig, apps
+from django.core import checks
+from django.db import connections, router
 
 
 class AllsourceConfig(AppConfig):
-    """The app has no models: its migration creates the tables that programs without Django create too."""
+    """The app of the outbox and of the positions of read models."""
 
     name = "allsource.django"
     label = "allsource"
+
+    def ready(self) -> None:
+        """Register the system check."""
+        checks.register(_check_sqlite)
+
+
+def _check_sqlite(**_: Any) -> list[checks.CheckMessage]:
+    """SQLite fails a deferred transaction at once, without its timeout, if it writes after a read while
+    another connection writes. A relay does so about once a second."""
+    outbox = apps.get_registered_model("allsource", "OutboxRow")
+    upgrade = "" if django.VERSION >= (5, 1) else ", which needs Django 5.1"
+    return [
+        checks.Warning(
+            f"Beside a relay, transactions on the SQLite database {alias!r} that read and then write"
+            " can fail with 'database is locked'.",
+            hint=f'Add "transaction_mode": "IMMEDIATE" to its OPTIONS{upgrade}.',
+            id="allsource.W001",
+        )
+        for alias in connections
+        if _is_deferred_sqlite(alias) and router.allow_migrate_model(alias, outbox)
+    ]
+
+
+def _is_deferred_sqlite(alias: str) -> bool:
+    database = connections.settings[alias]
+    if not database["ENGINE"].endswith(("sqlite3", "spatialite")):  # another driver may not be installed
+        return False
+    connection: Any = connections[alias]
+    mode = database["OPTIONS"].get("transaction_mode") or "DEFERRED"
+    return mode.upper() == "DEFERRED" and not connection.is_in_memory_db()

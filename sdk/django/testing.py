@@ -7,10 +7,12 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Protocol
+from unittest.mock import patch
 
+from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections
+from django.db import connections, router
 from django.test import override_settings
 
 from allsource.client import InvalidRequest
@@ -18,13 +20,13 @@ from allsource.client.blocking import BlockingConsumer
 from allsource.client.consuming.consumer import has_start
 from allsource.django.clients import get_client
 from allsource.django.conf import database_url
+from allsource.django.tables import DjangoTable
 from allsource.outbox import Relay
 from allsource.storage.model.arguments import describe_value
 
 _OF_THE_CLUSTER = ("TLS", "CLUSTER_ID", "FOUNDING_ID")
-_TABLES = ("allsource_outbox", "allsource_outbox_relay", "allsource_marks")
-_last_nodes: dict[str, str] = {}
-"""By database alias, the secret of the node to which its tables belong."""
+_left: dict[tuple[str, Any], tuple[str, list[Any]]] = {}
+"""By database alias and model, the secret of the last node, and the rows that belong to that node."""
 
 
 class _Node(Protocol):
@@ -43,10 +45,11 @@ def working(
     relay and copies of the consumers in threads. It yields the copies by the names of their groups. At the
     end it stops them, and raises the error with which one has failed.
 
-    For each new node, it first empties allsource's tables in the database `using`, which Django's `flush`
-    does not know. So it raises `ImproperlyConfigured` unless that is a test database. The test must commit
-    its transactions, as with `TransactionTestCase` or pytest-django's `transactional_db`. Handlers must
-    reach the store with `get_client()`, because the client that declared them stays closed.
+    For each new node, it first empties allsource's tables in the database `using`. So it raises
+    `ImproperlyConfigured` unless that is a test database. If one node serves several tests, the consumers
+    keep their positions despite Django's `flush`. The test must commit its transactions, as with
+    `TransactionTestCase` or pytest-django's `transactional_db`. Handlers must reach the store with
+    `get_client()`, because the client that declared them stays closed.
     """
     for consumer in consumers:
         if not isinstance(consumer, BlockingConsumer):
@@ -55,13 +58,10 @@ def working(
             )
     url = database_url(using)
     _check_database(connections[using])
-    if _last_nodes.get(using) != node.secret:
-        with connections[using].cursor() as cursor:
-            for table in _TABLES:
-                cursor.execute(f"DELETE FROM {table}")
-        _last_nodes[using] = node.secret
+    tables = [each._threads.table for each in consumers]
     kept = {k: v for k, v in getattr(settings, "ALLSOURCE", {}).items() if k not in _OF_THE_CLUSTER}
     with (
+        _tables_of(node, using, {table._using for table in tables if isinstance(table, DjangoTable)}),
         override_settings(ALLSOURCE={**kept, "ADDRESSES": [node.address], "SECRET": node.secret}),
         ThreadPoolExecutor(len(consumers) + 1) as threads,
         ExitStack() as stack,
@@ -81,6 +81,36 @@ def working(
             while not (has_start(copy._consumer) or running.done()):
                 wait([running], timeout=0.005)
         yield {copy._consumer._options.group: copy for copy in copies}
+
+
+@contextmanager
+def _tables_of(node: _Node, using: str, of_positions: set[str]) -> Iterator[None]:
+    """Tie the positions and the outbox's identity to the node, whose events a `flush` does not remove.
+    Otherwise each test would handle the events of all earlier ones again."""
+    outbox, relay, position = (
+        apps.get_registered_model("allsource", name) for name in ("OutboxRow", "OutboxRelay", "Position")
+    )
+    places = [(using, outbox), (using, relay), *((alias, position) for alias in {using, *of_positions})]
+    tables = {
+        (alias, model): model.objects.using(alias)
+        for alias, model in places
+        if router.allow_migrate_model(alias, model)
+    }
+    for (alias, model), table in tables.items():
+        secret, rows = _left.get((alias, model), (None, []))
+        if secret != node.secret and alias == using:
+            table.delete()
+        elif secret == node.secret and not table.exists():
+            for row in rows:
+                row.save_base(raw=True, using=alias)
+    with ExitStack() as stack:
+        for model in (outbox, relay, position):  # hides them from a flush within the block
+            stack.enter_context(patch.object(model._meta, "managed", False))
+        try:
+            yield
+        finally:
+            for (alias, model), table in tables.items():
+                _left[alias, model] = node.secret, [] if model is outbox else list(table.all())
 
 
 def _check_database(connection: Any) -> None:

@@ -1,7 +1,8 @@
 """The tables of the outbox, and the statement that adds a row. Statements have `?` for their parameters.
 
 `allsource_outbox` has the appends that are not stored yet. `allsource_outbox_relay` has one row, with the
-outbox's identity and the lease of the active relay.
+outbox's identity and the lease of the active relay. `metadata.py` and Django's models describe the same
+tables. Django creates no column defaults from its models, so an INSERT names every NOT NULL column.
 """
 
 from __future__ import annotations
@@ -55,8 +56,8 @@ CREATE: dict[Dialect, list[str]] = {
 }
 
 _INSERT = (
-    "INSERT INTO allsource_outbox (stream, format, content, receipt, created_us, snapshot)"
-    " VALUES (?, ?, ?, ?, ?, {})"
+    "INSERT INTO allsource_outbox (stream, format, content, receipt, created_us, snapshot, state, forced)"
+    " VALUES (?, ?, ?, ?, ?, {}, 0, 0)"
 )
 INSERT: dict[Dialect, str] = {
     "postgresql": _INSERT.format("concat_ws(chr(58), txid_current(), txid_current_snapshot())"),

@@ -14,6 +14,8 @@ import pytest
 from allsource.testing.node import MemoryNode
 from tests.outbox.shop import Shop
 
+pytestmark = pytest.mark.process
+
 PRELUDE = """\
 import django
 django.setup()
@@ -21,6 +23,28 @@ from django.core.management import call_command
 from django.db import connection, connections, transaction
 from allsource import NewEvent
 from allsource.django import append, database_url, get_client
+"""
+COUNTER = """\
+from django.db import transaction
+from allsource.django import DjangoTable, get_client, new_client
+
+seen = []
+
+
+def counter(using="default"):
+    table = DjangoTable(using)
+
+    @new_client().consumer("count", types=["Placed"], table=table)
+    @transaction.atomic(using)
+    def count(event, context):
+        table.advance(context)
+        seen.append(event.stream)
+
+    return count
+
+
+def wait_for(appended):
+    get_client().group("count").wait_for(appended, timeout_s=60)
 """
 
 
@@ -49,6 +73,13 @@ class Project:
             "ALLSOURCE": {"ADDRESSES": [node.address], "SECRET": node.secret, "TIMEOUT_S": 60},
         }
         (directory / "settings.py").write_text("".join(f"{k} = {v!r}\n" for k, v in settings.items()))
+        (directory / "counting.py").write_text(COUNTER)
+
+    def configure(self, code: str) -> Project:
+        """Add to the settings."""
+        with (self.directory / "settings.py").open("a") as settings:
+            settings.write(dedent(code))
+        return self
 
     def run(self, code: str) -> str:
         command = [sys.executable, "-c", PRELUDE + dedent(code)]
@@ -74,6 +105,7 @@ def test_migrate_append_and_relay(
     new.sql("DROP TABLE allsource_outbox_relay")
     existing.append("order-2", "Earlier")
     existing.sql("CREATE TABLE allsource_marks (name text, partition int, position int, generation int)")
+    existing.sql("INSERT INTO allsource_marks VALUES ('count', 2, 7, 1)")
     printed = Project(tmp_path, node, default=new, other=existing).run(
         """
         from contextlib import suppress
@@ -83,6 +115,7 @@ def test_migrate_append_and_relay(
         call_command("migrate", "allsource", "zero", database="other")
         call_command("migrate", database="other")
         call_command("makemigrations", "--check")
+        call_command("dumpdata", "allsource.Position", database="other")
 
         with transaction.atomic():
             append("order-1", NewEvent.json("Placed"), "no_stream")
@@ -104,8 +137,136 @@ def test_migrate_append_and_relay(
         """
     )
     assert "wrong_expected_version" in printed
+    assert '"partition": 2, "position": 7' in printed
     assert stored(node) == ["Placed", "Paid", "Held", "Earlier", "Other"]
     assert new.sql("SELECT * FROM allsource_marks") == []
+
+
+@pytest.mark.parametrize("names", [("postgres", "sqlite"), ("sqlite", "postgres")])
+def test_a_dump_moves_the_outbox_and_the_positions(
+    names: tuple[str, str], request: pytest.FixtureRequest, node: MemoryNode, tmp_path: Path
+) -> None:
+    old, new = map(request.getfixturevalue, names)
+    Project(tmp_path, node, default=old, new=new).run(
+        """
+        import asyncio
+        from allsource.django import DjangoTable
+
+        async def set_positions(using, positions):
+            table = DjangoTable(using)
+            for partition, position in positions.items():
+                await table.claim("count", partition, 1)
+                await table.begin("count", partition, 1, position)
+
+        for alias in ("default", "new"):
+            call_command("migrate", database=alias)
+        asyncio.run(set_positions("default", {0: 10, 1: 11}))
+        asyncio.run(set_positions("new", {2: 0, 1: 0}))  # the same numbers belong to other rows
+        append("order-1", NewEvent.json("Placed"))
+        append("order-1", NewEvent.json("Paid"))
+        append("order-2", NewEvent.json("Early"), using="new")
+
+        call_command("dumpdata", output="dump.json")
+        for _ in range(2):
+            call_command("loaddata", "dump.json", database="new")
+        call_command("flush", interactive=False)
+        asyncio.run(set_positions("new", {3: 13}))
+        append("order-1", NewEvent.json("Sent"), using="new")
+        """
+    )
+    positions = new.sql("SELECT partition, position FROM allsource_marks ORDER BY partition")
+    assert positions == [(0, 10), (1, 11), (2, 0), (3, 13)]
+    new.drain_into(node)
+    assert stored(node) == ["Early", "Placed", "Paid", "Sent"]
+    assert (old.rows(), old.sql("SELECT * FROM allsource_marks")) == (0, [])
+
+
+def test_tests_without_migrations_share_a_node(shop: Shop, node: MemoryNode, tmp_path: Path) -> None:
+    project = Project(tmp_path, node, default=shop).configure(
+        """
+        DATABASES["default"]["TEST"] = {"MIGRATE": False, "NAME": "test_shop"}
+        DATABASES["default"].pop("OPTIONS", None)
+        """
+    )
+    project.run(
+        f"""
+        import logging, types
+        from django.test import utils
+        from allsource.django import working
+        from counting import counter, seen, wait_for
+
+        warnings = []
+        logging.getLogger("allsource.relay").warning = lambda *arguments: warnings.append(arguments)
+        node = types.SimpleNamespace(address={node.address!r}, secret={node.secret!r})
+        databases, count = utils.setup_databases(0, interactive=False), counter()
+        for test in (1, 3):
+            with working(node, count):
+                wait_for(append(f"order-{{test}}", NewEvent.json("Placed")))
+                call_command("flush", interactive=False)
+                wait_for(append(f"order-{{test + 1}}", NewEvent.json("Placed")))
+            call_command("flush", interactive=False)
+        utils.teardown_databases(databases, 0)
+        assert (seen, warnings) == (["order-1", "order-2", "order-3", "order-4"], []), (seen, warnings)
+        """
+    )
+
+
+def test_routers_other_vendors_and_the_check(sqlite: Shop, node: MemoryNode, tmp_path: Path) -> None:
+    (tmp_path / "vendor").mkdir()
+    backend = """
+        from django.db.backends.sqlite3 import base, features
+
+        class Features(features.DatabaseFeatures):
+            supports_partial_indexes = supports_update_conflicts_with_target = False
+
+        class DatabaseWrapper(base.DatabaseWrapper):
+            vendor, features_class = "other", Features
+        """
+    (tmp_path / "vendor" / "base.py").write_text(dedent(backend))
+    project = Project(tmp_path, node, default=sqlite).configure(
+        """
+        for alias in ("views", "immediate", "legacy"):
+            DATABASES[alias] = {**DATABASES["default"], "NAME": alias, "TEST": {"NAME": f"test_{alias}"}}
+        DATABASES["default"]["TEST"] = {"NAME": "test_default"}
+        DATABASES["immediate"]["OPTIONS"] = {"transaction_mode": "immediate"}
+        DATABASES["legacy"]["ENGINE"] = "vendor"
+
+        class Router:
+            def allow_migrate(self, db, app_label, model_name=None, **hints):
+                if db in ("default", "views"):
+                    return model_name is not None and (db == "views") == (model_name == "position")
+
+        DATABASE_ROUTERS = [Router()]
+        """
+    )
+    project.run(
+        f"""
+        import types
+        from django.core import checks
+        from django.test import utils
+        from allsource.django import working
+        from counting import counter, seen, wait_for
+
+        (warning,) = checks.run_checks()
+        assert (warning.id, warning.level) == ("allsource.W001", checks.WARNING)
+        assert "'default'" in warning.msg and "transaction_mode" in warning.hint
+
+        names = ["default", "views", "legacy"]
+        utils.setup_databases(0, interactive=False, aliases=names, serialized_aliases=names)
+        assert checks.run_checks(databases=names) == [warning]
+        node = types.SimpleNamespace(address={node.address!r}, secret={node.secret!r})
+        for test in (1, 2):
+            with working(node, counter("views")):
+                wait_for(append(f"order-{{test}}", NewEvent.json("Placed")))
+            for alias in names:
+                call_command("dumpdata", database=alias)
+                call_command("dumpdata", "--all", database=alias)
+                call_command("flush", database=alias, interactive=False)
+        assert seen == ["order-1", "order-2"]
+        tables = [set(connections[a].introspection.table_names()) - {{"django_migrations"}} for a in names]
+        assert tables == [{{"allsource_outbox", "allsource_outbox_relay"}}, {{"allsource_marks"}}, set()]
+        """
+    )
 
 
 def test_the_client_is_shared_by_threads_and_not_with_a_child(
