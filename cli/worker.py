@@ -65,8 +65,8 @@ def worker(targets: tuple[str, ...], **options: Any) -> int:
     NAME is a consumer, a list of consumers, or a function that returns or yields them. MODULE is imported
     from the current directory or from Python's path, and says which cluster to use.
 
-    SIGTERM and Ctrl-C let the events in progress finish; a second signal does not wait. If a consumer
-    fails, the others stop too, and the exit status is 1.
+    SIGTERM, SIGHUP and Ctrl-C let the events in progress finish. Another SIGTERM or Ctrl-C, at least a
+    second later, does not wait. If a consumer fails, the others stop too, and the exit status is 1.
     """
     if (here := str(Path.cwd())) not in sys.path:
         sys.path.insert(0, here)

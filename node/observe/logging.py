@@ -15,7 +15,7 @@ which a dedicated thread writes. Lines that do not fit or cannot be written are 
 writing works again, one line reports the count.
 
 Invariant: `LogSink.write` takes microseconds and never raises, whatever the descriptor does. Only `drain`
-waits, and only until its timeout.
+waits, and only until its timeout. A forked child of a worker writes its lines itself.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from structlog.typing import ExcInfo, FilteringBoundLogger, Processor
 from allsource.config.schema import LogSettings
 from allsource.storage.model.printable import printable, printable_lines
 
-_LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
 CRITICAL_DRAIN_S = 0.1
 """How long a `critical` line waits to be written. It may be the only record of why the process exits."""
@@ -58,79 +58,59 @@ Output = Callable[[bytes], object]
 def node_log(settings: LogSettings, node_id: str) -> Iterator[FilteringBoundLogger]:
     """Set up the node's log for the `with` block. structlog, `logging` (used by asyncio and aiohttp) and
     everything printed to standard error go through one sink."""
-    with _process_log(settings, {"node": node_id}, logging.WARNING) as log:
-        yield log
-
-
-@contextmanager
-def worker_log(
-    settings: LogSettings, name: str
-) -> Iterator[tuple[FilteringBoundLogger, Callable[[], None]]]:
-    """As `node_log`, for `allsource worker`. Consumers and handlers use `logging`, so the level applies to
-    it too. Also yields a function to call after an application may have configured `logging`."""
-    root, level = logging.getLogger(), _LEVELS[settings.level]
-    before, stderr = root.level, sys.stderr
-    replaced: list[logging.Handler] = []
-
-    def reclaim() -> None:
-        for handler in list(root.handlers):
-            if type(handler) is logging.StreamHandler and handler.stream in (stderr, sys.stderr):
-                root.removeHandler(handler)  # it would repeat each line in another format
-                replaced.append(handler)
-        root.addHandler(bridge)
-        root.setLevel(level)
-        for logger in list(root.manager.loggerDict.values()):
-            if isinstance(logger, logging.Logger) and logger.name.partition(".")[0] == "allsource":
-                logger.disabled = False
-
+    log = ProcessLog(settings, {"node": node_id}, structlog.contextvars.merge_contextvars)
+    structlog.configure(**log.wiring, logger_factory=lambda *_: _SinkLogger(log.sink))
+    root, bridge, stderr = logging.getLogger(), log.bridge(logging.WARNING), sys.stderr
+    root.addHandler(bridge)
+    sys.stderr = SinkStream(log.sink, stderr)  # implements the methods in use
     try:
-        with _process_log(settings, {"worker": name}, level) as log:
-            bridge = root.handlers[-1]
-            reclaim()
-            yield log, reclaim
-    finally:
-        root.setLevel(before)
-        for handler in replaced:
-            root.addHandler(handler)
-
-
-@contextmanager
-def _process_log(
-    settings: LogSettings, origin: dict[str, str], library_level: int
-) -> Iterator[FilteringBoundLogger]:
-    """`origin` has the fields of every line."""
-    stderr = sys.stderr
-    render = Renderer(_processors(settings, colors=stderr.isatty()))
-
-    def missing(lines: int) -> str:
-        event = "log lines before this one could not be written"
-        return render(None, "warning", {"event": event, "lines": lines, **origin})
-
-    sink = LogSink(output_to(stderr), missing)
-    structlog.configure(
-        processors=[render],
-        wrapper_class=structlog.make_filtering_bound_logger(_LEVELS[settings.level]),
-        logger_factory=lambda *_: _SinkLogger(sink),
-        cache_logger_on_first_use=False,
-    )
-    root = logging.getLogger()
-    handler = _Bridge(render, sink, origin, library_level)
-    root.addHandler(handler)
-    sys.stderr = SinkStream(sink, stderr)  # implements the methods in use
-    logger: Any = structlog.get_logger()
-    bound: FilteringBoundLogger = logger.bind(**origin)
-    try:
-        yield bound
+        yield structlog.get_logger().bind(node=node_id)
     finally:
         sys.stderr.flush()
         sys.stderr = stderr
-        root.removeHandler(handler)
-        sink.drain(SHUTDOWN_DRAIN_S)
+        root.removeHandler(bridge)
+        log.sink.drain(SHUTDOWN_DRAIN_S)
+
+
+class ProcessLog:
+    """A sink on standard error, and the ways to write to it. It changes nothing global. `origin` has the
+    fields of every line, and the processors `first` run before the usual ones."""
+
+    def __init__(
+        self,
+        settings: LogSettings,
+        origin: dict[str, str],
+        *first: Processor,
+        line_bytes_max: int = LINE_BYTES_MAX,
+    ) -> None:
+        self._origin = origin
+        self._render = Renderer([*first, *_processors(settings, colors=sys.stderr.isatty())])
+        self.sink = LogSink(output_to(sys.stderr), self._missing, line_bytes_max)
+        self.wiring: dict[str, Any] = {
+            "processors": [self._render],
+            "wrapper_class": structlog.make_filtering_bound_logger(LEVELS[settings.level]),
+            "context_class": dict,
+            "cache_logger_on_first_use": False,
+        }
+        """The arguments that connect structlog to it."""
+
+    def logger(self) -> FilteringBoundLogger:
+        """A logger that does not depend on structlog's configuration."""
+        logger: Any = structlog.wrap_logger(_SinkLogger(self.sink), **self.wiring)
+        bound: FilteringBoundLogger = logger.bind(**self._origin)
+        return bound
+
+    def bridge(self, level: int) -> logging.Handler:
+        """A handler for the records of `logging`."""
+        return _Bridge(self._render, self.sink, self._origin, level)
+
+    def _missing(self, lines: int) -> str:
+        event = "log lines before this one could not be written"
+        return self._render(None, "warning", {"event": event, "lines": lines, **self._origin})
 
 
 def _processors(settings: LogSettings, *, colors: bool) -> list[Processor]:
     shared: list[Processor] = [
-        structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
@@ -213,7 +193,11 @@ class _Bridge(logging.Handler):
 class LogSink:
     """A bounded queue of log lines and its writer thread. `note` formats the line about dropped lines."""
 
-    def __init__(self, output: Output, note: Callable[[int], str]) -> None:
+    def __init__(
+        self, output: Output, note: Callable[[int], str], line_bytes_max: int = LINE_BYTES_MAX
+    ) -> None:
+        self._line_bytes_max = line_bytes_max
+        self._pid = os.getpid()
         self._output = output
         self._note = note
         self._lines: list[bytes] = []
@@ -230,8 +214,11 @@ class LogSink:
     def write(self, line: str) -> None:
         """Queue a line, or drop it if the queue is full."""
         raw = line.encode("utf-8", "backslashreplace")
-        if len(raw) > LINE_BYTES_MAX:
-            raw = raw[: LINE_BYTES_MAX - len(_CUT)] + _CUT
+        if len(raw) > self._line_bytes_max:
+            raw = raw[: self._line_bytes_max - len(_CUT)] + _CUT
+        if os.getpid() != self._pid:  # a forked child has no writer thread, and exits without a drain
+            self._put([raw], 0)
+            return
         with self._changed:
             if self._queued_bytes + len(raw) > QUEUED_BYTES_MAX:
                 self._lose(1)
@@ -242,6 +229,8 @@ class LogSink:
 
     def drain(self, timeout_s: float) -> bool:
         """Wait until every line is written or dropped. Returns False on timeout."""
+        if os.getpid() != self._pid:
+            return True
         end = time.monotonic() + timeout_s
         with self._changed:
             while self._lines or self._writing:

@@ -2,6 +2,8 @@
 
 targets   finds the consumers that `module:name` stands for, and opens their clients
 process   runs them until a signal or a failure, and bounds the stop
+signals   catches the signals that stop it, but not in forked children
+log       its log, beside the application's own logging
 relays    the relays of outboxes, as jobs
 health    the health endpoint
 """

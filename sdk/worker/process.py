@@ -4,14 +4,17 @@ The stop has three steps. `stop()` lets each job finish its work in progress. Af
 second signal, the jobs are cancelled. If the process still runs `EXIT_S` later, because a handler blocks
 the event loop or a cleanup hangs, a thread ends it. That bound also holds after `run_worker`
 has returned, while Python waits for the application's threads.
+
+One stop often arrives twice: a terminal or systemd signals all processes, and a wrapper such as `uv run`
+forwards its own signal as well. So a signal only counts as the second after `SAME_STOP_S`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import os
-import signal
 import socket
 import threading
 import time
@@ -23,13 +26,14 @@ from typing import Any, Literal
 from structlog.typing import FilteringBoundLogger
 
 from allsource.config.schema import LogSettings
-from allsource.node.observe.logging import worker_log
 from allsource.storage.concurrency.event_loop import new_event_loop
 from allsource.storage.concurrency.threads import in_own_thread
 from allsource.storage.model.arguments import describe_value, is_async, seconds
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 from allsource.worker.health import health_address, reasons_of, serving
+from allsource.worker.log import worker_log
 from allsource.worker.relays import relay_beside
+from allsource.worker.signals import caught
 from allsource.worker.targets import Job, load, start
 
 STOP_TIMEOUT_S = 20.0
@@ -37,6 +41,10 @@ STOP_TIMEOUT_S = 20.0
 EXIT_S = 5.0
 EXIT_MIN_S = 1.0
 """The time that Python gets at least to exit by itself."""
+SAME_STOP_S = 1.0
+LINGER_S = 0.5
+"""The signals stay caught for this long after the first. Its copy would kill a process that is exiting, and
+`uv run` sends that of SIGINT 0.2 seconds later."""
 FAILED = 1
 
 
@@ -49,7 +57,7 @@ def run_worker(
     log_format: Literal["console", "json"] = "console",
     log_level: Literal["debug", "info", "warning", "error"] = "info",
 ) -> int:
-    """Run consumers until SIGTERM or SIGINT, or until one of them ends. Call it in the main thread.
+    """Run consumers until SIGTERM, SIGINT or SIGHUP, or until one of them ends. Call it in the main thread.
 
     A target is `"module:name"`, or what that may name: an object with `run()` and `stop()`, a list, or a
     factory. `health` is the `[HOST:]PORT` of the health endpoint. The log goes to standard error.
@@ -66,8 +74,8 @@ def run_worker(
     seconds("stop_timeout_s", stop_timeout_s, 86_400)
     address = None if health is None else health_address(health)
     name = f"{socket.gethostname()}-{os.getpid()}"
-    with worker_log(LogSettings(log_format, log_level), name) as (log, reclaim_log):
-        worker = _Worker(log, reclaim_log, address, stop_timeout_s, relay)
+    with worker_log(LogSettings(log_format, log_level), name) as (log, attach_log):
+        worker = _Worker(log, attach_log, address, stop_timeout_s, relay)
         try:
             worker.run(targets)
         except InvalidRequest:
@@ -82,16 +90,18 @@ class _Worker:
     def __init__(
         self,
         log: FilteringBoundLogger,
-        reclaim_log: Callable[[], None],
+        attach_log: Callable[[], None],
         address: tuple[str, int] | None,
         timeout_s: float,
         relay: str | None,
     ) -> None:
         self.status = 0
-        self._relay, self._reclaim_log = relay, reclaim_log
+        self._relay, self._attach_log = relay, attach_log
         self._log, self._address, self._timeout_s = log, address, timeout_s
         self._jobs: list[Job] = []
         self._exit_at: float | None = None
+        self._signalled_at = -math.inf
+        """When the first signal arrived."""
         self._loop = new_event_loop()
         self._stop, self._abort = asyncio.Event(), asyncio.Event()
         self._requests: SimpleQueue[str | None] = SimpleQueue()
@@ -142,7 +152,7 @@ class _Worker:
                         self._jobs.append(relay_beside(self._jobs, self._relay))
                 finally:
                     interrupting.cancel()
-                    self._reclaim_log()
+                    self._attach_log()
         except TimeoutError:
             if not limit.expired():
                 raise
@@ -198,21 +208,25 @@ class _Worker:
 
     @contextmanager
     def _watched(self) -> Iterator[None]:
-        def on_signal(number: int, _: object) -> None:
-            self._requests.put(signal.Signals(number).name)
-
-        before = {number: signal.signal(number, on_signal) for number in (signal.SIGTERM, signal.SIGINT)}
         watching = threading.Thread(target=self._watch, name="worker-stop", daemon=True)
-        watching.start()
-        try:
-            yield
-        finally:
-            self._requests.put(None)
-            watching.join()
-            if _holding_threads():
-                threading.Thread(target=self._bound_exit, name="worker-exit", daemon=True).start()
-            for number, handler in before.items():
-                signal.signal(number, signal.SIG_DFL if handler is None else handler)
+        with caught(self._on_signal):
+            watching.start()
+            try:
+                yield
+            finally:
+                self._requests.put(None)
+                watching.join()
+                if _holding_threads():
+                    threading.Thread(target=self._bound_exit, name="worker-exit", daemon=True).start()
+                time.sleep(max(0.0, self._signalled_at + LINGER_S - time.monotonic()))
+
+    def _on_signal(self, name: str) -> None:
+        now = time.monotonic()
+        if self._signalled_at == -math.inf:
+            self._signalled_at = now
+        elif now < self._signalled_at + SAME_STOP_S:
+            return
+        self._requests.put(name)
 
     def _watch(self) -> None:
         if (reason := self._requests.get()) is None:
