@@ -18,7 +18,9 @@ from structlog.typing import FilteringBoundLogger
 from allsource.cluster.protocol.requests import (
     AppendResult,
     ListStreams,
+    MarkState,
     PartitionPage,
+    ReadMark,
     ReadPartition,
     ReadStream,
     StreamPage,
@@ -28,14 +30,15 @@ from allsource.cluster.shell.replica import Replica
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
 from allsource.storage.model.append import deletion_request
-from allsource.storage.model.deletions import RANGES_MAX, Deletion, DeletionView, merged
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.deletions import RANGES_MAX, Deletion, DeletionView, mark_name, merged
 from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.groups import PARKED, has_failures
 from allsource.storage.model.log import StreamHead
 from allsource.storage.model.partition import GROUPS, SYSTEM_PREFIX, deletions_stream
 from allsource.storage.model.retention_sizes import RetentionLog
-from allsource.storage.model.stored_errors import StoredError, error_in
+from allsource.storage.model.stored_errors import StoredError, erased_as_of, error_in, is_outdated
 
 PAUSE_US = 2_000_000
 """The shortest pause between two rounds. After a long round, the pause is `_PAUSE_FACTOR` times as long."""
@@ -178,7 +181,7 @@ class StoredErrors:
                     link.version
                     for link in (entry.events_of(located) if PARKED in located.part.types else ())
                     if (stored := error_in(link.type, link.data))
-                    and view.is_removed(stored.stream, stored.version)
+                    and is_outdated(stored, link.metadata, view)
                     and not view.is_removed(stream, link.version)
                 ]
                 after = located.part.last_version
@@ -198,14 +201,14 @@ class StoredErrors:
         if self._due_partitions:
             streams.update(*await gather_all(map(self._listed, range(self._storage.partition_count))))
         for stream in sorted(streams):
-            is_gone: dict[tuple[int, int, str], bool] = {}  # a member that keeps failing repeats its event
+            is_gone: dict[tuple[object, ...], bool] = {}  # a member that keeps failing repeats its event
             outdated = []
             first = 1 if self._due_partitions else self._due_streams[stream]
-            async for version, stored in self._errors_of(stream, first):
+            async for version, stored, as_of in self._errors_of(stream, first):
                 if stream in self._due_streams or stored.partition in self._due_partitions:
-                    place = stored.partition, stored.position, stored.stream
+                    place = stored.partition, stored.position, stored.stream, as_of
                     if place not in is_gone:
-                        is_gone[place] = await self._is_gone(stored)
+                        is_gone[place] = await self._is_gone(stored, as_of)
                     outdated += [version] * is_gone[place]
             await self._erase(stream, outdated)
         self._due_partitions.clear()
@@ -221,22 +224,34 @@ class StoredErrors:
                 return streams
             request = request._replace(after=page.next_after)
 
-    async def _errors_of(self, stream: str, version: int) -> AsyncIterator[tuple[int, StoredError]]:
+    async def _errors_of(self, stream: str, version: int) -> AsyncIterator[tuple[int, StoredError, int]]:
         while version:
             page = await call(self._submit, ReadStream(stream, version, _PAGE), StreamPage)
             for event in page.events():
                 if stored := error_in(event.type, event.data):
-                    yield event.version, stored
+                    yield event.version, stored, erased_as_of(event.metadata)
             version = page.next_from
 
-    async def _is_gone(self, stored: StoredError) -> bool:
+    async def _is_gone(self, stored: StoredError, as_of: int) -> bool:
+        """`as_of` is the error's `erased_as_of`. If the partition is shorter, a restore came between."""
         if stored.partition >= self._storage.partition_count or stored.stream.startswith(SYSTEM_PREFIX):
             return False
         page = await call(self._submit, ReadPartition(stored.partition, stored.position, 1), PartitionPage)
         for event in page.events():
             if event.position == stored.position:
-                return event.erased or event.stream != stored.stream  # a recovery has lost it
+                if event.stream != stored.stream:  # a recovery has lost it
+                    return True
+                if event.erased and 0 < as_of <= page.last_position:
+                    return await self._newest_removal(stored) > as_of
+                return event.erased
         return page.deleted > 0 or stored.position > page.last_position
+
+    async def _newest_removal(self, stored: StoredError) -> int:
+        """The position of the newest deletion record of an erased event's stream."""
+        mark = await call(self._submit, ReadMark(stored.partition, mark_name(stored.stream)), MarkState)
+        records = deletions_stream(stored.partition, self._storage.partition_count)
+        page = await call(self._submit, ReadStream(records, mark.position, 1), StreamPage)
+        return next((event.position for event in page.events()), NUMBER_MAX)  # or a newer one replaced it
 
     async def _erase(self, stream: str, versions: list[int]) -> None:
         for start in range(0, len(versions), RANGES_MAX):

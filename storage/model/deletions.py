@@ -641,6 +641,14 @@ class DeletionView:
         """Whether an event is deleted or erased. Raises `Corrupt`."""
         return self.state_of(stream).blanks(version, version)
 
+    def has_record_after(self, stream: str, position: int) -> bool:
+        """Whether a stream has a record in an entry that ends after a position. Raises `Corrupt`."""
+        before = self.lookups.work
+        _, index = self._records.state_at(stream, self.bound)
+        is_later = index > 0 and self.lookups.entry(index).next_position > position + 1
+        self.work += _MARK_WORK + self.lookups.work - before
+        return is_later
+
 
 class DeletionViews:
     """Supplies views to readers, and reuses a partition's view until its next deletion."""

@@ -5,12 +5,15 @@ release must be able to read it. An erasure in a group's stream therefore remove
 (`DeletionState.errors_only`), and the node submits it (`node.retention.stored_errors`).
 
 A link to a parked event is in that event's partition, so readers omit its error without waiting for that.
+
+A handler that gets an event which is already erased cannot quote it. The metadata of such a record has the
+position at which the event's partition ended then, and the error stays until the next removal in the
+event's stream. Earlier releases ignore the metadata, and remove the error.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Annotated
+from typing import Annotated, Protocol
 
 import msgspec
 
@@ -43,7 +46,38 @@ class StoredError(msgspec.Struct, frozen=True):
     """Only a failure has it."""
 
 
+class ErrorMetadata(msgspec.Struct, frozen=True):
+    """The metadata of a record whose error is about an event that was already erased."""
+
+    erased_as_of: _Number
+
+
+class Removed(Protocol):
+    """What was removed from the streams of a partition (`DeletionView`)."""
+
+    def is_removed(self, stream: str, version: int) -> bool: ...
+
+    def has_record_after(self, stream: str, position: int) -> bool: ...
+
+
 _decode = msgspec.json.Decoder(StoredError).decode
+_decode_metadata = msgspec.json.Decoder(ErrorMetadata).decode
+
+
+def erased_as_of(metadata: bytes) -> int:
+    """The position in the metadata of a record with an error; 0 if the handler may have seen the data."""
+    try:
+        return _decode_metadata(metadata).erased_as_of if metadata else 0
+    except (ValueError, RecursionError, msgspec.MsgspecError):
+        return 0
+
+
+def is_outdated(link: StoredError, metadata: bytes, removed: Removed) -> bool:
+    """Whether the error of a link must go."""
+    if not removed.is_removed(link.stream, link.version):
+        return False
+    position = erased_as_of(metadata)
+    return not position or removed.has_record_after(link.stream, position)
 
 
 def error_in(event_type: str, data: bytes) -> StoredError | None:
@@ -68,11 +102,10 @@ def without_error(event_type: str, data: bytes, *, may_grow: bool = True) -> byt
     return msgspec.json.encode({**record, "error": text if may_grow else shortest})
 
 
-def served_link(event: PackedEvent, is_removed: Callable[[str, int], bool]) -> PackedEvent:
-    """An event of a group's stream, without its error if it links to a parked event whose stream and
-    version `is_removed` accepts."""
+def served_link(event: PackedEvent, removed: Removed) -> PackedEvent:
+    """An event of a group's stream, without its error if it is a link whose error must go."""
     event_id, event_type, data, metadata, encoding = event
     link = error_in(event_type, data) if event_type == PARKED else None
-    if link is None or not is_removed(link.stream, link.version):
+    if link is None or not is_outdated(link, metadata, removed):
         return event
     return event_id, event_type, without_error(event_type, data), metadata, encoding

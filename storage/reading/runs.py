@@ -443,7 +443,7 @@ class PageBuilder:
         stored = unpack_chunk(chunk)[skip : skip + take]
         served: list[PackedEvent] = []
         for event in stored if forward else stored[::-1]:
-            served.append(served_link(event, deletions.is_removed))
+            served.append(served_link(event, deletions))
             self._step_end -= _LINK_WORK
             if deletions.work > self._step_end:
                 break

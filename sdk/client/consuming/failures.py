@@ -10,7 +10,7 @@ import asyncio
 
 from allsource.client.consuming.attempts import was_removed
 from allsource.client.consuming.log import LOG
-from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX
+from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, error_metadata
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import HandlerFailed
 from allsource.storage.model.errors import AllsourceError
@@ -42,6 +42,7 @@ async def record_failure(
                 "error": message.removeprefix(f"group {group!r}: ")[:ERROR_CHARACTERS_MAX],
                 "generation": mark.generation,
             }
-            await store.append(failures_stream(group), NewEvent.json(FAILED, record))
+            metadata = await error_metadata(store, quoted)
+            await store.append(failures_stream(group), NewEvent.json(FAILED, record, metadata))
     except (AllsourceError, TimeoutError) as error:
         LOG.get().warning("group %s: the failure was not recorded in the cluster: %r", group, error)

@@ -25,13 +25,21 @@ from functools import partial
 from itertools import takewhile
 from typing import Any
 
+import msgspec
+
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import PartitionLost
 from allsource.client.unpacking import PartitionEvents
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import EventsDeleted, MarkRefused, TooLarge, WrongExpectedVersion
+from allsource.storage.model.errors import (
+    AccessDenied,
+    EventsDeleted,
+    MarkRefused,
+    TooLarge,
+    WrongExpectedVersion,
+)
 from allsource.storage.model.events import Event, Events, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.groups import (
@@ -45,7 +53,7 @@ from allsource.storage.model.groups import (
 from allsource.storage.model.pages import ReadPartition
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.prefixes import Prefix
-from allsource.storage.model.stored_errors import CRASHED, LOST
+from allsource.storage.model.stored_errors import CRASHED, LOST, ErrorMetadata
 from allsource.storage.subscriptions.group_records import (
     DeadLetters,
     discard_link,
@@ -59,6 +67,19 @@ STALE_LINKS_MAX = 1000
 """With more stale links than this, the live links are rewritten."""
 REWRITE_LINKS_MAX = 1000
 """The rewrite is one append, so it is skipped if there are more live links than this."""
+
+
+async def error_metadata(store: ConsumerStore, event: Event | None) -> Any:
+    """The metadata that keeps a stored error about an event which the handler got erased, or None
+    (`storage.model.stored_errors`)."""
+    if event is not None and event.erased:
+        with suppress(AccessDenied):
+            page = await store.read_partition(
+                event.partition, from_position=event.position, limit=1, prefix=event.stream
+            )
+            if any(each.position == event.position for each in page.events):  # it is not deleted
+                return msgspec.to_builtins(ErrorMetadata(page.last_position))
+    return None
 
 
 class Parking:
@@ -147,7 +168,7 @@ class Parking:
             elif link.type == PARKED:
                 position, stream = link.json()["position"], link.json()["stream"]
                 if position in self.by_stream.get(stream, ()):
-                    left[position] = NewEvent.json(PARKED, link.json())
+                    left[position] = NewEvent(PARKED, link.data, link.metadata)
         asked = [NewEvent.json(REPLAY_ASKED, {"stream": stream}) for stream in self.replay_requested]
         links = [NewEvent.json(DELETED, {}), *discards.values(), *left.values(), *asked]
         with suppress(WrongExpectedVersion, TooLarge):  # or the next claim does it
@@ -181,12 +202,21 @@ class Parking:
 
     async def park(self, event: Event, reason: str, attempts: int) -> None:
         """Park an event."""
-        await self._park(event.stream, event.position, event.version, event.type, reason, attempts)
+        # Without an attempt it has no error of its own, and no replay of its stream may end meanwhile.
+        metadata = await self._metadata(event) if attempts else None
+        await self._park(
+            event.stream, event.position, event.version, event.type, reason, attempts, metadata
+        )
 
     async def failed_again(self, event: Event, reason: str, attempts: int) -> None:
         """Store the error of a replay, unless the event was deleted and dropped meanwhile."""
+        metadata = await self._metadata(event)
         if self.is_parked(event):
-            await self.park(event, reason, attempts)
+            place = event.stream, event.position, event.version
+            await self._park(*place, event.type, reason, attempts, metadata)
+
+    async def _metadata(self, event: Event) -> Any:
+        return await persist(partial(error_metadata, self._store, event), self._given_up)
 
     async def park_again(self, stream: str, position: int) -> None:
         """Park an event whose link a restore has lost. If it is deleted, its version and type are
@@ -207,7 +237,14 @@ class Parking:
         return remaining[0] if remaining else (0, "")
 
     async def _park(
-        self, stream: str, position: int, version: int, kind: str, reason: str, attempts: int
+        self,
+        stream: str,
+        position: int,
+        version: int,
+        kind: str,
+        reason: str,
+        attempts: int,
+        metadata: Any = None,
     ) -> None:
         waiting = self.by_stream.setdefault(stream, {})
         is_earlier = position not in waiting and position < next(reversed(waiting), 0)
@@ -218,7 +255,7 @@ class Parking:
             self.by_stream[stream] = dict.fromkeys(sorted(waiting))
         error = reason[:ERROR_CHARACTERS_MAX]
         link = {"stream": stream, "version": version, "type": kind, "attempts": attempts, "error": error}
-        await self._write(PARKED, position, link)
+        await self._write(PARKED, position, link, metadata)
 
     async def next_of(self, stream: str) -> int:
         """The position of the stream's next event to replay; 0 if there is none."""
@@ -308,9 +345,9 @@ class Parking:
         if not waiting:
             self.by_stream.pop(stream, None)
 
-    async def _write(self, kind: str, position: int, facts: dict[str, Any]) -> None:
+    async def _write(self, kind: str, position: int, facts: dict[str, Any], metadata: Any = None) -> None:
         """Append a link idempotently. Only a replay that has succeeded overrules a discard."""
-        link = NewEvent.json(kind, {"position": position, **facts})
+        link = NewEvent.json(kind, {"position": position, **facts}, metadata)
         async with self._writing:
             await self._append(link, unless_discarded=0 if kind == REPLAYED else position)
 

@@ -17,7 +17,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from allsource.client.consuming.log import LOG
-from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX
+from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, error_metadata
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import PartitionLost
@@ -106,10 +106,12 @@ class RetryReports:
 
     async def _write(self, failing: _Failing | None) -> None:
         record = RetryRecord(self.generation) if failing is None else await self._record_of(failing)
+        only = failing.events[0] if failing is not None and len(failing.events) == 1 else None
+        metadata = await persist(partial(error_metadata, self._store, only))
         self._writes += 1
         fence = Mark(retries_mark(self._group), self._writes, record.generation)
         stream = retries_stream(self._group, self._partition, self._partitions)
-        event = NewEvent.json(FAILED, msgspec.to_builtins(record))
+        event = NewEvent.json(FAILED, msgspec.to_builtins(record), metadata)
         await persist(lambda: self._store.append(stream, event, marks=[fence]))
 
     async def _record_of(self, failing: _Failing) -> RetryRecord:

@@ -34,8 +34,8 @@ async def ask(cluster, request):
     return answer
 
 
-async def append(cluster, stream, kind, *values):
-    events = [NewEvent.json(kind, value) for value in values]
+async def append(cluster, stream, kind, *values, metadata=None):
+    events = [NewEvent.json(kind, value, metadata) for value in values]
     await ask(cluster, AppendRequest((append_part(stream, events, "any"),)))
 
 
@@ -95,6 +95,30 @@ async def test_only_the_errors_of_removed_events_go(removal, is_stored_later):
         assert await records(cluster, FAILURES) == [failure(1, REMOVED), failure(2, "pin 2222")]
         logs = scavenged_logs(cluster)
         assert (logs.count(b"pin 1111"), logs.count(b"pin 2222")) == (0, 2)
+
+
+@pytest.mark.parametrize("is_stored_later", [False, True])
+@pytest.mark.parametrize("removal", ["erase", "truncate"])
+async def test_an_error_about_an_erased_event_stays_until_the_next_removal(removal, is_stored_later):
+    async def errors():
+        return [each["error"] for stream in (LINKS, FAILURES) for each in await records(cluster, stream)]
+
+    async with Cluster(3, replication_factor=1) as cluster:
+        await append(cluster, STREAM, "T", 1, 2)
+        erased = await ask(cluster, REMOVALS["erase"]())
+        if is_stored_later:
+            await ask(cluster, REMOVALS[removal]())
+        for error, as_of in (("pin 1111", "malformed"), ("no value", erased.last_position)):
+            await append(cluster, LINKS, PARKED, link(1, error), metadata={"erased_as_of": as_of})
+            await append(cluster, FAILURES, FAILED, failure(1, error), metadata={"erased_as_of": as_of})
+        if not is_stored_later:
+            await remove_now(cluster)
+            assert await errors() == [REMOVED, "no value"] * 2
+            await ask(cluster, REMOVALS[removal]())
+        assert (await errors())[:2] == [REMOVED] * 2
+        await remove_now(cluster)
+        assert await errors() == [REMOVED] * 4
+        assert b"no value" not in scavenged_logs(cluster)
 
 
 async def test_the_errors_go_in_the_background(monkeypatch):
