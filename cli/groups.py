@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
@@ -33,10 +32,13 @@ from allsource.client import (
 from allsource.storage.model.groups import check_group, group_exists, group_of_stream
 from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.printable import pluralize, printable
-from allsource.storage.subscriptions.group_records import newest_type
+from allsource.storage.subscriptions.group_records import newest_type, subjects_of
+from allsource.storage.subscriptions.listing import standings_of, states_of
 
 _T = TypeVar("_T")
 _UNITS = ((86_400, "d"), (3600, "h"), (60, "min"))
+_GROUPS_AT_ONCE = 16
+"""Each reads all partitions at once. More would only make the requests wait, until they time out."""
 
 
 @click.group()
@@ -141,7 +143,7 @@ async def _states(target: Target) -> list[GroupState]:
 
 async def states_of_groups(client: Client) -> list[GroupState]:
     """The state of every existing group, sorted by name."""
-    return list(await asyncio.gather(*[client.group(name).state() for name in await _names(client)]))
+    return await states_of(map(client.group, await _names(client)), at_once=_GROUPS_AT_ONCE)
 
 
 async def _names(client: Client) -> list[str]:
@@ -165,9 +167,7 @@ def stream_(target: Target, stream: str, names: tuple[str, ...], as_json: bool) 
         async with target.connect() as client:
             for name in names:
                 await _check_known(client, name, deleted=False)
-            chosen = names or await _names(client)
-            await client.read_stream(stream, limit=1)  # its errors do not depend on the groups
-            return [await client.group(name).standing(stream) for name in chosen]
+            return await standings_of(client, stream, map(client.group, names or await _names(client)))
 
     standings = run_loop(ask())
     if as_json:
@@ -403,18 +403,23 @@ def skip(target: Target, name: str, partition: int, position: int) -> int:
 @json_option()
 def parked(target: Target, name: str, as_json: bool) -> int:
     """List parked (dead-lettered) events and their errors."""
-    events = _ask(target, name, lambda group: group.parked())
+
+    async def ask(group: ConsumerGroup) -> list[tuple[ParkedEvent, str]]:
+        events = await group.parked()
+        subjects = await subjects_of(group._store, events)
+        return [(event, subjects.get(event[:2], "")) for event in events]
+
+    found = _ask(target, name, ask)
     if as_json:
-        echo_json([event._asdict() for event in events])
+        echo_json([event._asdict() | ({"about": about} if about else {}) for event, about in found])
         return 0
-    echo_table(
-        "", ("stream", "version", "type", "attempts", "why"), [_parked_row(event) for event in events]
-    )
+    echo_table("", ("stream", "version", "type", "attempts", "why"), [_parked_row(*each) for each in found])
     return 0
 
 
-def _parked_row(event: ParkedEvent) -> list[str]:
-    return [event.stream, str(event.version), event.type, str(event.attempts), event.error]
+def _parked_row(event: ParkedEvent, about: str = "") -> list[str]:
+    stream = f"{event.stream} (about {about})" if about else event.stream
+    return [stream, str(event.version), event.type, str(event.attempts), event.error]
 
 
 @groups.command()

@@ -8,6 +8,7 @@ Modules
     group_control    inspects and changes a consumer group, for the client and the HTTP API
     group_records    reads a consumer group's parked events, failures and retries
     stream_standing  where a group stands with one stream
+    listing          the states and standings of many groups, with a bound on counting their lag
     parked_index     counts and pages parked events, without reading their links twice
 
 Selections, cursors and spans are in `storage.model.subscriptions`.

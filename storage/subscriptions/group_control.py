@@ -45,7 +45,7 @@ from allsource.storage.model.groups import (
     skipped_marks,
     stream_of_group,
 )
-from allsource.storage.model.partition import check_stream_id, partition_of
+from allsource.storage.model.partition import check_stream_id, deletions_stream, partition_of
 from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.subscriptions.group_records import (
     DeadLetters,
@@ -59,6 +59,7 @@ from allsource.storage.subscriptions.group_records import (
     defining,
     discard_link,
     read_definition,
+    subjects_of,
 )
 from allsource.storage.subscriptions.parked_index import ParkedIndex
 from allsource.storage.subscriptions.stream_standing import GroupFacts, StreamStanding, standing_of
@@ -149,7 +150,8 @@ class GroupPartition(_PartitionFields):
     """The number of parked events."""
     oldest_unhandled_age_s: float | None = 0.0
     """The age of the oldest event that `lag` counts; 0 if there is none. None if it is unknown, because the
-    user may not read the events, or a node runs release 0.4 or earlier."""
+    user may not read the events, a long list of groups has only estimated the lag, or a node runs release
+    0.4 or earlier."""
 
     @property
     def lag(self) -> int:
@@ -250,6 +252,9 @@ class GroupControl:
 
     async def state(self) -> GroupState:
         """Return the member and the progress of each partition, and the group's failures and retries."""
+        return await self._state(self._count_lag)
+
+    async def _state(self, count_lag: CountLag) -> GroupState:
         share, count = await self._beat(self.name), len(self._partitions)
         holders, stored = dict(share.holders), await read_definition(self._store, self.name)
         parked = await self._index.counts(self._store, self.name, count)
@@ -258,7 +263,9 @@ class GroupControl:
         async def state_of(partition: int) -> GroupPartition:
             mark = await self._store.read_mark(partition, mark_of_group(self.name))
             member = holders.get(partition, "")
-            progress = await self._progress(partition, member, mark.position, stored.filter or EVERYTHING)
+            progress = await self._progress(
+                count_lag, partition, member, mark.position, stored.filter or EVERYTHING
+            )
             progress.parked = parked[partition]
             records = retries_stream(self.name, partition, count)
             if member and (retry := await current_retry(self._store, records, mark.generation)):
@@ -273,10 +280,10 @@ class GroupControl:
         return state
 
     async def _progress(
-        self, partition: int, member: str, position: int, wanted: GroupFilter
+        self, count_lag: CountLag, partition: int, member: str, position: int, wanted: GroupFilter
     ) -> GroupPartition:
         try:
-            counted = await self._count_lag(partition, position, wanted)
+            counted = await count_lag(partition, position, wanted)
             newest = counted.last_position
         except AccessDenied:  # a user who may not read the events
             counted, newest = None, await self._ends.newest(EventSource("partition", partition))
@@ -290,7 +297,8 @@ class GroupControl:
 
     async def standing(self, stream: str) -> StreamStanding:
         """Return where the group stands with a stream. It reads the stream, so it needs the role `read`
-        there, and raises `NotFound` if there is no such stream."""
+        there, and raises `NotFound` if there is no such stream. A notice counts for the stream that it is
+        about, so a deleted stream has a standing until the group has handled the notice."""
         check_stream_id(stream)
         count, store, name = len(self._partitions), self._store, self.name
         share, stored = await self._beat(name), await read_definition(store, name)
@@ -313,6 +321,7 @@ class GroupControl:
             await self._dead_letters(home),
             [retry for retry in retries if retry is not None],
             [each for each in await current_failures(store, name, count) if each.partition in shared],
+            deletions_stream(home, count),
         )
         return await standing_of(store, stream, facts)
 
@@ -507,11 +516,17 @@ class GroupControl:
 
     async def replay(self, stream: str = "") -> int:
         """Replay the parked events of one stream or of all, and return their number. Events that fail again
-        stay parked. A partition without a member is replayed by its next member."""
-        wanted = [event for event in await self.parked() if stream in ("", event.stream)]
+        stay parked. A partition without a member is replayed by its next member. A partition's notices
+        are replayed together, so a parked notice about the stream brings the others with it."""
+        parked = await self.parked()
+        subjects = await subjects_of(self._store, parked) if stream else {}
+        streams = {stream} | {event.stream for event in parked if subjects.get(event[:2]) == stream}
+        wanted = [event for event in parked if not stream or event.stream in streams]
         request = self._event_id("replay").hex()  # an ordered member serves all partitions' links at once
-        for partition in sorted({event.partition for event in wanted}):
-            event_id = self._event_id(f"{REPLAY_ASKED} {partition} {stream}")
-            asked = NewEvent.json(REPLAY_ASKED, {"stream": stream, "request": request}, id=event_id)
+        requests = dict.fromkeys((event.partition, stream and event.stream) for event in wanted)
+        for partition, name in requests:
+            event_id = self._event_id(f"{REPLAY_ASKED} {partition} {name}")
+            facts = {"stream": name, "request": request if name == stream else event_id.hex()}
+            asked = NewEvent.json(REPLAY_ASKED, facts, id=event_id)
             await self._retry(lambda: self._store.append(self._links(partition), asked))  # noqa: B023
         return len(wanted)

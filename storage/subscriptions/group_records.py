@@ -15,7 +15,7 @@ from typing import Annotated, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.errors import NotFound
+from allsource.storage.model.errors import AccessDenied, NotFound
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.group_filter import Definition, definition_in
 from allsource.storage.model.groups import (
@@ -31,6 +31,8 @@ from allsource.storage.model.groups import (
     mark_of_group,
     stream_of_group,
 )
+from allsource.storage.model.notices import Notice
+from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.times import as_datetime
 
 RECENT = 100
@@ -310,6 +312,24 @@ class DeadLetters:
     def of_stream(self, stream: str) -> list[ParkedEvent]:
         """A stream's parked events, in order."""
         return sorted(event for event in self.parked.values() if event.stream == stream)
+
+
+async def subjects_of(
+    store: GroupReader, events: Iterable[ParkedEvent | DiscardedEvent]
+) -> dict[tuple[int, int], str]:
+    """The streams that the notices among these events are about, by partition and position. A notice's own
+    stream is the partition's deletion stream, which users may only read backward, and only for the streams
+    that they may read."""
+    notices = {event[:2]: event for event in events if event.stream.startswith(DELETIONS)}
+    subjects: dict[tuple[int, int], str] = {}
+    with suppress(AccessDenied, NotFound):
+        for place, event in sorted(notices.items(), reverse=True):
+            if event.version and place not in subjects:
+                page = await store.read_stream(event.stream, from_version=event.version, backward=True)
+                for record in page.events:
+                    if (record.partition, record.position) in notices and (notice := Notice.of(record)):
+                        subjects[record.partition, record.position] = notice.stream
+    return subjects
 
 
 async def current_failures(store: GroupReader, group: str, partitions: int) -> tuple[GroupFailure, ...]:

@@ -1,18 +1,27 @@
 """Works out where a consumer group stands with one stream.
 
 A group stores positions in partitions, so a bisection of the stream finds the version that it has reached.
+A notice of a removal counts for the stream that it is about, although it has no version there.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import aclosing
-from typing import Literal, NamedTuple, TypeAlias
+from collections.abc import Callable, Sequence
+from contextlib import aclosing, suppress
+from typing import Literal, NamedTuple, Protocol, TypeAlias
 
+from allsource.storage.model.errors import AccessDenied, NotFound, StreamDeleted
 from allsource.storage.model.events import Event
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.groups import is_bookkeeping
-from allsource.storage.subscriptions.group_records import DeadLetters, GroupFailure, GroupReader, GroupRetry
+from allsource.storage.model.notices import Notice
+from allsource.storage.subscriptions.group_records import (
+    DeadLetters,
+    GroupFailure,
+    GroupReader,
+    GroupRetry,
+    subjects_of,
+)
 
 EXAMINED_MAX = 1000
 """How many events a search for one that passes the filter examines. The next is assumed to pass."""
@@ -30,7 +39,7 @@ class StreamStanding(NamedTuple):
     current_version: int
     """The version of the stream's newest event."""
     parked: int = 0
-    """The number of the stream's parked events."""
+    """The number of the stream's parked events, including the notices about it."""
     discarded: int = 0
     """The number of its events that the group has given up."""
     attempts: int = 0
@@ -41,6 +50,16 @@ class StreamStanding(NamedTuple):
     """What a `waiting` stream waits for; empty if the group has just not got to it."""
     blocking_stream: str = ""
     """With `waits_for="stream"`, the stream whose event is being retried or has stopped a member."""
+
+
+class _Placed(Protocol):
+    """A record about an event."""
+
+    @property
+    def stream(self) -> str: ...
+
+    @property
+    def position(self) -> int: ...
 
 
 class GroupFacts(NamedTuple):
@@ -55,10 +74,36 @@ class GroupFacts(NamedTuple):
     letters: DeadLetters
     retries: Sequence[GroupRetry]
     failures: Sequence[GroupFailure]
+    deletions: str
+    """The partition's deletion stream, which holds the notices."""
 
 
 async def standing_of(store: GroupReader, stream: str, group: GroupFacts) -> StreamStanding:
-    """Raises the errors of a read of the stream."""
+    """Raises the errors of a read of the stream, except for a deleted stream whose notice the group has not
+    handled."""
+    try:
+        standing, is_waiting = await _with_events(store, stream, group)
+    except (NotFound, StreamDeleted) as missing:
+        if not (notices := await _open_notices(store, stream, group)):
+            raise
+        version = missing.details.get("deleted_at", 0)
+        standing, is_waiting = StreamStanding(group.name, "handled", version, version), False
+    else:
+        notices = await _open_notices(store, stream, group)
+
+    def is_about(each: _Placed) -> bool:
+        return each.stream == stream or (each.stream == group.deletions and each.position in notices)
+
+    standing = standing._replace(discarded=sum(map(is_about, group.letters.discarded.values())))
+    if stuck := _stuck(standing, stream, group, is_about):
+        return stuck
+    if is_waiting or notices - group.letters.discarded.keys():
+        return _waiting(standing._replace(status="waiting"), group)
+    return standing
+
+
+async def _with_events(store: GroupReader, stream: str, group: GroupFacts) -> tuple[StreamStanding, bool]:
+    """What the group's position says about the stream's events, and whether one of them waits."""
     wanted = group.filter
     newest = await store.read_stream(stream, limit=1, backward=True)
     current = newest.current_version
@@ -71,37 +116,46 @@ async def standing_of(store: GroupReader, stream: str, group: GroupFacts) -> Str
         await _next_wanted(store, stream, reached + 1, wanted) if is_followed and reached < current else 0
     )
     standing = StreamStanding(group.name, "handled", waiting - 1 if waiting else current, current)
-    discarded = sum(event.stream == stream for event in group.letters.discarded.values())
-    standing = standing._replace(discarded=discarded)
-    if stuck := _stuck(standing, stream, group):
-        return stuck
-    if waiting:
-        return _waiting(standing._replace(status="waiting"), group)
-    if is_followed and (not newest.events or await _next_wanted(store, stream, 1, wanted)):
-        return standing
-    return standing._replace(status="outside_filter")
+    if waiting or (is_followed and (not newest.events or await _next_wanted(store, stream, 1, wanted))):
+        return standing, waiting > 0
+    return standing._replace(status="outside_filter"), False
 
 
-def _stuck(standing: StreamStanding, stream: str, group: GroupFacts) -> StreamStanding | None:
-    """The standing of a stream that has an event that is retried, is parked or has failed."""
-    parked = group.letters.of_stream(stream)
+async def _open_notices(store: GroupReader, stream: str, group: GroupFacts) -> set[int]:
+    """The positions of the notices about a stream that are parked, discarded or still to come."""
+    wanted, letters = group.filter, group.letters
+    subjects = await subjects_of(store, [*letters.parked.values(), *letters.discarded.values()])
+    positions = {position for (_, position), subject in subjects.items() if subject == stream}
+    if wanted.notices and stream.startswith(wanted.prefixes or wanted.prefix):
+        with suppress(AccessDenied, NotFound):
+            async with aclosing(store.stream(group.deletions, backward=True, page=100)) as records:
+                async for record in records:
+                    if record.position <= group.position:
+                        break
+                    if (notice := Notice.of(record)) and notice.stream == stream:
+                        positions.add(record.position)
+    return positions
+
+
+def _stuck(
+    standing: StreamStanding, stream: str, group: GroupFacts, is_about: Callable[[_Placed], bool]
+) -> StreamStanding | None:
+    """The standing of a stream that has an event or a notice that is retried, is parked or has failed."""
+    parked = sorted(filter(is_about, group.letters.parked.values()))
     standing = standing._replace(parked=len(parked))
-    for retry in group.retries:
-        if retry.stream == stream:
-            return standing._replace(
-                status="retrying",
-                handled_version=retry.version - 1,
-                attempts=retry.attempt,
-                error=retry.error,
-            )
+    for retry in filter(is_about, group.retries):
+        handled = retry.version - 1 if retry.stream == stream else standing.handled_version
+        return standing._replace(
+            status="retrying", handled_version=handled, attempts=retry.attempt, error=retry.error
+        )
     for event in parked[:1]:
-        handled = min(standing.handled_version, max(0, event.version - 1))
+        before = [max(0, each.version - 1) for each in parked if each.stream == stream]
+        handled = min([standing.handled_version, *before[:1]])
         return standing._replace(
             status="parked", handled_version=handled, attempts=event.attempts, error=event.error
         )
-    for failure in group.failures:
-        if failure.stream == stream:
-            return standing._replace(status="failed", error=failure.error)
+    for failure in filter(is_about, group.failures):
+        return standing._replace(status="failed", error=failure.error)
     return None
 
 

@@ -39,6 +39,28 @@ def groups(node: MemoryNode, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Cap
     return groups
 
 
+def test_a_parked_notice_names_the_deleted_stream(node: MemoryNode, groups: Run) -> None:
+    with node.blocking_client() as client:
+        client.append("reader-1", NewEvent.json("T"))
+        client.delete("reader-1")
+
+        @client.consumer("index", prefix="reader-", notices=True, retry=Backoff(1), poison="park")
+        def index(event: Event, context: Context) -> None:
+            raise ValueError("not purged")
+
+        worker = threading.Thread(target=index.run)
+        worker.start()
+        try:
+            assert _until(lambda: bool(client.group("index").parked()))
+        finally:
+            index.stop()
+            worker.join()
+    assert "(about reader-1)" in groups("parked", "index")
+    assert json.loads(groups("parked", "index", "--json"))[0]["about"] == "reader-1"
+    assert "not purged" in groups("stream", "reader-1")
+    groups("delete", "index", "--yes")
+
+
 def test_a_group_from_its_first_event_to_its_end(node: MemoryNode, groups: Run) -> None:
     handled: list[int] = []
     broken = True

@@ -75,6 +75,7 @@ from allsource.storage.subscriptions.group_records import (
     GroupRetry,
     newest_type,
 )
+from allsource.storage.subscriptions.listing import standings_of, states_of
 from allsource.storage.subscriptions.parked_index import ParkedIndex
 
 GROUPS_MAX = 100
@@ -134,10 +135,10 @@ class GroupRoutes(ServiceRoutes):
         prefix, after = query.beginning("prefix"), query.beginning("after")
         limit, store = query.limit(GROUPS_MAX), self._store(request)
         names = await _visible_groups(store, caller_of(request).user, prefix, after, limit + 1)
-        groups = [_summary(await _control(store, name, self.parked).state()) for name in names[:limit]]
+        states = await states_of([_control(store, name, self.parked) for name in names[:limit]], at_once=1)
         body: shapes.GroupList = {
             "next_after": names[limit - 1] if names[limit:] else None,
-            "groups": groups,
+            "groups": list(map(_summary, states)),
         }
         return _respond(request, body)
 
@@ -176,8 +177,7 @@ class GroupRoutes(ServiceRoutes):
         query, stream, store = Query(request), stream_of(request), self._store(request)
         after, limit = query.beginning("after"), query.limit(GROUPS_MAX)
         names = await _visible_groups(store, caller_of(request).user, "", after, limit + 1)
-        await store.read_stream(stream, limit=0)  # its errors do not depend on the groups
-        standings = [await _control(store, name).standing(stream) for name in names[:limit]]
+        standings = await standings_of(store, stream, [_control(store, name) for name in names[:limit]])
         groups = [
             {key: None if value == "" else value for key, value in each._asdict().items()}
             for each in standings

@@ -3,18 +3,20 @@
 import asyncio
 import sqlite3
 import time
-from contextlib import closing
+from contextlib import asynccontextmanager, closing
 
 import pytest
 
-from allsource import Backoff, HandlerFailed, NewEvent, NotFound, SqliteTable
-from allsource.client.consuming import retry_reports
+from allsource import Backoff, HandlerFailed, NewEvent, NotFound, Notice, SqliteTable, StreamDeleted
+from allsource.client.consuming import parking, retry_reports
 from allsource.client.consuming.attempts import PLACEHOLDER
 from allsource.node.retention import stored_errors
 from allsource.storage.model.groups import retries_stream
 from allsource.storage.model.stored_errors import REMOVED
+from allsource.storage.subscriptions import listing
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running, until_state
+from tests.waiting import DEADLINE_S
 
 FOREVER = Backoff(attempts=100_000, first_s=0.02, most_s=0.02)
 ONE_LONG_WAIT = Backoff(attempts=2, first_s=600, most_s=600)
@@ -213,3 +215,126 @@ async def test_a_retry_does_not_keep_a_removed_event(client, options, removal):
         await until_state(client, lambda state: state.retries)
         await (client.erase("order-1", [2]) if removal == "erase" else client.delete("order-1"))
         await until_state(client, lambda state: not state.retries and not state.lag)
+
+
+async def until_standing(client, stream, condition):
+    async with asyncio.timeout(DEADLINE_S):
+        while not condition(standing := await client.group("g").standing(stream)):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    return standing
+
+
+STUCK = {
+    "parked": {"retry": Backoff(1), "poison": "park"},
+    "retrying": {"retry": ONE_LONG_WAIT},
+    "failed": {"retry": Backoff(1)},
+}
+
+
+@asynccontextmanager
+async def stuck(client, status, handle, **options):
+    """Run a member whose failing handler brings a stream into this status."""
+    member = client.consumer("g", **STUCK[status], **options)(handle)
+    if status == "failed":
+        with pytest.raises(HandlerFailed):
+            await member.run()
+        yield
+    else:
+        async with running(member):
+            yield
+
+
+@pytest.mark.parametrize("status", STUCK)
+async def test_the_error_about_an_erased_event_is_shown_until_the_next_erasure(client, status):
+    await place(client, "order-1")
+    await client.erase("order-1")
+
+    async def handle(event, context):
+        raise ValueError("it has no data")
+
+    async with stuck(client, status, handle):
+        standing = await until_standing(client, "order-1", lambda each: each.status == status)
+        assert "it has no data" in standing.error
+        await client.erase("order-1")
+        await until_standing(client, "order-1", lambda each: each.error == REMOVED)
+
+
+async def test_a_replay_after_an_erasure_shows_only_its_own_error(client, monkeypatch):
+    monkeypatch.setattr(parking, "STALE_LINKS_MAX", 0)
+    await place(client, "order-1")
+
+    async def handle(event, context):
+        raise ValueError("it has no data" if event.erased else "pin 1111")
+
+    async with stuck(client, "parked", handle):
+        await caught_up(client)
+        await client.erase("order-1")
+        assert (await client.group("g").standing("order-1")).error == REMOVED
+        await client.group("g").replay()
+        await until_standing(client, "order-1", lambda each: "it has no data" in each.error)
+    async with stuck(client, "parked", handle):  # its claim rewrites the links
+        await place(client, "order-1")
+        standing = await until_standing(client, "order-1", lambda each: each.parked == 2)
+    assert "it has no data" in standing.error
+
+
+async def fail_at_notices(event, context):
+    if Notice.of(event):
+        raise ValueError("not purged")
+
+
+@pytest.mark.parametrize("status", STUCK)
+async def test_a_notice_counts_for_the_stream_that_it_is_about(client, status):
+    streams = [f"order-{number}" for number in range(4)]  # some share a partition
+    for stream in streams:
+        await place(client, stream)
+    await client.erase("order-0")
+    async with stuck(client, status, fail_at_notices, notices=True):
+        standing = await until_standing(
+            client, "order-0", lambda each: (each.status, each.handled_version) == (status, 1)
+        )
+        assert "not purged" in standing.error
+        assert standing.parked == (status == "parked")
+        others = [await client.group("g").standing(stream) for stream in streams[1:]]
+        assert {each.status for each in others} <= {"handled", "waiting"}
+
+
+@pytest.mark.parametrize("options", [{}, {"ordered": True}], ids=str)
+@pytest.mark.parametrize("forever", [False, True])
+async def test_a_deleted_stream_has_a_standing_until_its_notice_is_handled(client, forever, options):
+    group, fixed = client.group("g"), asyncio.Event()
+
+    async def handle(event, context):
+        if not fixed.is_set():
+            await fail_at_notices(event, context)
+
+    async def statuses():
+        return [each.status for each in await listing.standings_of(client, "order-1", [group])]
+
+    await place(client, "order-1")
+    async with stuck(client, "parked", handle, notices=True, **options):
+        await caught_up(client)
+    await client.delete("order-1", forever=forever)
+    assert await statuses() == ["waiting"]
+    async with stuck(client, "parked", handle, notices=True, **options):
+        await caught_up(client)
+        assert await statuses() == ["parked"]
+        fixed.set()
+        assert (await group.replay("order-2"), await group.replay("order-1")) == (0, 1)
+        await until_state(client, lambda state: not state.parked)
+    with pytest.raises(StreamDeleted if forever else NotFound):
+        await statuses()
+
+
+async def test_a_list_that_is_out_of_time_estimates_long_backlogs(client, monkeypatch):
+    async def handle(event, context): ...
+
+    async with running(client.consumer("g", types=["Paid"])(handle)):
+        await caught_up(client)
+    await place(client, "order-1", *["Paid", "Viewed"] * 100)
+    monkeypatch.setattr(listing, "COUNTING_S", 0)
+    first, later = await listing.states_of([client.group("g")] * 2, at_once=1)
+    assert (first.lag, first.lag_is_exact) == (100, True)
+    assert (later.lag_is_exact, later.oldest_unhandled_age_s) == (False, None)
+    assert 90 <= later.lag <= 110
+    assert sorted(each.lag_is_exact for each in later.partitions) == [False, True]

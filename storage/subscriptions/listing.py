@@ -1,0 +1,90 @@
+"""Reads what is listed about many groups at once.
+
+A count of the lag makes a node examine the log after a group's position, and stopped groups with filters
+all examine the same events. So a list counts for `COUNTING_S`, and then estimates from the end of each
+partition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import NamedTuple
+
+from allsource.storage.model.errors import NotFound, StreamDeleted
+from allsource.storage.model.group_filter import GroupFilter
+from allsource.storage.subscriptions.group_control import CountedLag, CountLag, GroupControl, GroupState
+from allsource.storage.subscriptions.group_records import GroupReader
+from allsource.storage.subscriptions.stream_standing import StreamStanding
+
+COUNTING_S = 1.0
+COUNTS_AT_ONCE = 32
+"""The counts that can still be in progress when the time is over."""
+SAMPLE = 16
+"""How many positions an estimate examines. A backlog that is no longer is always counted."""
+
+
+class _Estimate(NamedTuple):
+    last_position: int
+    events: int
+    is_exact: bool = False
+    oldest_us: int = 0
+
+
+async def standings_of(
+    store: GroupReader, stream: str, groups: Iterable[GroupControl]
+) -> list[StreamStanding]:
+    """Where the groups stand with a stream. Of a deleted stream, it lists the groups that have not handled
+    the notice. Otherwise it raises the errors of a read of the stream, also without groups."""
+    try:
+        await store.read_stream(stream, limit=1)
+    except (NotFound, StreamDeleted):
+        standings = []
+        for group in groups:
+            with suppress(NotFound, StreamDeleted):
+                standings.append(await group.standing(stream))
+        if not standings:
+            raise
+        return standings
+    return [await group.standing(stream) for group in groups]
+
+
+async def states_of(groups: Iterable[GroupControl], *, at_once: int) -> list[GroupState]:
+    """The states of groups in one cluster, of which `at_once` are read at a time."""
+    counts, turns = _Counts(), asyncio.Semaphore(at_once)
+
+    async def state_of(group: GroupControl) -> GroupState:
+        async with turns:
+            return await group._state(counts.through(group._count_lag))
+
+    tasks = [asyncio.create_task(state_of(group)) for group in groups]
+    try:
+        return list(await asyncio.gather(*tasks))
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+class _Counts:
+    def __init__(self) -> None:
+        self._turns = asyncio.Semaphore(COUNTS_AT_ONCE)
+        self._end: float | None = None
+        self._newest: dict[int, int] = {}
+        """By partition, as a count has reported it."""
+
+    def through(self, count_lag: CountLag) -> CountLag:
+        async def count(partition: int, position: int, wanted: GroupFilter) -> CountedLag:
+            async with self._turns:
+                self._end = self._end or time.monotonic() + COUNTING_S
+                first = self._newest.get(partition, 0) - SAMPLE
+                if first <= position or time.monotonic() < self._end:
+                    counted = await count_lag(partition, position, wanted)
+                    self._newest[partition] = counted.last_position
+                    return counted
+            sample = await count_lag(partition, first, wanted)
+            last = sample.last_position
+            return _Estimate(last, max(1, sample.events * (last - position) // max(1, last - first)))
+
+        return count
