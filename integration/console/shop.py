@@ -75,10 +75,11 @@ class Shop:
     def log(self, name: str) -> str:
         return (self._logs / f"{name}.log").read_text()
 
-    def allow(self, orders: int) -> None:
-        """Let the customers begin this many more orders."""
+    def allow(self, orders: int) -> int:
+        """Let the customers begin this many more orders, and return the total."""
         self._allowed += orders
         self.processes["customers"].stdin.write(b"%d\n" % self._allowed)
+        return self._allowed
 
     def until_all_are_placed(self) -> None:
         with self.processes.pop("customers") as customers:

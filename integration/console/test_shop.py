@@ -1,4 +1,5 @@
-"""The Django example on PostgreSQL and three nodes: each part fails under load, and then an order."""
+"""The Django example on PostgreSQL and three nodes: each part fails under load, the database is moved,
+and then an order fails."""
 
 from __future__ import annotations
 
@@ -45,7 +46,8 @@ def test_the_shop_survives_its_faults_and_shows_a_stuck_order(
         kill_the_worker(shop)
         kill_a_node(shop)
         restart_postgres(shop, client)
-        shop.allow(2 * STEP)
+        move_with_dumpdata(shop, tmp_path / "dump.json")
+        move_with_pg_dump(shop)
         shop.until_all_are_placed()
         check_that_all_agree(shop, client)
 
@@ -112,6 +114,36 @@ def restart_postgres(shop: Shop, client: BlockingClient) -> None:
         shop.server.stop(gently=False)
     shop.until(has_outlasted_the_retries, "the worker to wait for its database")
     shop.server.start()
+
+
+@contextmanager
+def stopped_with_a_backlog(shop: Shop) -> Iterator[None]:
+    """In the block nothing writes, the read model has positions, and the outbox has rows."""
+    shop.kill("relay")
+    shop.kill("worker")
+    allowed = shop.allow(STEP)
+    shop.until(lambda: shop.count("orders_order") == allowed - allowed // 10, "the customers to finish")
+    yield
+    before = shop.counted()
+    assert before > 0
+    shop.start("relay")
+    shop.start("worker")
+    shop.until(lambda: shop.counted() > before, "orders to be counted in the new tables")
+
+
+def move_with_dumpdata(shop: Shop, dump: Path) -> None:
+    with stopped_with_a_backlog(shop):
+        shop.manage("dumpdata", "--output", str(dump))
+        shop.sql("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        shop.manage("migrate")
+        shop.manage("loaddata", str(dump))
+
+
+def move_with_pg_dump(shop: Shop) -> None:
+    with stopped_with_a_backlog(shop):
+        shop.server._run("pg_dump", "--format=custom", "--file=dump", shop.server.dsn)
+        shop.sql("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        shop.server._run("pg_restore", "--exit-on-error", "--dbname", shop.server.dsn, "dump")
 
 
 def check_that_all_agree(shop: Shop, client: BlockingClient) -> None:

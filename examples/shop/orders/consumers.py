@@ -9,13 +9,13 @@ from orders.models import Order, Revenue
 
 client = new_client()
 table = DjangoTable()
+options = {"table": table, "on_empty_table": "raise", "poison": "park", "total_concurrency": 4}
 
 
-@client.consumer(
-    "revenue", types=["OrderPlaced", "OrderPaid"], table=table, poison="park", total_concurrency=4
-)
+@client.consumer("revenue", types=["OrderPlaced", "OrderPaid"], **options)
 @transaction.atomic
 def revenue(event, context):
+    table.advance(context)
     order = event.json()
     Revenue.objects.get_or_create(country=order["country"])
     row = Revenue.objects.filter(country=order["country"])
@@ -23,14 +23,13 @@ def revenue(event, context):
         row.update(orders=F("orders") + 1, ordered_cents=F("ordered_cents") + order["cents"])
     else:
         row.update(paid_cents=F("paid_cents") + order["cents"])
-    table.advance(context)
 
 
-@client.consumer("timeouts", types=["PaymentDue"], table=table, poison="park", total_concurrency=4)
+@client.consumer("timeouts", types=["PaymentDue"], **options)
 @transaction.atomic
 def timeouts(event, context):
-    services.close(event.stream.removeprefix("order-"), Order.Status.EXPIRED)
     table.advance(context)
+    services.close(event.stream.removeprefix("order-"), Order.Status.EXPIRED)
 
 
 @client.consumer("erasures", types=["CustomerForgotten"], poison="park")
