@@ -89,7 +89,7 @@ PAGES = {
     "outbox": Page(
         "outbox",
         "Import these names from `allsource.outbox`. [The outbox](../../guides/outbox.md) is the guide.",
-        "Outbox OutboxAppend Relay HeldRows HeldRow",
+        "Outbox OutboxAppend Relay HeldRows HeldRow add_tables include_name",
     ),
     "django": Page(
         "Django",

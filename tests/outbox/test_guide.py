@@ -7,6 +7,8 @@ import shlex
 from typing import Any
 
 import pytest
+import sqlalchemy
+from sqlalchemy import orm
 
 from allsource.cli.app import run as run_command
 from allsource.client import Client
@@ -25,15 +27,19 @@ async def run(snippet: str, names: dict[str, Any]) -> None:
 
 
 async def test_the_python_snippets(postgres: Shop, client: Client) -> None:
-    blocking, asynchronous, relay = fenced(GUIDE, "python")
+    blocking, asynchronous, with_sqlalchemy, relay = fenced(GUIDE, "python")
     postgres.sql("DROP TABLE allsource_outbox; CREATE TABLE orders (id int, total int)")
     names: dict[str, Any] = {"client": client}
     await run(replaced(blocking, {'"postgresql://shop@localhost/shop"': repr(postgres.url)}), names)
     await run(asynchronous, names)
     await names["connection"].close()
+    url = postgres.url.replace("postgresql:", "postgresql+psycopg:")
+    engine = sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool)
+    names |= {"Base": orm.declarative_base(), "Session": orm.Session, "engine": engine}
+    await run(with_sqlalchemy, names)
     names["relayed"] = lambda: until(lambda: not postgres.rows())
     await run(replaced(relay, {"...": "await relayed()"}), names)
-    assert await types_of(client, "order-1") == ["OrderPlaced", "OrderDiscounted"]
+    assert await types_of(client, "order-1") == ["OrderPlaced", "OrderDiscounted", "OrderPaid"]
 
 
 def test_the_commands_for_held_rows(
