@@ -161,6 +161,9 @@ async def _asyncpg(path, server):
 async def _sqlalchemy_async(driver, path, server):
     """A session on PostgreSQL, and a connection on SQLite."""
     url = f"{driver}:///{path}" if server is None else server.dsn.replace("postgresql:", f"{driver}:")
+    if server is None:  # a test's queries block the event loop, so they must not wait for the member
+        with closing(sqlite3.connect(path)) as db:
+            db.execute("PRAGMA journal_mode = WAL")
     engine = create_async_engine(url)
     table = SqlAlchemyTable(engine)
 

@@ -394,7 +394,7 @@ class SqliteTable(SqlTable):
 
         def transact() -> Outcome:
             with self._sql_lock, _sqlite_transaction(connection) if ends else nullcontext():
-                if not is_read and not connection.in_transaction:
+                if then is not None and not connection.in_transaction:
                     connection.execute("BEGIN IMMEDIATE")
                 outcomes = [self._sql_send(statement) for statement in statements]
                 if then is not None:

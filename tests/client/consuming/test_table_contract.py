@@ -137,7 +137,7 @@ async def test_events_take_effect_once_through_parking_replay_and_rebuild(view, 
         await clients[0].group("g").replay()
         await until_parked(clients[0])
         assert view.applied == list(range(7))
-        view.query("INSERT INTO applied VALUES (99)")
+        await asyncio.to_thread(view.query, "INSERT INTO applied VALUES (99)")
         await member.rebuild(view.clear)
         await until_applied(view, task, range(7))
 
@@ -203,7 +203,7 @@ async def test_commits_that_were_lost_without_an_error_are_repeated(view, client
     async with running(view.member(*clients, **options)) as task:
         await until_applied(view, task, range(6))
         await handled(clients, 6, "s-0")
-        lose_commits(view)
+        await asyncio.to_thread(lose_commits, view)
         await append(clients, [7], "s-0")
         await until_applied(view, task, range(8))
     assert "has lost commits" in caplog.text
@@ -619,10 +619,10 @@ async def test_an_idle_member_notices_that_its_table_was_restored(view, clients,
     async with running(view.member(*clients, on_empty_table="raise")) as task:  # a deployment
         await handled(clients, 2)
         assert "older positions" not in caplog.text
-        view.query("DELETE FROM applied WHERE number > 0")
+        await asyncio.to_thread(view.query, "DELETE FROM applied WHERE number > 0")
         rows = "position = {2}, generation = {3} WHERE name = '{0}' AND partition = {1}"
         for row in dump:
-            view.query(f"UPDATE allsource_marks SET {rows.format(*row)}")
+            await asyncio.to_thread(view.query, f"UPDATE allsource_marks SET {rows.format(*row)}")
         await until_applied(view, task, range(3))
     assert "older positions" in caplog.text
 
