@@ -29,7 +29,9 @@ QUICK = {
 """`scripts/test` adds `--quick`, which leaves out the tests that need more than the test process."""
 
 NEWEST = {
-    "asyncio, threads, sockets and TLS": """tests/cluster/transport tests/cluster/sockets tests/client
+    "asyncio, threads, sockets and TLS": """tests/cluster/transport tests/cluster/sockets
+        tests/client/test_client.py tests/client/test_failures.py tests/client/test_blocking.py
+        tests/client/consuming/test_consumers.py tests/client/consuming/test_ordered_groups.py
         tests/storage/concurrency tests/storage/test_sync_thread.py tests/worker tests/testing""",
     "annotations at run time": """tests/config tests/typed tests/cluster/protocol/test_codec.py
         tests/node/http/test_openapi.py tests/test_python_reference.py""",
@@ -37,11 +39,12 @@ NEWEST = {
         tests/storage/rocksdb/test_rocksdb.py tests/node/http/test_http.py tests/node/observe""",
     "the standard library's parsers": """tests/cli/test_cli_csv.py tests/cli/test_cli_lines.py
         tests/cli/test_cli_inflow.py tests/cli/test_cli_transfer.py tests/node/http/test_http_bodies.py""",
-    "sqlite3's modes, and the newest Django": "tests/outbox",
+    "sqlite3's modes, and the newest Django": """tests/outbox/test_writer.py tests/outbox/test_django.py
+        tests/client/consuming/test_table_contract.py""",
     "the import system": "tests/releases/test_old_forms.py tests/test_package.py",
-    "whole nodes": "tests/node/test_daemon.py integration/test_readme.py",
+    "whole nodes": "tests/node/test_daemon.py integration/test_main_job.py",
 }
-"""What can differ on another Python. It also runs with `--quick`."""
+"""What can differ on another Python, without the tests that are marked `long`, `postgres` or `tooling`."""
 
 COMPILED = {
     "the compiled modules": """tests/cluster tests/storage/model tests/node/requests tests/node/replica

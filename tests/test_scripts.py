@@ -144,6 +144,7 @@ CHECKS = ["ruff format --check .", "ruff check --quiet .", "mypy --no-error-summ
 WORKERS = "-n 4 --dist loadfile --no-loadscope-reorder"
 COMPILED = "-p tests.compiled"
 PATIENT = "--timeout 1500"
+PLAIN = "not long and not postgres and not tooling"
 ANY = "slow or not slow"
 MEASURED = "coverage run -m pytest -p no:cacheprovider"
 
@@ -156,7 +157,7 @@ def stages(markers: str = "not slow") -> dict[str, str]:
         "lint/rules": CHECKS[1],
         "types": "mypy ",
         "unit": f"{workers} tests --ignore tests/simulation",
-        "newest": f"pytest -m {markers} --selection newest --quick -n 3",
+        "newest": f"pytest -m ({markers}) and {PLAIN} --selection newest -n 3",
         "compiled": f"{workers} {COMPILED} --selection compiled",
         "integration/shared": f"pytest -m ({markers}) and not alone -n 3 --maxschedchunk 1 integration",
         "integration/alone": f"pytest -m ({markers}) and alone integration",
