@@ -24,7 +24,6 @@ from allsource.cli.app import run as run_command
 from allsource.client import Backoff, Client, Context, Event, NewEvent, TimerFired
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page, replaced
-from tests.waiting import until
 
 Load = Callable[[str, str], ModuleType]
 
@@ -236,7 +235,7 @@ async def test_a_recurring_timer(
 
 
 async def test_a_read_model(names: dict[str, Any], load: Load, capsys: pytest.CaptureFixture[str]) -> None:
-    module, _, own_write, rebuild = snippets("read-models")
+    module, _, _, own_write, rebuild = snippets("read-models")
     worker = load("totals", module)
     with closing(worker.db):
         async with worker.client:
@@ -253,15 +252,31 @@ async def test_a_read_model(names: dict[str, Any], load: Load, capsys: pytest.Ca
         assert worker.db.execute(fenced(page("guides/read-models"), "sql")[0]).rowcount == 1
 
 
-async def test_a_blocking_read_model(names: dict[str, Any], load: Load) -> None:
-    await names["client"].append("order-1", [NewEvent.json("OrderPaid", {"amount": 21}) for _ in range(2)])
-    totals = load("totals", snippets("read-models")[1])
-    with totals.client, closing(sqlite3.connect("totals.db", timeout=60)) as db:
-        running = asyncio.create_task(asyncio.to_thread(totals.total.run))
-        await until(lambda: running.done() or db.execute("select paid from totals").fetchall() == [(42,)])
-        totals.total.stop()
+async def test_read_models_with_sqlalchemy(names: dict[str, Any], load: Load) -> None:
+    """The asynchronous worker continues where the blocking one has stopped."""
+    _, blocking, asynchronous, _, _ = snippets("read-models")
+    client, group = names["client"], names["client"].group("payments")
+
+    async def pay(amount: int) -> None:
+        paid = await client.append("order-1", NewEvent.json("OrderPaid", {"amount": amount}))
+        await group.wait_for(paid, timeout_s=60)
+
+    first = load("payments", blocking)
+    with first.client:
+        running = asyncio.create_task(asyncio.to_thread(first.record.run))
+        await pay(1)
+        first.record.stop()
         await running
-    totals.engine.dispose()
+    second = load("async_payments", asynchronous)
+    async with second.client:
+        running = asyncio.create_task(second.record.run())
+        await pay(2)
+        second.record.stop()
+        await running
+    with closing(sqlite3.connect("totals.db")) as db:
+        assert db.execute("select amount from payments").fetchall() == [(1,), (2,)]
+    await second.engine.dispose()
+    first.engine.dispose()
 
 
 async def test_a_webhook_repeats_its_key(load: Load, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -74,7 +74,9 @@ class SqlAlchemyTable(BlockingTable):
         timeout_s = tables.STATEMENT_TIMEOUT_S if then is None else None
         async with asyncio.timeout(timeout_s), self._engine.begin() as connection:
             await connection.run_sync(_check_transaction)
-            outcomes = [await connection.run_sync(self._sql_send, each) for each in statements]
+            outcomes: list[Outcome] = [
+                await connection.run_sync(self._sql_send, each) for each in statements
+            ]
             if then is not None:
                 await then(connection)
         return outcomes[-1]
