@@ -35,7 +35,7 @@ ALLOWED = frozenset(
     }
 )
 """SPDX identifiers of licences that require only a notice."""
-FOR_TESTS = {"psycopg": "LGPL-3.0-only", "psycopg-binary": "LGPL-3.0-only"}
+FOR_TESTS = dict.fromkeys(("psycopg", "psycopg-binary", "psycopg-pool"), "LGPL-3.0-only")
 """Packages with another licence, which only the extra `dev` may name: allsource accepts their objects."""
 _BY_CLASSIFIER = {
     "License :: OSI Approved :: Apache Software License": "Apache-2.0",

@@ -39,7 +39,8 @@ def collect(root: Path, *options: str) -> tuple[set[str], set[str]]:
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / f"{name}.py").write_text(f"import pytest\n{source}{IMPORTED}")
     shutil.copy(tiers.__file__, root / "tests")
-    listed = '\nQUICK.clear()\nQUICK["why"] = "tests/test_mixed.py integration/test_other.py"\n'
+    paths = " ".join(f"{name}.py" for name in ("tests/test_mixed", "integration/test_other"))
+    listed = f"\nQUICK.clear()\nQUICK['why'] = {paths!r}\n"
     (root / "tests/selections.py").write_text(Path(selections.__file__).read_text() + listed)
     command = [sys.executable, "-m", "pytest", "-p", "tests.tiers", "--collect-only", "-q", *options]
     lines = subprocess.check_output(command, cwd=root, text=True).splitlines()
