@@ -1,4 +1,4 @@
-"""A pytest plugin that records what each test costs: `--costs FILE` appends a line for each test.
+"""A pytest plugin that records what each test costs: `--costs=FILE` appends a line for each test.
 
 A line has the test's CPU time and duration in seconds, and its id, separated by tabs. The CPU time includes
 the test's fixtures and the processes that it starts. A shared fixture counts for its first test.

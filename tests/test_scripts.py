@@ -166,7 +166,7 @@ def stages(markers: str = "not slow") -> dict[str, str]:
 
 
 def commands(done: subprocess.CompletedProcess[str]) -> list[str]:
-    lines = re.sub(r" --costs \S+", "", done.stdout).splitlines()
+    lines = re.sub(r" --costs=\S+", "", done.stdout).splitlines()
     return [line for line in lines if not line.startswith(("Setting up ", "FAILED "))]
 
 
@@ -230,7 +230,7 @@ def test_a_full_run_reports_its_costs_and_only_all_ends_the_sampling(
     python = checkout.python()
     checkout.run("tool", python, "ruff")
     with (checkout.root / ".venv/bin/pytest").open("a") as script:
-        script.write(f'echo costs >>"$2"; echo "all=${ALL_VARIABLE}."\n')
+        script.write(f'echo costs >>"${{1#*=}}"; echo "all=${ALL_VARIABLE}."\n')
     assert f"all={everything}." in checkout.run("test", python, option).stdout
     assert checkout.calls()[-1].startswith("-m tests.costs ")
 
@@ -263,7 +263,7 @@ def test_each_stage_can_fail_a_full_run_and_the_others_still_run(checkout: Check
     tool, _, arguments = stages()[failing].partition(" ")
     environment = ".venv-newest" if failing == "newest" else ".venv"
     with (checkout.root / environment / "bin" / tool).open("a") as script:
-        script.write('[ "$1" != --costs ] || shift 2\n')
+        script.write("case $1 in --costs=*) shift ;; esac\n")
         script.write(f'[ "$*" != "{arguments}" ] || {{ echo "FAILED a.py::test[b c] - why"; exit 1; }}\n')
     done = checkout.run("test", python, "--full")
     assert (done.returncode, commands(done)) == (1, list(stages().values()))
@@ -311,6 +311,19 @@ def test_an_interrupted_run_ends_the_tests_in_the_background(checkout: Checkout)
         """)
     assert checkout.run("test", python, "--full").returncode == -signal.SIGTERM
     assert list((checkout.root.parent / "temporary").iterdir()) == []
+
+
+def test_ctrl_c_ends_the_quick_run_while_the_types_are_checked(checkout: Checkout) -> None:
+    python = checkout.python()
+    checkout.run("tool", python, "ruff")
+    endings = {
+        "mypy": "touch started; exec sleep 600",
+        "pytest": "until [ -e started ]; do sleep 0.01; done; kill -INT $PPID; exit 2",
+    }
+    for tool, ending in endings.items():
+        with (checkout.root / ".venv/bin" / tool).open("a") as script:
+            script.write(ending)
+    assert checkout.run("test", python).returncode == 130
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root installs the programs")

@@ -232,7 +232,7 @@ def test_a_named_stream_stays_deleted_during_the_window(in_window):
     assert in_window.data() == [7]
 
 
-@pytest.mark.parametrize("seed", slow_after(4, range(12)))
+@pytest.mark.parametrize("seed", slow_after(4, [0, 5, 10, 7, 1, 2, 3, 4, 6, 8, 9, 11]))
 def test_a_growing_file_is_stored_once_whatever_is_removed_between_imports(tmp_path, capsys, seed):
     random, node, rows, first = Random(seed), Node(partitions=1), [], 1
     node.window_ms, has_ids, has_times = (0, Node.window_ms)[seed % 2], seed // 2 % 2, seed // 4 % 3

@@ -6,7 +6,6 @@ import pytest
 
 from tests.lifecycle.run import parse, run
 from tests.lifecycle.steps import STEPS
-from tests.support.samples import slow_after
 
 pytestmark = pytest.mark.long
 
@@ -39,7 +38,7 @@ EVERY_STEP = parse("""
 
 
 @pytest.mark.timeout(1800)  # each step has a deadline of its own
-@pytest.mark.parametrize("backend", slow_after(1, ["rocksdb", "postgres"]))
+@pytest.mark.parametrize("backend", ["rocksdb", "postgres"])
 def test_a_run_of_every_step_holds(backend: str) -> None:
     outcome = run(0, EVERY_STEP, backend=backend)
     assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
@@ -51,7 +50,9 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
     assert outcome.seen["timer fired"] == 3
 
 
-@pytest.mark.parametrize(("backend", "seed"), [("rocksdb", 0), ("postgres", 1)])
+@pytest.mark.parametrize(
+    ("backend", "seed"), [("rocksdb", 0), pytest.param("postgres", 1, marks=pytest.mark.slow)]
+)
 def test_a_seed_holds(backend: str, seed: int) -> None:
     outcome = run(seed, backend=backend)
     assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
