@@ -1,8 +1,8 @@
 """A worker's log on standard error: its own lines, and the records of `logging`.
 
 The process belongs to the application, so structlog's configuration and `sys.stderr` stay as they are. So
-does a handler with a filter or a formatter class of its own. It may mask secrets, so the worker does not
-repeat the application's records that are meant for it.
+does a handler that may mask secrets, and the worker prints no record that would bypass it. If the
+application also has a plain handler for standard error, the worker replaces that and prints everything.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import logging
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from logging.handlers import MemoryHandler, QueueHandler
 
 from structlog.typing import FilteringBoundLogger
 
@@ -21,6 +22,8 @@ LINE_BYTES_MAX = 256 << 10
 """A chain of tracebacks through a framework is longer than any line of a node."""
 _MASK_NOTHING = ("RequireDebugTrue", "RequireDebugFalse", "ColoredLevelFormatter")
 """What Django and pytest install in every project."""
+_FORWARDING = (QueueHandler, MemoryHandler)
+"""The handlers behind these cannot be inspected."""
 
 
 @contextmanager
@@ -31,9 +34,9 @@ def worker_log(
     root, level = logging.getLogger(), LEVELS[settings.level]
     log = ProcessLog(settings, {"worker": name}, line_bytes_max=LINE_BYTES_MAX)
     bridge = log.bridge(level)
-    bridge.addFilter(_is_for_the_worker)
     level_before, last_resort = root.level, logging.lastResort
     replaced: list[logging.Handler] = []
+    bridge.addFilter(lambda record: bool(replaced) or not _would_bypass(record, bridge))
 
     def lower_level() -> None:
         root.setLevel(min(root.level, level))  # the application's handlers may want more
@@ -63,11 +66,15 @@ def worker_log(
         log.sink.drain(SHUTDOWN_DRAIN_S)
 
 
-def _is_for_the_worker(record: logging.LogRecord) -> bool:
-    masking = [handler for handler in _handlers_of(record.name) if _may_mask(handler)]
-    if _is_ours(record.name):
-        return not any(_is_on_stderr(each) and record.levelno >= each.level for each in masking)
-    return not masking
+def _would_bypass(record: logging.LogRecord, bridge: logging.Handler) -> bool:
+    """Whether a handler that may mask is meant to get the record. One of ours must appear on the console,
+    so it is left only to a handler that prints it there."""
+    masking = [each for each in _handlers_of(record.name) if each is not bridge and _may_mask(each)]
+    if not _is_ours(record.name):
+        return bool(masking)
+    return any(
+        _is_console(each) and record.levelno >= each.level and each.filter(record) for each in masking
+    )
 
 
 def _is_ours(logger: str) -> bool:
@@ -85,8 +92,19 @@ def _is_on_stderr(handler: logging.Handler) -> bool:
     return isinstance(handler, logging.StreamHandler) and handler.stream in (sys.stderr, sys.__stderr__)
 
 
+def _is_console(handler: logging.Handler) -> bool:
+    """A handler that forwards its records is taken for one."""
+    is_on_stdout = isinstance(handler, logging.StreamHandler) and handler.stream in (
+        sys.stdout,
+        sys.__stdout__,
+    )
+    return is_on_stdout or _is_on_stderr(handler) or isinstance(handler, _FORWARDING)
+
+
 def _may_mask(handler: logging.Handler) -> bool:
-    rules: list[object] = [each for each in handler.filters if each is not _is_for_the_worker]
+    if isinstance(handler, _FORWARDING):
+        return True
+    rules: list[object] = list(handler.filters)
     if handler.formatter is not None and any(
         getattr(type(handler.formatter), method, None) is not getattr(logging.Formatter, method)
         for method in ("format", "formatMessage", "formatException")

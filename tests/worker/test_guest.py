@@ -7,6 +7,7 @@ import math
 import signal
 import subprocess
 import sys
+from logging.handlers import MemoryHandler
 from textwrap import dedent
 
 import pytest
@@ -86,6 +87,36 @@ def test_no_record_bypasses_a_handler_that_masks(root, capsys, tmp_path, by, pla
         1,
         1,
     )
+
+
+def log_as(*loggers):
+    assert run(lambda: [logging.getLogger(name).warning(f"{name} has hunter2") for name in loggers]) == 0
+
+
+def test_a_plain_console_gets_everything_beside_a_handler_with_a_filter(root, capsys):
+    mail = logging.NullHandler(logging.ERROR)
+    mail.addFilter(lambda record: True)
+    root.handlers += [logging.StreamHandler(), mail]
+    log_as("shop")
+    assert capsys.readouterr().err.count("shop has") == 1
+
+
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_nothing_bypasses_a_handler_on_stdout_or_behind_another(root, capsys, is_forwarded):
+    handler = logging.StreamHandler(sys.stdout)
+    handler.setFormatter(Masks())
+    root.addHandler(MemoryHandler(1, target=handler) if is_forwarded else handler)
+    log_as("shop", "allsource.consumer")
+    out, err = capsys.readouterr()
+    assert (out.count("***"), "hunter2" in out + err) == (2, False)
+
+
+def test_a_record_of_ours_is_printed_if_the_applications_handler_rejects_it(root, capsys):
+    handler = logging.StreamHandler()
+    handler.addFilter(logging.Filter("shop"))
+    root.addHandler(handler)
+    log_as("allsource.consumer")
+    assert capsys.readouterr().err.count("allsource.consumer has") == 1
 
 
 def test_a_target_can_call_basic_config(root, capsys, tmp_path):
