@@ -14,6 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Literal, NamedTuple, Protocol
 
 from allsource.storage.model.arguments import whole_number
@@ -62,7 +63,12 @@ from allsource.storage.subscriptions.group_records import (
     subjects_of,
 )
 from allsource.storage.subscriptions.parked_index import ParkedIndex
-from allsource.storage.subscriptions.stream_standing import GroupFacts, StreamStanding, standing_of
+from allsource.storage.subscriptions.stream_standing import (
+    GroupFacts,
+    NoticesAbout,
+    StreamStanding,
+    standing_of,
+)
 
 ABOVE_CLAIMS = 1000
 """A change raises the generation by this much. A member that read the mark earlier claims the next
@@ -299,6 +305,10 @@ class GroupControl:
         """Return where the group stands with a stream. It reads the stream, so it needs the role `read`
         there, and raises `NotFound` if there is no such stream. A notice counts for the stream that it is
         about, so a deleted stream has a standing until the group has handled the notice."""
+        return await self._standing(NoticesAbout(self._store, stream))
+
+    async def _standing(self, notices: NoticesAbout) -> StreamStanding:
+        stream = notices.stream
         check_stream_id(stream)
         count, store, name = len(self._partitions), self._store, self.name
         share, stored = await self._beat(name), await read_definition(store, name)
@@ -323,7 +333,7 @@ class GroupControl:
             [each for each in await current_failures(store, name, count) if each.partition in shared],
             deletions_stream(home, count),
         )
-        return await standing_of(store, stream, facts)
+        return await standing_of(store, stream, facts, notices)
 
     async def pause(self) -> None:
         """Make all members finish their events in progress and then wait until `resume`."""
@@ -483,8 +493,17 @@ class GroupControl:
                     f"version {version} of stream {stream!r} waits for version {waiting[0].version}, which"
                     " is parked too: replay or discard that one first"
                 )
+        parked = await self.parked()
+        subjects = await subjects_of(self._store, parked)
+        notices = (event for event in parked if subjects.get(event[:2]) == stream)
+        advice = "".join(
+            f". A notice about it is parked, as version {notice.version} of stream {notice.stream!r}"
+            for notice in islice(notices, 1)
+        )
         which = "no event" if version is None else f"no event with version {version}"
-        raise NotFound(f"group {self.name!r} has parked {which} of stream {stream!r}", stream=stream)
+        raise NotFound(
+            f"group {self.name!r} has parked {which} of stream {stream!r}{advice}", stream=stream
+        )
 
     async def _discard(self, event: ParkedEvent, letters: DeadLetters) -> DiscardedEvent:
         """The order of the links decides between this discard and a concurrent replay."""

@@ -1,8 +1,8 @@
 """Reads what is listed about many groups at once.
 
 A count of the lag makes a node examine the log after a group's position, and stopped groups with filters
-all examine the same events. So a list counts for `COUNTING_S`, and then estimates from the end of each
-partition.
+all examine the same events. So a list counts for `COUNTING_S`. After that, the lag of a long backlog is its
+number of positions. That is an upper bound, so it never hides a group that is behind.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.subscriptions.group_control import CountedLag, CountLag, GroupControl, GroupState
 from allsource.storage.subscriptions.group_records import GroupReader
-from allsource.storage.subscriptions.stream_standing import StreamStanding
+from allsource.storage.subscriptions.stream_standing import NoticesAbout, StreamStanding
 
-COUNTING_S = 1.0
+COUNTING_S = 2.5
+"""Half of the default timeout."""
 COUNTS_AT_ONCE = 32
 """The counts that can still be in progress when the time is over."""
-SAMPLE = 16
-"""How many positions an estimate examines. A backlog that is no longer is always counted."""
+SHORT_BACKLOG = 16
+"""A backlog of at most this many positions is always counted."""
 
 
 class _Estimate(NamedTuple):
@@ -38,17 +39,18 @@ async def standings_of(
 ) -> list[StreamStanding]:
     """Where the groups stand with a stream. Of a deleted stream, it lists the groups that have not handled
     the notice. Otherwise it raises the errors of a read of the stream, also without groups."""
+    notices = NoticesAbout(store, stream)
     try:
         await store.read_stream(stream, limit=1)
     except (NotFound, StreamDeleted):
         standings = []
         for group in groups:
             with suppress(NotFound, StreamDeleted):
-                standings.append(await group.standing(stream))
+                standings.append(await group._standing(notices))
         if not standings:
             raise
         return standings
-    return [await group.standing(stream) for group in groups]
+    return [await group._standing(notices) for group in groups]
 
 
 async def states_of(groups: Iterable[GroupControl], *, at_once: int) -> list[GroupState]:
@@ -78,13 +80,11 @@ class _Counts:
         async def count(partition: int, position: int, wanted: GroupFilter) -> CountedLag:
             async with self._turns:
                 self._end = self._end or time.monotonic() + COUNTING_S
-                first = self._newest.get(partition, 0) - SAMPLE
-                if first <= position or time.monotonic() < self._end:
-                    counted = await count_lag(partition, position, wanted)
-                    self._newest[partition] = counted.last_position
-                    return counted
-            sample = await count_lag(partition, first, wanted)
-            last = sample.last_position
-            return _Estimate(last, max(1, sample.events * (last - position) // max(1, last - first)))
+                newest = self._newest.get(partition, 0)
+                if newest - position > SHORT_BACKLOG and time.monotonic() >= self._end:
+                    return _Estimate(newest, newest - position)
+                counted = await count_lag(partition, position, wanted)
+                self._newest[partition] = counted.last_position
+                return counted
 
         return count

@@ -78,18 +78,47 @@ class GroupFacts(NamedTuple):
     """The partition's deletion stream, which holds the notices."""
 
 
-async def standing_of(store: GroupReader, stream: str, group: GroupFacts) -> StreamStanding:
+class NoticesAbout:
+    """Finds the notices about a stream. The groups of a list share it, so each record is read once."""
+
+    def __init__(self, store: GroupReader, stream: str) -> None:
+        self.stream = stream
+        self._store = store
+        self._positions: set[int] = set()
+        self._oldest: Event | None = None
+        """The last record that was read, going backward."""
+
+    async def after(self, position: int, deletions: str) -> set[int]:
+        """The positions of the notices after this one. `deletions` is the partition's deletion stream."""
+        oldest = self._oldest
+        if oldest is None or (oldest.position > position and oldest.version > 1):
+            start = None if oldest is None else oldest.version - 1
+            older = self._store.stream(deletions, from_version=start, backward=True, page=100)
+            with suppress(AccessDenied, NotFound):
+                async with aclosing(older) as records:
+                    async for record in records:
+                        self._oldest = record
+                        if (notice := Notice.of(record)) and notice.stream == self.stream:
+                            self._positions.add(record.position)
+                        if record.position <= position:
+                            break
+        return {each for each in self._positions if each > position}
+
+
+async def standing_of(
+    store: GroupReader, stream: str, group: GroupFacts, about: NoticesAbout
+) -> StreamStanding:
     """Raises the errors of a read of the stream, except for a deleted stream whose notice the group has not
     handled."""
     try:
         standing, is_waiting = await _with_events(store, stream, group)
     except (NotFound, StreamDeleted) as missing:
-        if not (notices := await _open_notices(store, stream, group)):
+        if not (notices := await _open_notices(store, about, group)):
             raise
         version = missing.details.get("deleted_at", 0)
         standing, is_waiting = StreamStanding(group.name, "handled", version, version), False
     else:
-        notices = await _open_notices(store, stream, group)
+        notices = await _open_notices(store, about, group)
 
     def is_about(each: _Placed) -> bool:
         return each.stream == stream or (each.stream == group.deletions and each.position in notices)
@@ -121,19 +150,13 @@ async def _with_events(store: GroupReader, stream: str, group: GroupFacts) -> tu
     return standing._replace(status="outside_filter"), False
 
 
-async def _open_notices(store: GroupReader, stream: str, group: GroupFacts) -> set[int]:
+async def _open_notices(store: GroupReader, about: NoticesAbout, group: GroupFacts) -> set[int]:
     """The positions of the notices about a stream that are parked, discarded or still to come."""
-    wanted, letters = group.filter, group.letters
+    stream, wanted, letters = about.stream, group.filter, group.letters
     subjects = await subjects_of(store, [*letters.parked.values(), *letters.discarded.values()])
     positions = {position for (_, position), subject in subjects.items() if subject == stream}
     if wanted.notices and stream.startswith(wanted.prefixes or wanted.prefix):
-        with suppress(AccessDenied, NotFound):
-            async with aclosing(store.stream(group.deletions, backward=True, page=100)) as records:
-                async for record in records:
-                    if record.position <= group.position:
-                        break
-                    if (notice := Notice.of(record)) and notice.stream == stream:
-                        positions.add(record.position)
+        positions |= await about.after(group.position, group.deletions)
     return positions
 
 

@@ -331,10 +331,42 @@ async def test_a_list_that_is_out_of_time_estimates_long_backlogs(client, monkey
 
     async with running(client.consumer("g", types=["Paid"])(handle)):
         await caught_up(client)
-    await place(client, "order-1", *["Paid", "Viewed"] * 100)
+    await place(client, "order-1", *["Paid"] * 100, *["Viewed"] * 100)
     monkeypatch.setattr(listing, "COUNTING_S", 0)
     first, later = await listing.states_of([client.group("g")] * 2, at_once=1)
     assert (first.lag, first.lag_is_exact) == (100, True)
     assert (later.lag_is_exact, later.oldest_unhandled_age_s) == (False, None)
-    assert 90 <= later.lag <= 110
+    assert later.lag >= 200, "the newest events do not show the backlog"
     assert sorted(each.lag_is_exact for each in later.partitions) == [False, True]
+
+
+async def test_a_list_of_standings_reads_each_deletion_record_once(client, monkeypatch):
+    async def handle(event, context): ...
+
+    async def stop_here(name):
+        member = client.consumer(name, notices=True)(handle)
+        async with running(member):
+            await client.group(name).wait_for(
+                await client.append("{t}-a", NewEvent.json("T")), timeout_s=60
+            )
+
+    await place(client, "{t}-1")
+    for name, stream in (("early", "{t}-1"), ("late", "{t}-a")):
+        await stop_here(name)
+        await client.erase(stream)
+    read, notice_of = [], Notice.of
+    monkeypatch.setattr(Notice, "of", lambda record: read.append(record.position) or notice_of(record))
+    standings = await listing.standings_of(client, "{t}-1", map(client.group, ["late", "early", "early"]))
+    assert [each.status for each in standings] == ["handled", "waiting", "waiting"]
+    assert len(read) == len(set(read)) == 2
+
+
+async def test_a_discard_names_the_parked_notice_about_its_stream(client):
+    await place(client, "order-1")
+    await client.erase("order-1")
+    async with stuck(client, "parked", fail_at_notices, notices=True):
+        await caught_up(client)
+    (notice,) = await client.group("g").parked()
+    with pytest.raises(NotFound) as missing:
+        await client.group("g").discard("order-1")
+    assert f"version {notice.version} of stream {notice.stream!r}" in missing.value.message
