@@ -18,6 +18,7 @@ EVERY_STEP = parse("""
     widen_filter('ledger'); subscribe('orders'); export(); checkpoint(); break_handler('ledger', 'order-1');
     discard('ledger');
     set_policy('order-', 'age', False); erase('log-1', 0); truncate('log-2', 1); delete('order-2', False);
+    start_member('totals', 'orders'); restore_table(); delete_group('totals');
     erase_by_label(0, False); retry_append(0, False); backup(False); import_again(False);
     pass_time(); pass_time();
     cancel_timer('order-1'); schedule('log-1', 'set cancel', 2, True); set_timer('log-1', 1.5);
@@ -33,7 +34,7 @@ EVERY_STEP = parse("""
     react(); subscribe('ordered'); migrate(True); subscribe('ordered'); subscribe('ordered');
     schedule('order-2', 'set cancel', 5, False); cancel_timer('log-1'); pass_time();
     take_seat('order-b-{hall}', 'delete'); remove_policy(0); import_overlap('log-2', False, False);
-    append('log-1', 2); start_member('totals', 'logs'); restore_table(); apply_to_new_machines()
+    apply_to_new_machines()
 """)
 
 
