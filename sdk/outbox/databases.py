@@ -86,6 +86,7 @@ class _Postgres:
         self._connection: Any = None
         self._isolation: str | None = None
         """The connection's default."""
+        self._has_had_tables = False
         self._lock = asyncio.Lock()
 
     async def run(self, *statements: Statement) -> list[Any]:
@@ -95,7 +96,9 @@ class _Postgres:
                 self._isolation = None
             try:
                 async with asyncio.timeout(_STATEMENT_S):
-                    return await self._run(statements)
+                    rows = await self._run(statements)
+                self._has_had_tables = True
+                return rows
             except BaseException as error:
                 await self.close()  # which also rolls back
                 if isinstance(error, connection_errors()):
@@ -126,8 +129,8 @@ class _Postgres:
 
     def _explained(self, error: BaseException) -> AllsourceError:
         where, state = self._target.description, getattr(error, "sqlstate", "")
-        if state == "42P01":
-            return StorageFault(f"{where} {_NO_TABLES}")
+        if state == "42P01":  # pg_restore drops the tables and creates them again
+            return (Unavailable if self._has_had_tables else StorageFault)(f"{where} {_NO_TABLES}")
         if state == "42P10":
             return Unavailable(f"{where}: {_NO_KEY}")
         if state == "42501":

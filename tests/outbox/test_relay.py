@@ -305,6 +305,16 @@ async def test_it_waits_until_a_restore_has_built_the_key(postgres: Shop, client
     assert await types_of(client, "order-1") == ["Placed"]
 
 
+async def test_a_running_relay_waits_for_dropped_tables(postgres: Shop, client: Client) -> None:
+    async with postgres.relaying(client) as relay:
+        await until(lambda: relay.is_active)
+        postgres.sql("ALTER TABLE allsource_outbox RENAME TO away")
+        await until(lambda: relay.last_error or not relay.is_active)
+        postgres.sql("ALTER TABLE away RENAME TO allsource_outbox")
+        postgres.append("order-1", "Placed")
+    assert await types_of(client, "order-1") == ["Placed"]
+
+
 async def test_it_warns_once_of_an_outbox_that_was_recreated(
     shop: Shop, client: Client, tmp_path: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
