@@ -22,6 +22,10 @@ _POOL_TIMEOUTS = (("psycopg_pool", "PoolTimeout"), ("sqlalchemy", "TimeoutError"
 _MISUSES = ("ProgrammingError", "ClientConfigurationError")
 
 
+class RestoreInProgress(ConnectionError):
+    """A probe has found that the table is being restored, so the application's tables may be incomplete."""
+
+
 class Cause(Enum):
     """Why a call has failed. If the errors of a chain differ, the first member here counts."""
 

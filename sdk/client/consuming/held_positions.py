@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.database_errors import is_missing_table
 from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.tables import SqlTable
@@ -21,16 +22,16 @@ class HeldPositions:
     def __init__(self, table: object, group: str) -> None:
         self._table = table if isinstance(table, SqlTable) and table._sql_has_own_rows else None
         self._group = group
-        self._claims: dict[int, tuple[int, LastCommit]] = {}
+        self._claims: dict[int, tuple[Claim, LastCommit]] = {}
 
     @contextmanager
-    def holding(self, partition: int, generation: int, last: LastCommit) -> Iterator[None]:
+    def holding(self, claim: Claim, last: LastCommit) -> Iterator[None]:
         """Surrounds the work of a claim that the table has stored."""
-        self._claims[partition] = generation, last
+        self._claims[claim.partition] = claim, last
         try:
             yield
         finally:
-            self._claims.pop(partition, None)
+            self._claims.pop(claim.partition, None)
 
     async def are_lost(self) -> bool:
         """Whether the table lacks a claim or a commit of this member. Another error of the database is
@@ -38,14 +39,14 @@ class HeldPositions:
         if self._table is None or not self._claims:
             return False
         # Before the query, so that a claim or a commit in the meantime is not expected.
-        generations = {partition: generation for partition, (generation, _) in self._claims.items()}
-        positions = dict(last.place for _, last in self._claims.values() if last.place is not None)
+        claims = [claim for claim, _ in self._claims.values()]
+        commits = dict(last.place for _, last in self._claims.values() if last.place is not None)
         try:
             rows = await self._table._sql_positions(self._group)
         except Exception as error:  # whatever the database's library raises
             return is_missing_table(error)
         # A row with a higher generation belongs to a successor or to a rebuild.
         return any(
-            partition not in rows or rows[partition] < (generation, positions.get(partition, -1))
-            for partition, generation in generations.items()
+            rows.get(each.partition, (0, 0)) < (each.generation, commits.get(each.partition, each.position))
+            for each in claims
         )

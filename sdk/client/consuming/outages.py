@@ -27,7 +27,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from random import SystemRandom
 
-from allsource.client.consuming.database_errors import Cause, cause_of, is_timeout, kind_of
+from allsource.client.consuming.database_errors import (
+    Cause,
+    RestoreInProgress,
+    cause_of,
+    is_timeout,
+    kind_of,
+)
 from allsource.client.consuming.held_positions import HeldPositions
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.retry import RetryAbandoned, pause, unless_given_up
@@ -239,6 +245,8 @@ class Database:
         now = asyncio.get_running_loop().time()
         if self.error is None:
             self._down_at = self._remind_at = now
+        if isinstance(error, RestoreInProgress):  # handlers could succeed, so the claims end now
+            self.epoch += 1
         self.error, self.failures = error, self.failures + 1
         self._has_failed |= not is_timeout(error)
         if now >= self._remind_at:

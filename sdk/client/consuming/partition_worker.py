@@ -303,9 +303,7 @@ class PartitionWorker:
                     work.create_task(self._replay_when_asked(links_read, work)),
                 ]
                 if self._table is not None:
-                    beside.append(
-                        work.create_task(self._table.watch(self._claim.partition, self._claim.generation))
-                    )
+                    beside.append(work.create_task(self._table.watch(self._claim)))
                 await self._follow_and_finish(work)
                 for task in beside:
                     task.cancel()

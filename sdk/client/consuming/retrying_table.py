@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
+from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.database_errors import is_timeout, kind_of
 from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.log import LOG
@@ -150,10 +151,10 @@ class RetryingTable:
             self._given_up.set()
         return is_doubtful
 
-    async def watch(self, partition: int, generation: int) -> None:
+    async def watch(self, claim: Claim) -> None:
         """Report outages, also while a handler waits for its pool, until cancelled. Raises `PartitionLost`
         if such a handler delays a release. After a mere timeout, the handler may be healthy."""
-        with self._database.positions.holding(partition, generation, self._last):
+        with self._database.positions.holding(claim, self._last):
             await self._watch()
 
     async def _watch(self) -> None:
@@ -253,7 +254,7 @@ def report_empty_table(options: Options, partition: int, handled: int) -> None:
     )
     if options.on_empty_table == "raise":
         raise HandlerFailed(
-            f"{found}. Restore the table's rows, or call the consumer's `rebuild`. If the read model is"
+            f"{found}. Call the consumer's `rebuild`, or restore the whole database. If the read model is"
             f" empty too, run `allsource groups delete {group}`",
             partition=partition,
             reason="empty_table",

@@ -6,6 +6,9 @@ ends the transactions of former members that have been open for `FROZEN_S`, and 
 
 Each statement that writes a partition's row also takes a shared advisory lock. That lock blocks nobody. It
 tells a member's transaction from that of an operator, a restore or a rebuild, which are never ended.
+
+The claim needs a connection, and the successor's own handlers may hold all of them while they wait for the
+frozen member's locks. So an advance bounds the lock waits of its transaction. A lock timeout is no attempt.
 """
 
 from __future__ import annotations
@@ -26,6 +29,10 @@ _LOCK = (
 )
 OF_PARTITION, OF_ALL_PARTITIONS = _LOCK.format("partition"), _LOCK.format("-1")
 """For a RETURNING clause. A batch of an ordered group takes one lock, because the server has few."""
+BOUNDS_WAITS = (
+    "CASE current_setting('lock_timeout') WHEN '0' THEN set_config('lock_timeout', '3s', true) END"
+)
+"""For a RETURNING clause. The application's own timeout stays."""
 WAITS_BRIEFLY = "set_config('lock_timeout', '100ms', true) IS NOT NULL"
 """For a WHERE clause."""
 

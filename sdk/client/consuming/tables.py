@@ -30,10 +30,17 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, runtime_checkable
 from weakref import WeakValueDictionary
 
-from allsource.client.consuming.database_errors import Cause, cause_of, kind_of, sqlstate_of
+from allsource.client.consuming.database_errors import (
+    Cause,
+    RestoreInProgress,
+    cause_of,
+    kind_of,
+    sqlstate_of,
+)
 from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.options import BatchContext, Context, replay_row
 from allsource.client.consuming.row_locks import (
+    BOUNDS_WAITS,
     OF_ALL_PARTITIONS,
     OF_PARTITION,
     WAITS_BRIEFLY,
@@ -153,6 +160,8 @@ class SqlTable(ABC):
         treat the second call as a redelivery, and the event would be retried forever."""
         self._last_commits: WeakValueDictionary[tuple[str, int, int], LastCommit] = WeakValueDictionary()
         """By the group, partition and generation of a running claim."""
+        self._sql_oid: int | None = None
+        """The table's identity in PostgreSQL at the last probe."""
         self._sql_is_sqlite, self._sql_is_initialized = False, True
 
     @abstractmethod
@@ -208,7 +217,7 @@ class SqlTable(ABC):
         try:
             if self._sql_is_sqlite:
                 return await self._sql_value("SELECT 1")
-            start, is_standby, has_key = (await self._sql_execute(_PROBE)).rows[0]
+            start, is_standby, *table = (await self._sql_execute(_PROBE)).rows[0]
         except Exception as error:
             if cause_of(error) is Cause.CODE:
                 raise InvalidRequest(f"the table cannot use its database: {kind_of(error)}") from error
@@ -217,9 +226,20 @@ class SqlTable(ABC):
             return None
         if is_standby:
             raise ConnectionError("the server is a standby, which accepts no writes")
-        if has_key is False:
-            raise ConnectionError(f"{TABLE} has no primary key, as during a restore")
+        self._sql_check_complete(*table)
         return start
+
+    def _sql_check_complete(self, oid: int | None, has_key: bool | None, is_restoring: bool) -> None:
+        """pg_restore builds this table's key before most others, so the key alone does not show its end. A
+        table that was there before pg_restore connected is not part of the restore."""
+        if is_restoring and (oid is None or oid != self._sql_oid):
+            raise RestoreInProgress("pg_restore is connected to the database")
+        if has_key is False:
+            raise RestoreInProgress(
+                f"{TABLE} has no primary key. If no restore is running, run: ALTER TABLE {TABLE} ADD"
+                " PRIMARY KEY (name, partition)"
+            )
+        self._sql_oid = oid
 
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
         """See `Table`."""
@@ -298,7 +318,7 @@ class SqlTable(ABC):
         if not in_transaction:
             raise _outside(context)
         lock = OF_ALL_PARTITIONS if isinstance(context, BatchContext) else OF_PARTITION
-        sql = _SQLITE_ADVANCE if self._sql_is_sqlite else f"{_ADVANCE}, {lock}"
+        sql = _SQLITE_ADVANCE if self._sql_is_sqlite else f"{_ADVANCE}, {lock}, {BOUNDS_WAITS}"
         return [(part, (sql, *self._move_of(part))) for part in _parts_of(context)]
 
     def _move_of(self, part: Context) -> tuple[Any, ...]:
@@ -474,7 +494,7 @@ class PostgresTable(SqlTable):
                 raise
 
     async def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
-        if statement[0].startswith("SELECT") or "RETURNING" in statement[0]:
+        if statement[0].lstrip().startswith("SELECT") or "RETURNING" in statement[0]:
             return Outcome(0, await connection.fetch(*statement))
         count = (await connection.execute(*statement)).rpartition(" ")[2]
         return Outcome(int(count) if count.isdigit() else 0, [])
@@ -487,8 +507,10 @@ _SQLITE_LOCKS: WeakValueDictionary[int, threading.RLock] = WeakValueDictionary()
 """By the id of a connection, which several tables may share."""
 _NUMBERED = re.compile(r"\$(\d)")
 
-_PROBE = f"""SELECT pg_postmaster_start_time(), pg_is_in_recovery(),
-(SELECT relhasindex FROM pg_class WHERE oid = to_regclass('{TABLE}'))"""
+_PROBE = f"""
+SELECT pg_postmaster_start_time(), pg_is_in_recovery(), CAST(own.oid AS bigint), relhasindex,
+'pg_restore' IN (SELECT application_name FROM pg_stat_activity WHERE datname = current_database())
+FROM to_regclass('{TABLE}') AS found LEFT JOIN pg_class AS own ON own.oid = found"""
 _IS_ROW = "name = $1 AND partition = $2"
 _IS_CLAIMED = f"{_IS_ROW} AND generation = $3"
 _INTO = f"INTO {TABLE} (name, partition, position, generation)"

@@ -6,6 +6,7 @@ import threading
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from functools import partial
 
+import asyncpg
 import psycopg
 import pytest
 import sqlalchemy
@@ -576,7 +577,9 @@ async def test_a_conflict_is_no_attempt_without_a_table_either(clients, error):
 
 
 @on_postgres
-async def test_a_claim_ends_the_transaction_of_a_frozen_member_and_no_other(view, server, monkeypatch):
+async def test_a_claim_ends_the_transaction_of_a_frozen_member_and_no_other(
+    view, server, monkeypatch, caplog
+):
     monkeypatch.setattr(row_locks, "POLL_S", 0.01)
     monkeypatch.setattr(row_locks, "POLLS_MAX", 1)
     table, former = view.table, PsycopgTable(lambda: None)
@@ -602,11 +605,13 @@ async def test_a_claim_ends_the_transaction_of_a_frozen_member_and_no_other(view
         assert await is_blocked(6, 6)
         monkeypatch.setattr(row_locks, "POLLS_MAX", 1000)
         assert await table.claim("g", 0, 6) is None
+        assert f"process {frozen[0].info.backend_pid}" in caplog.text
         with pytest.raises(psycopg.OperationalError):
             frozen[0].commit()
         for connection in (operator, *frozen[1:]):
             connection.commit()
-    table._sql_threads.close() if hasattr(table, "_sql_threads") else None
+    if hasattr(table, "_sql_threads"):
+        table._sql_threads.close()
 
 
 @on_every_kind
@@ -629,13 +634,51 @@ async def test_an_idle_member_notices_that_its_table_was_restored(view, clients,
 
 @pytest.mark.postgres
 @pytest.mark.parametrize("view", ["psycopg"], indirect=True)
-async def test_a_member_waits_until_a_restore_has_built_the_key(view, clients, caplog):
+async def test_a_member_waits_for_a_restore_of_its_table_and_for_no_other(view, clients, server, caplog):
+    async def error_of_probe():
+        (outcome,) = await asyncio.gather(view.table.probe_database(), return_exceptions=True)
+        return str(outcome) if isinstance(outcome, Exception) else ""
+
     view.query(_CREATE.replace(", PRIMARY KEY (name, partition)", ""))
     await append(clients, [0])
     async with running(view.member(*clients)) as task:
-        await until(lambda: task.done() or "no primary key" in caplog.text)
-        view.query("ALTER TABLE allsource_marks ADD PRIMARY KEY (name, partition)")
+        await until(lambda: task.done() or "ADD PRIMARY KEY" in caplog.text)
+        with psycopg.connect(server.dsn, application_name="pg_restore", autocommit=True) as restore:
+            restore.execute("ALTER TABLE allsource_marks ADD PRIMARY KEY (name, partition)")
+            assert "pg_restore" in await error_of_probe(), "the application's keys come later"
+            assert view.applied == []
         await until_applied(view, task, [0])
+    with psycopg.connect(server.dsn, application_name="pg_restore", autocommit=True) as restore:
+        assert await error_of_probe() == ""
+        restore.execute("DROP TABLE allsource_marks")
+        assert "pg_restore" in await error_of_probe()
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("view", ["asyncpg"], indirect=True)
+async def test_handlers_that_wait_for_a_frozen_member_leave_their_connections_to_the_claim(
+    view, clients, server, monkeypatch
+):
+    monkeypatch.setattr(row_locks, "FROZEN_S", 1)
+    view.query("CREATE TABLE IF NOT EXISTS shared AS SELECT 0 AS total")
+    await view.table.claim("g", 1, 1)
+    for number, stream in enumerate(IN_BOTH_PARTITIONS):
+        await append(clients, [number], stream)
+    with closing(psycopg.connect(server.dsn)) as frozen:
+        PsycopgTable(lambda: None).advance(frozen, Context("g", 1, 1, 1, 1))
+        frozen.execute("UPDATE shared SET total = 1")
+        async with asyncpg.create_pool(server.dsn, min_size=1, max_size=1) as pool:
+            table = PostgresTable(pool)
+
+            @clients[0].consumer("g", table=table, retry=Backoff(1))
+            async def member(event, context):
+                async with pool.acquire() as connection, connection.transaction():
+                    await table.advance(connection, context)
+                    await connection.execute("UPDATE shared SET total = total + 1")
+                    await connection.execute("INSERT INTO applied VALUES ($1)", event.json())
+
+            async with running(member) as task:
+                await until_applied(view, task, [0, 1])
 
 
 @on_sqlite3
