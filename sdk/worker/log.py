@@ -1,8 +1,11 @@
 """A worker's log on standard error: its own lines, and the records of `logging`.
 
 The process belongs to the application, so structlog's configuration and `sys.stderr` stay as they are. So
-does a handler that may mask secrets, and the worker prints no record that would bypass it. If the
-application also has a plain handler for standard error, the worker replaces that and prints everything.
+does a handler that may mask secrets. Two rules say what the worker prints:
+
+- A record of the application, unless it would bypass such a handler. A plain handler for standard error
+  masks nothing, so the worker replaces it, and prints what that would have printed.
+- A record of allsource, unless such a handler prints it on the console. A failure must not go unreported.
 """
 
 from __future__ import annotations
@@ -36,7 +39,11 @@ def worker_log(
     bridge = log.bridge(level)
     level_before, last_resort = root.level, logging.lastResort
     replaced: list[logging.Handler] = []
-    bridge.addFilter(lambda record: bool(replaced) or not _would_bypass(record, bridge))
+
+    def is_printed(record: logging.LogRecord) -> bool:
+        return any(record.levelno >= each.level for each in replaced) or not _would_bypass(record, bridge)
+
+    bridge.addFilter(is_printed)
 
     def lower_level() -> None:
         root.setLevel(min(root.level, level))  # the application's handlers may want more
@@ -67,8 +74,7 @@ def worker_log(
 
 
 def _would_bypass(record: logging.LogRecord, bridge: logging.Handler) -> bool:
-    """Whether a handler that may mask is meant to get the record. One of ours must appear on the console,
-    so it is left only to a handler that prints it there."""
+    """Whether a handler that may mask is meant to print the record."""
     masking = [each for each in _handlers_of(record.name) if each is not bridge and _may_mask(each)]
     if not _is_ours(record.name):
         return bool(masking)
@@ -93,12 +99,8 @@ def _is_on_stderr(handler: logging.Handler) -> bool:
 
 
 def _is_console(handler: logging.Handler) -> bool:
-    """A handler that forwards its records is taken for one."""
-    is_on_stdout = isinstance(handler, logging.StreamHandler) and handler.stream in (
-        sys.stdout,
-        sys.__stdout__,
-    )
-    return is_on_stdout or _is_on_stderr(handler) or isinstance(handler, _FORWARDING)
+    consoles = sys.stdout, sys.__stdout__, sys.stderr, sys.__stderr__
+    return isinstance(handler, logging.StreamHandler) and handler.stream in consoles
 
 
 def _may_mask(handler: logging.Handler) -> bool:

@@ -102,13 +102,23 @@ def test_a_plain_console_gets_everything_beside_a_handler_with_a_filter(root, ca
 
 
 @pytest.mark.parametrize("is_forwarded", [False, True])
-def test_nothing_bypasses_a_handler_on_stdout_or_behind_another(root, capsys, is_forwarded):
+def test_the_applications_records_bypass_no_mask_on_stdout_or_behind_a_handler(root, capsys, is_forwarded):
     handler = logging.StreamHandler(sys.stdout)
     handler.setFormatter(Masks())
     root.addHandler(MemoryHandler(1, target=handler) if is_forwarded else handler)
     log_as("shop", "allsource.consumer")
     out, err = capsys.readouterr()
-    assert (out.count("***"), "hunter2" in out + err) == (2, False)
+    assert (out.count("***"), "shop has" in err) == (2, False)
+    assert ("allsource.consumer has" in err) == is_forwarded, "the handler behind it might drop a failure"
+
+
+def test_a_plain_console_for_errors_gets_no_warning_that_a_handler_masks(root, capsys):
+    masking, console = logging.NullHandler(), logging.StreamHandler()
+    masking.setFormatter(Masks())
+    console.setLevel(logging.ERROR)
+    root.handlers += [masking, console]
+    log_as("shop")
+    assert "hunter2" not in capsys.readouterr().err
 
 
 def test_a_record_of_ours_is_printed_if_the_applications_handler_rejects_it(root, capsys):
