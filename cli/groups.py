@@ -33,7 +33,7 @@ from allsource.storage.model.groups import check_group, group_exists, group_of_s
 from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.printable import pluralize, printable
 from allsource.storage.subscriptions.group_records import newest_type, subjects_of
-from allsource.storage.subscriptions.listing import standings_of, states_of
+from allsource.storage.subscriptions.listing import COUNTING_S, standings_of, states_of
 
 _T = TypeVar("_T")
 _UNITS = ((86_400, "d"), (3600, "h"), (60, "min"))
@@ -141,9 +141,10 @@ async def _states(target: Target) -> list[GroupState]:
         return await states_of_groups(client)
 
 
-async def states_of_groups(client: Client) -> list[GroupState]:
-    """The state of every existing group, sorted by name."""
-    return await states_of(map(client.group, await _names(client)), at_once=_GROUPS_AT_ONCE)
+async def states_of_groups(client: Client, counting_s: float = COUNTING_S) -> list[GroupState]:
+    """The state of every existing group, sorted by name. Lags are estimated after `counting_s`."""
+    found = map(client.group, await _names(client))
+    return await states_of(found, at_once=_GROUPS_AT_ONCE, counting_s=counting_s)
 
 
 async def _names(client: Client) -> list[str]:

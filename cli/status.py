@@ -158,7 +158,7 @@ async def _status(target: Target, groups_s: float) -> tuple[dict[str, Any], list
         view = await client.cluster()
         try:
             async with asyncio.timeout(groups_s):
-                return view, await states_of_groups(client)
+                return view, await states_of_groups(client, counting_s=groups_s / 2)
         except AccessDenied:
             return view, []
         except (Unavailable, TimeoutError):

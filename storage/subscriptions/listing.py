@@ -53,9 +53,11 @@ async def standings_of(
     return [await group._standing(notices) for group in groups]
 
 
-async def states_of(groups: Iterable[GroupControl], *, at_once: int) -> list[GroupState]:
+async def states_of(
+    groups: Iterable[GroupControl], *, at_once: int, counting_s: float = COUNTING_S
+) -> list[GroupState]:
     """The states of groups in one cluster, of which `at_once` are read at a time."""
-    counts, turns = _Counts(), asyncio.Semaphore(at_once)
+    counts, turns = _Counts(counting_s), asyncio.Semaphore(at_once)
 
     async def state_of(group: GroupControl) -> GroupState:
         async with turns:
@@ -70,7 +72,8 @@ async def states_of(groups: Iterable[GroupControl], *, at_once: int) -> list[Gro
 
 
 class _Counts:
-    def __init__(self) -> None:
+    def __init__(self, counting_s: float) -> None:
+        self._counting_s = counting_s
         self._turns = asyncio.Semaphore(COUNTS_AT_ONCE)
         self._end: float | None = None
         self._newest: dict[int, int] = {}
@@ -79,7 +82,7 @@ class _Counts:
     def through(self, count_lag: CountLag) -> CountLag:
         async def count(partition: int, position: int, wanted: GroupFilter) -> CountedLag:
             async with self._turns:
-                self._end = self._end or time.monotonic() + COUNTING_S
+                self._end = self._end or time.monotonic() + self._counting_s
                 newest = self._newest.get(partition, 0)
                 if newest - position > SHORT_BACKLOG and time.monotonic() >= self._end:
                     return _Estimate(newest, newest - position)

@@ -6,6 +6,7 @@ import json
 import threading
 from collections.abc import Callable, Iterator
 from io import StringIO
+from types import SimpleNamespace
 
 import pytest
 
@@ -283,3 +284,13 @@ def test_a_parked_event_is_discarded(node: MemoryNode, groups: Run) -> None:
         assert group.discard("mail-1", 2).version == 2
         assert [one["version"] for one in json.loads(groups("discarded", "mailer", "--json"))] == [1, 2]
         group.delete()
+
+
+async def test_status_estimates_lags_before_its_time_is_over(monkeypatch):
+    async def states_of_groups(client, counting_s):
+        return [counting_s]
+
+    monkeypatch.setattr(ask, "states_of_groups", states_of_groups)
+    with MemoryNode(partitions=1) as node:
+        _, (counting_s,) = await ask._status(SimpleNamespace(connect=node.client), 60)
+    assert 0 < counting_s < 60

@@ -326,14 +326,13 @@ async def test_a_deleted_stream_has_a_standing_until_its_notice_is_handled(clien
         await statuses()
 
 
-async def test_a_list_that_is_out_of_time_estimates_long_backlogs(client, monkeypatch):
+async def test_a_list_that_is_out_of_time_estimates_long_backlogs(client):
     async def handle(event, context): ...
 
     async with running(client.consumer("g", types=["Paid"])(handle)):
         await caught_up(client)
     await place(client, "order-1", *["Paid"] * 100, *["Viewed"] * 100)
-    monkeypatch.setattr(listing, "COUNTING_S", 0)
-    first, later = await listing.states_of([client.group("g")] * 2, at_once=1)
+    first, later = await listing.states_of([client.group("g")] * 2, at_once=1, counting_s=0)
     assert (first.lag, first.lag_is_exact) == (100, True)
     assert (later.lag_is_exact, later.oldest_unhandled_age_s) == (False, None)
     assert later.lag >= 200, "the newest events do not show the backlog"
