@@ -80,7 +80,8 @@ async def test_a_cluster_of_the_release_is_upgraded_node_by_node_under_load(
                 assert is_known == {one: one <= node_id for one in cluster.ids}, "only new nodes report it"
             async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
                 state = await client.group("old-workers").state()  # old nodes cannot count a lag
-            assert (len(state.partitions), state.filter) == (8, None)
+            assert len(state.partitions) == 8
+            assert (state.filter is None) == (release.commit != FORMAT_5), "older members store no filter"
             if node_id == "n2":  # the last old node crashes, then reopens data sent by new leaders
                 cluster.kill("n3")
                 await progress()
