@@ -56,6 +56,14 @@ class RetryingTable:
 
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
         """See `Table`. Raises `HandlerFailed` if the position is among events that were lost."""
+        in_progress: set[object] = getattr(self._table, "_sql_claims", set())
+        in_progress.add(self)
+        try:
+            return await self._claim(group, partition, generation)
+        finally:
+            in_progress.remove(self)
+
+    async def _claim(self, group: str, partition: int, generation: int) -> int | None:
         table = self._table
         self._reports.generation = generation
         if not self._given_up.is_set():

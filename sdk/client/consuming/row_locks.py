@@ -8,7 +8,9 @@ Each statement that writes a partition's row also takes a shared advisory lock. 
 tells a member's transaction from that of an operator, a restore or a rebuild, which are never ended.
 
 The claim needs a connection, and the successor's own handlers may hold all of them while they wait for the
-frozen member's locks. So an advance bounds the lock waits of its transaction. A lock timeout is no attempt.
+frozen member's locks. So an advance bounds the lock waits of its transaction. The bound is short while a
+claim is in progress, because all waiting handlers can be before it in the pool's queue. A lock timeout is
+no attempt.
 """
 
 from __future__ import annotations
@@ -29,9 +31,8 @@ _LOCK = (
 )
 OF_PARTITION, OF_ALL_PARTITIONS = _LOCK.format("partition"), _LOCK.format("-1")
 """For a RETURNING clause. A batch of an ordered group takes one lock, because the server has few."""
-BOUNDS_WAITS = (
-    "CASE current_setting('lock_timeout') WHEN '0' THEN set_config('lock_timeout', '3s', true) END"
-)
+_BOUND = "CASE current_setting('lock_timeout') WHEN '0' THEN set_config('lock_timeout', '{}', true) END"
+BOUNDS_WAITS, YIELDS_TO_CLAIMS = _BOUND.format("3s"), _BOUND.format("100ms")
 """For a RETURNING clause. The application's own timeout stays."""
 WAITS_BRIEFLY = "set_config('lock_timeout', '100ms', true) IS NOT NULL"
 """For a WHERE clause."""

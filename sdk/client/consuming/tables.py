@@ -44,6 +44,7 @@ from allsource.client.consuming.row_locks import (
     OF_ALL_PARTITIONS,
     OF_PARTITION,
     WAITS_BRIEFLY,
+    YIELDS_TO_CLAIMS,
     claim_despite_locks,
 )
 from allsource.client.consuming.threads import Threads
@@ -160,6 +161,8 @@ class SqlTable(ABC):
         treat the second call as a redelivery, and the event would be retried forever."""
         self._last_commits: WeakValueDictionary[tuple[str, int, int], LastCommit] = WeakValueDictionary()
         """By the group, partition and generation of a running claim."""
+        self._sql_claims: set[object] = set()
+        """The claims in progress, including their probes (`row_locks`)."""
         self._sql_oid: int | None = None
         """The table's identity in PostgreSQL at the last probe."""
         self._sql_is_sqlite, self._sql_is_initialized = False, True
@@ -318,7 +321,8 @@ class SqlTable(ABC):
         if not in_transaction:
             raise _outside(context)
         lock = OF_ALL_PARTITIONS if isinstance(context, BatchContext) else OF_PARTITION
-        sql = _SQLITE_ADVANCE if self._sql_is_sqlite else f"{_ADVANCE}, {lock}, {BOUNDS_WAITS}"
+        bound = YIELDS_TO_CLAIMS if self._sql_claims else BOUNDS_WAITS
+        sql = _SQLITE_ADVANCE if self._sql_is_sqlite else f"{_ADVANCE}, {lock}, {bound}"
         return [(part, (sql, *self._move_of(part))) for part in _parts_of(context)]
 
     def _move_of(self, part: Context) -> tuple[Any, ...]:

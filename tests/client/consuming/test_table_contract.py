@@ -681,6 +681,27 @@ async def test_handlers_that_wait_for_a_frozen_member_leave_their_connections_to
                 await until_applied(view, task, [0, 1])
 
 
+@pytest.mark.postgres
+@pytest.mark.parametrize("view", ["psycopg"], indirect=True)
+async def test_handlers_wait_only_briefly_for_locks_while_a_claim_is_in_progress(view, clients):
+    claim, is_claiming, may_claim, timeouts = view.table.claim, threading.Event(), threading.Event(), []
+
+    async def slow_claim(group, partition, generation):
+        if partition:
+            is_claiming.set()
+            await asyncio.to_thread(may_claim.wait, DEADLINE_S)
+        return await claim(group, partition, generation)
+
+    view.table.claim = slow_claim
+    view.inside = lambda _, execute: timeouts.extend(execute("SHOW lock_timeout").fetchone().values())
+    async with running(view.member(*clients)):
+        await until(is_claiming.is_set)
+        await handled(clients, 0, IN_BOTH_PARTITIONS[0])
+        may_claim.set()
+        await handled(clients, 1, IN_BOTH_PARTITIONS[1])
+    assert timeouts == ["100ms", "3s"]
+
+
 @on_sqlite3
 @pytest.mark.parametrize("ordered", [False, True])
 async def test_a_lost_table_is_reported_or_stops_the_group(view, clients, caplog, ordered):
