@@ -7,23 +7,22 @@ and its entries say what they tell.
 from __future__ import annotations
 
 QUICK = {
-    "the layers and the manual match the tree": """tests/test_architecture.py tests/test_complexity.py
-        tests/test_architecture_page.py tests/test_manual.py""",
-    "a config file means what it says": "tests/config",
-    "an append is decided correctly, and stays stored": """tests/storage/model tests/storage/kernels
-        tests/storage/test_memory.py tests/storage/test_repository.py tests/storage/rocksdb/test_rocksdb.py
-        tests/storage/embedded tests/storage/subscriptions""",
-    "nodes agree, also under simulated faults": "tests/cluster tests/simulation",
-    "a node serves and guards its requests": """tests/node/requests tests/node/replica tests/node/admission
-        tests/node/reconcile tests/node/retention tests/node/consumer_groups
-        tests/node/http/test_http.py""",
+    "the layers match the map": "tests/test_architecture.py tests/test_architecture_page.py",
+    "a config file means what it says": "tests/config/test_load.py tests/config/test_examples.py",
+    "an append is decided correctly, and stays stored": """tests/storage/model/test_append.py
+        tests/storage/model/test_entry.py tests/storage/kernels tests/storage/test_repository.py
+        tests/storage/rocksdb/test_rocksdb.py""",
+    "nodes agree, also under simulated faults": """tests/cluster/consensus/test_rules.py
+        tests/cluster/membership/test_registry.py tests/cluster/membership/test_router.py
+        tests/cluster/protocol/test_golden.py tests/simulation/test_simulation.py""",
+    "a node serves and guards its requests": """tests/node/requests/test_service.py
+        tests/node/requests/test_batcher.py tests/node/requests/test_reads.py
+        tests/node/admission/test_pipeline.py tests/node/http/test_http.py""",
     "the client retries, and groups handle each event": """tests/client/test_client.py
-        tests/client/test_failures.py tests/client/test_blocking.py tests/client/test_subscriptions.py
-        tests/client/consuming/test_consumers.py tests/client/consuming/test_tables.py""",
-    "the guides' code runs": "tests/test_guides.py tests/typed tests/testing tests/outbox/test_writer.py",
+        tests/client/test_failures.py tests/client/consuming/test_consumers.py""",
+    "the guides' code runs": "tests/test_guides.py",
     "exports and backups bring the events back": """tests/cli/test_cli_transfer.py
         tests/cli/test_cli_backup.py tests/cli/test_cli_restore.py""",
-    "released names still work": "tests/releases/test_old_forms.py",
     "three real nodes lose nothing when one is killed": "integration/test_readme.py",
 }
 """`scripts/test` adds `--quick`, which leaves out the tests that need more than the test process."""
