@@ -153,22 +153,37 @@ def _finish(archive: Archive, manifest: Manifest, resumed: str) -> Manifest:
     """Make the backup complete, and return it or the one that has overtaken it."""
     _check_same_cluster(archive, manifest)
     if _newest(archive) < manifest.id:
-        archive.check_present(manifest.segments(), _TAKE_FULL)
-        archive.save(manifest, BACKUPS)
-    if (newest := _newest(archive)) > manifest.id:  # so `prune` may have removed this one's segments
+        try:
+            archive.check_present(manifest.segments(), _TAKE_FULL)
+            archive.save(manifest, BACKUPS)
+        except Corrupt:
+            if _newest(archive) < manifest.id:
+                raise
+    if _newest(archive) > manifest.id:  # so `prune` may have removed this one's segments
         archive.discard(manifest.id, BACKUPS)
-        later = archive.manifest(newest)
+        later = _newest_manifest(archive)
     else:
         later = manifest
     for backup_id in filter(None, (manifest.id, resumed)):
         archive.discard(backup_id, UNFINISHED)
     if later.chain < manifest.chain:
-        raise Unavailable(f"the incremental backup {newest} ran at the same time; {_TAKE_FULL} again")
+        raise Unavailable(f"the incremental backup {later.id} ran at the same time; {_TAKE_FULL} again")
     return later
 
 
 def _newest(archive: Archive) -> str:
     return max(archive.ids(), default="")
+
+
+def _newest_manifest(archive: Archive) -> Manifest:
+    """A backup can be overtaken and removed between the listing and the read."""
+    while True:
+        newest = _newest(archive)
+        try:
+            return archive.manifest(newest)
+        except FileNotFoundError:
+            if _newest(archive) == newest:
+                raise
 
 
 def _check_same_cluster(archive: Archive, manifest: Manifest, *, warns: bool = False) -> None:

@@ -146,6 +146,29 @@ async def test_a_cluster_that_stops_serving_leaves_a_backup_to_resume(site, monk
     assert await site.restored() == await events_of(site.client)
 
 
+@pytest.mark.parametrize("step", ["check_present", "manifest"])
+async def test_a_backup_may_be_overtaken_and_pruned_while_it_finishes(site, monkeypatch, step):
+    """Before it checks its segments, or before it reads the manifest of a backup that has overtaken it."""
+    await site.fill(5)
+    archive, first = site.archive, (await site.backup()).manifest
+    await site.fill(5)
+    second, third = [(await site.backup(full=True)).manifest for _ in range(2)]
+    for hidden in (first, third, second)[: 3 if step == "check_present" else 2]:
+        archive.discard(hidden.id, BACKUPS)
+    act = getattr(archive, step)
+
+    def overtaken(*arguments):
+        monkeypatch.undo()
+        archive.save(third, BACKUPS)
+        archive.prune(archive.plan_pruning(1))
+        return act(*arguments)
+
+    monkeypatch.setattr(copying, "_check_same_cluster", lambda *_: None)  # it reads manifests too
+    monkeypatch.setattr(archive, step, overtaken)
+    assert copying._finish(archive, first, "").id == third.id
+    assert archive.ids() == [third.id]
+
+
 @pytest.mark.usefixtures("_small_segments")
 async def test_backups_and_pruning_at_once_leave_intact_backups(site):
     await site.fill(30)
