@@ -46,6 +46,8 @@ class Database(Protocol):
     """SQL for the database's time."""
     location: str
     """Where the outbox is, without the credentials."""
+    awaits_tables: bool
+    """Whether PostgreSQL's missing tables are `Unavailable`, because they were there before."""
 
     async def run(self, *statements: Statement) -> list[Any]:
         """Run the statements in one transaction. The last may be a SELECT, which returns the rows and may
@@ -77,6 +79,7 @@ class _Postgres:
     """It keeps no state in its session, so a pooler in any mode may be in between."""
 
     now_ms = "CAST(extract(epoch FROM clock_timestamp()) * 1000 AS BIGINT)"
+    awaits_tables = False
 
     def __init__(self, url: str) -> None:
         self._target = parse_target(url, "public")
@@ -86,7 +89,6 @@ class _Postgres:
         self._connection: Any = None
         self._isolation: str | None = None
         """The connection's default."""
-        self._has_had_tables = False
         self._lock = asyncio.Lock()
 
     async def run(self, *statements: Statement) -> list[Any]:
@@ -96,9 +98,7 @@ class _Postgres:
                 self._isolation = None
             try:
                 async with asyncio.timeout(_STATEMENT_S):
-                    rows = await self._run(statements)
-                self._has_had_tables = True
-                return rows
+                    return await self._run(statements)
             except BaseException as error:
                 await self.close()  # which also rolls back
                 if isinstance(error, connection_errors()):
@@ -130,7 +130,7 @@ class _Postgres:
     def _explained(self, error: BaseException) -> AllsourceError:
         where, state = self._target.description, getattr(error, "sqlstate", "")
         if state == "42P01":  # pg_restore drops the tables and creates them again
-            return (Unavailable if self._has_had_tables else StorageFault)(f"{where} {_NO_TABLES}")
+            return (Unavailable if self.awaits_tables else StorageFault)(f"{where} {_NO_TABLES}")
         if state == "42P10":
             return Unavailable(f"{where}: {_NO_KEY}")
         if state == "42501":
@@ -152,6 +152,7 @@ class _Sqlite:
     """Its connection lives in a thread of its own, because a statement may wait for a lock."""
 
     now_ms = "CAST((julianday('now') - 2440587.5) * 86400000 AS BIGINT)"
+    awaits_tables = False
 
     def __init__(self, path: Path) -> None:
         self.location = str(path)

@@ -88,7 +88,7 @@ class Relay:
                     await pause(self._retry_s, self._stop)
                     self._retry_s = min(2 * self._retry_s, _LAST_RETRY_S)
         finally:
-            self._is_running = False
+            self._is_running = self._database.awaits_tables = False
             await self._database.close()
 
     async def _lead_or_stand_by(self) -> None:
@@ -133,7 +133,7 @@ class Relay:
         await term.begin()
         if self.last_error is None:
             LOG.info("this relay is active")
-        self.is_active = True
+        self.is_active = self._database.awaits_tables = True
         poll_s, reviewed_at = _BUSY_POLL_S, time.monotonic()
         while not must_end():
             if time.monotonic() - reviewed_at >= _REMINDER_S:

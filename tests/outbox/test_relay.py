@@ -301,16 +301,17 @@ async def test_it_waits_until_a_restore_has_built_the_key(postgres: Shop, client
     async with postgres.relaying(client) as relay:
         await until(lambda: relay.last_error or relay.is_active)
         assert postgres.sql("SELECT * FROM allsource_outbox_relay") == []
-        postgres.sql(relay.last_error.message.rpartition("run: ")[2])
+        await asyncio.to_thread(postgres.sql, relay.last_error.message.rpartition("run: ")[2])
     assert await types_of(client, "order-1") == ["Placed"]
 
 
 async def test_a_running_relay_waits_for_dropped_tables(postgres: Shop, client: Client) -> None:
     async with postgres.relaying(client) as relay:
         await until(lambda: relay.is_active)
-        postgres.sql("ALTER TABLE allsource_outbox RENAME TO away")
+        # In a thread, because it waits for the lock of a poll that needs this loop to end.
+        await asyncio.to_thread(postgres.sql, "ALTER TABLE allsource_outbox RENAME TO away")
         await until(lambda: relay.last_error or not relay.is_active)
-        postgres.sql("ALTER TABLE away RENAME TO allsource_outbox")
+        await asyncio.to_thread(postgres.sql, "ALTER TABLE away RENAME TO allsource_outbox")
         postgres.append("order-1", "Placed")
     assert await types_of(client, "order-1") == ["Placed"]
 
