@@ -346,6 +346,9 @@ WRONG = {
         lambda c, v: c.subscribe(prefetch_bytes=v), "prefetch_bytes", [0, "1MB", True]
     ),
     "subscribe notices": Wrong(lambda c, v: c.subscribe(notices=v), "notices", [None, "yes", 1]),
+    "consumer on_empty_table": Wrong(
+        lambda c, v: c.consumer("g", on_empty_table=v), "on_empty_table", [None, "stop"]
+    ),
     "consumer on_deleted": Wrong(lambda c, v: c.consumer("g", on_deleted=v), "on_deleted", [None, "stop"]),
     "consumer notices": Wrong(lambda c, v: c.consumer("g", notices=v), "notices", [None, "yes", 1]),
     "append_many timestamp": Wrong(
