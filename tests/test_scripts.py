@@ -141,7 +141,7 @@ def test_an_old_python_is_one_clear_line(checkout: Checkout) -> None:
 
 
 CHECKS = ["ruff format --check .", "ruff check --quiet .", "mypy --no-error-summary"]
-WORKERS = "-n 4 --dist loadfile --no-loadscope-reorder"
+WORKERS = "-n 4 --dist loadfile --no-loadscope-reorder --max-worker-restart 0"
 COMPILED = "-p tests.compiled"
 PATIENT = "--timeout 1500"
 PLAIN = "not long and not postgres and not tooling"
