@@ -264,7 +264,8 @@ def test_a_blocked_event_loop_does_not_keep_the_process(tmp_path):
         class Blocks:
             async def run(self):
                 print("blocking", flush=True)
-                time.sleep(600)
+                while True:  # Python handles a signal that arrives just before a sleep only after it
+                    time.sleep(0.05)
             def stop(self): ...
     """
     with started(tmp_path, dedent(source), "shop:Blocks", "--stop-timeout", "50ms") as process:
