@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,6 +34,14 @@ def node() -> Iterator[MemoryNode]:
 
 def here(text: str, node: MemoryNode) -> str:
     return replaced(text, {"localhost:8101": node.http.removeprefix("http://")})
+
+
+@pytest.fixture(autouse=True)
+def _one_at_a_time() -> Iterator[None]:
+    """Two workers would both fill the empty build cache, which takes over a minute of CPU time."""
+    with (FILES / "go.mod").open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
 
 
 @pytest.fixture

@@ -313,20 +313,18 @@ def test_a_checkpoint_requires_hard_links(
     assert not (storage.path / CHECKPOINTS).exists()
 
 
-SHARED_MEMORY = Path("/dev/shm")
-
-
-@pytest.mark.skipif(not os.access(SHARED_MEMORY, os.W_OK), reason="there is no other file system here")
 def test_on_a_real_other_file_system(storage: RocksStorage, writing: Writing, tmp_path: Path) -> None:
-    if SHARED_MEMORY.stat().st_dev == tmp_path.stat().st_dev:
-        pytest.skip("the tests run on that file system")
-    place = SHARED_MEMORY / f"allsource-test-{os.getpid()}"
+    writable = [Path(name) for name in ("/dev/shm", "/var/tmp") if os.access(name, os.W_OK)]
+    others = [path for path in writable if path.stat().st_dev != tmp_path.stat().st_dev]
+    if not others:
+        pytest.skip("there is no other file system here")
+    place = others[0] / f"allsource-test-{os.getpid()}"
     try:
         storage.checkpoint(place)
         check(place, writing, 20, 20)
     finally:
         shutil.rmtree(place, ignore_errors=True)
-    assert not list(SHARED_MEMORY.glob(f".{place.name}*"))
+    assert not list(place.parent.glob(f".{place.name}*"))
 
 
 def test_files_are_shared_on_the_same_file_system(
