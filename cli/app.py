@@ -46,7 +46,7 @@ _SECTIONS = {
         "find": "find:find",
         "streams": "streams:streams",
         "timers": "timers:timers",
-        "tail": "transfer.tail:tail",
+        "tail": "transfer.exporter.tail:tail",
         "groups": "groups:groups",
     },
     "Run consumers and relays": {
@@ -55,8 +55,8 @@ _SECTIONS = {
         "outbox": "outbox:outbox",
     },
     "Export and import": {
-        "export": "transfer.export:export",
-        "import": "transfer.load:load",
+        "export": "transfer.exporter.export:export",
+        "import": "transfer.importer.load:load",
     },
     "Delete events": {
         "truncate": "remove:truncate",

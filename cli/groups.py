@@ -18,7 +18,7 @@ from allsource.cli.options import (
 )
 from allsource.cli.output import echo_json, echo_table, say, to_type
 from allsource.cli.targets import Target, target_options
-from allsource.cli.transfer.selection import start_of
+from allsource.cli.transfer.exporter.selection import start_of
 from allsource.client import (
     Client,
     ConsumerGroup,

@@ -13,7 +13,7 @@ import msgspec
 
 from allsource.cli.output import note
 from allsource.cli.records import Place
-from allsource.cli.transfer.lines import Stored
+from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.records import DeletionRecords, read_records, read_timer_record
 from allsource.client import (
     AccessDenied,

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from allsource.cli.transfer.csv_rows import as_json
+from allsource.cli.transfer.inputs.csv_rows import as_json
 from allsource.client import InvalidRequest
 from tests.support.imports import cli
 

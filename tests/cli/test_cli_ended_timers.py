@@ -7,8 +7,8 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from allsource.cli.transfer import export
-from allsource.cli.transfer.timers import InputTimers
+from allsource.cli.transfer.exporter import export
+from allsource.cli.transfer.stream_state.timers import InputTimers
 from allsource.storage.model.partition import DELETIONS
 from tests.node.users import grant
 from tests.releases.builds import FORMAT_4, build_of

@@ -4,7 +4,7 @@ import asyncio
 from random import Random
 
 from allsource import NewEvent
-from allsource.cli.transfer.reaches import ExportedEvents
+from allsource.cli.transfer.stream_state.reaches import ExportedEvents
 from allsource.storage.model.subscriptions import Selection
 from allsource.storage.model.timer_causes import (
     Reach,

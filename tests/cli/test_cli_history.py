@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from allsource.cli.transfer.foreign import time_in
+from allsource.cli.transfer.inputs.foreign import time_in
 from allsource.client import InvalidRequest, NewEvent
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.admission.authorization import refusal
@@ -71,9 +71,9 @@ def rows(*seconds, who="s"):
 
 @pytest.fixture
 def small_batches(monkeypatch):
-    monkeypatch.setattr("allsource.cli.transfer.source._BLOCK", 1000)
-    monkeypatch.setattr("allsource.cli.transfer.source.AHEAD_BYTES_MAX", 1000)
-    monkeypatch.setattr("allsource.cli.transfer.sorting.BATCH_BYTES", 1000)
+    monkeypatch.setattr("allsource.cli.transfer.inputs.source._BLOCK", 1000)
+    monkeypatch.setattr("allsource.cli.transfer.inputs.source.AHEAD_BYTES_MAX", 1000)
+    monkeypatch.setattr("allsource.cli.transfer.importer.sorting.BATCH_BYTES", 1000)
 
 
 @pytest.mark.usefixtures("small_batches")
@@ -327,7 +327,7 @@ def test_sorting_stores_nothing_if_a_time_is_missing(cli):
 def test_a_sorted_export_keeps_its_times_versions_and_deletions_in_fewer_partitions(
     tmp_path, capsys, monkeypatch
 ):
-    monkeypatch.setattr("allsource.cli.transfer.sorting.BATCH_BYTES", 1000)
+    monkeypatch.setattr("allsource.cli.transfer.importer.sorting.BATCH_BYTES", 1000)
 
     def stored(client):
         return sorted((one.stream, one.version, one.id, one.data, one.timestamp) for one in client.scan())

@@ -15,8 +15,8 @@ from allsource.cli.app import run
 from allsource.cli.basic import data_of, events_of_lines
 from allsource.cli.event_fields import fields_of
 from allsource.cli.records import Splitter
-from allsource.cli.transfer.events import EventReader
-from allsource.cli.transfer.source import text_of
+from allsource.cli.transfer.inputs.events import EventReader
+from allsource.cli.transfer.inputs.source import text_of
 from allsource.client import EventBatch, InvalidRequest, NewEvent, Unavailable
 from allsource.node.http import json_bodies
 from allsource.testing.node import MemoryNode
@@ -30,7 +30,7 @@ __all__ = ["cli"]
 @pytest.fixture
 def export(tmp_path, capsys, monkeypatch):
     """The lines of an export of four events, from another cluster."""
-    monkeypatch.setattr("allsource.cli.transfer.export.SECTION_BYTES", 1)
+    monkeypatch.setattr("allsource.cli.transfer.exporter.export.SECTION_BYTES", 1)
     with MemoryNode() as node, node.blocking_client() as client:
         client.append("s", [NewEvent.json("T", number) for number in range(3)])
         client.append("other", NewEvent.json("T", 3))
@@ -108,7 +108,7 @@ def test_an_export_that_fails_before_its_first_event_creates_and_changes_no_file
     new, old = cli.file.with_name("new"), cli.file.with_name("old")
     assert cli("export", old)[0] == 0
     old.write_bytes(torn := old.read_bytes()[:-5])
-    monkeypatch.setattr("allsource.cli.transfer.export.lines_of", fail)
+    monkeypatch.setattr("allsource.cli.transfer.exporter.export.lines_of", fail)
     assert [cli("export", file)[0] for file in (new, old)] == [1, 1]
     assert (new.exists(), old.read_bytes()) == (False, torn)
 

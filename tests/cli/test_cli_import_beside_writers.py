@@ -4,8 +4,8 @@ from uuid import UUID
 
 import pytest
 
-from allsource.cli.transfer import storing
 from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.importer import storing
 from allsource.client import NewEvent, WrongExpectedVersion
 from allsource.storage.model.expected import EXISTS
 from allsource.testing.node import MemoryNode

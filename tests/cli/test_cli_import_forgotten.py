@@ -17,7 +17,7 @@ AS_IN_0_4 = "--index=first"
 @pytest.fixture(autouse=True)
 def no_kept_ids(monkeypatch):
     """Imports keep no ids, like those of release 0.4. See also `test_cli_import_kept_ids.py`."""
-    monkeypatch.setattr("allsource.cli.transfer.storing.Storing.expect_own_ids", lambda self: None)
+    monkeypatch.setattr("allsource.cli.transfer.importer.storing.Storing.expect_own_ids", lambda self: None)
 
 
 @pytest.fixture
@@ -345,7 +345,7 @@ def test_a_node_that_looks_up_one_id_at_a_time_suffices(in_window, monkeypatch):
 
 
 def test_rows_that_repeat_far_apart_are_stored_once(in_window, monkeypatch):
-    monkeypatch.setattr("allsource.cli.transfer.seen_rows.IN_MEMORY", 2)
+    monkeypatch.setattr("allsource.cli.transfer.inputs.seen_rows.IN_MEMORY", 2)
     for _ in range(2):
         status, printed = in_window.load(only_ids(*range(1, 12), *range(2, 14)))
         assert (status, "10 were repeated" in printed, in_window.data()) == (0, True, [*range(1, 14)])

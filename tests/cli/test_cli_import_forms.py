@@ -8,8 +8,8 @@ import shlex
 
 import pytest
 
-from allsource.cli.transfer import importing
-from allsource.cli.transfer.wrapped import arrays_under
+from allsource.cli.transfer.importer import importing
+from allsource.cli.transfer.inputs.wrapped import arrays_under
 from allsource.client import InvalidRequest
 from tests.support.imports import cli, event, lines
 

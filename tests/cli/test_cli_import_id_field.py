@@ -10,8 +10,8 @@ from uuid import UUID
 import pytest
 
 from allsource.cli.transfer.destination import Destination
-from allsource.cli.transfer.forgotten import Forgotten
-from allsource.cli.transfer.id_field import field_id, possible_ids
+from allsource.cli.transfer.inputs.id_field import field_id, possible_ids
+from allsource.cli.transfer.precautions.forgotten import Forgotten
 from allsource.client import AccessDenied, NewEvent
 from tests.support.imports import Commands, event, lines, refused, remove
 from tests.support.samples import slow_after

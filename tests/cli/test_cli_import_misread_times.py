@@ -5,7 +5,7 @@ import json
 import pytest
 
 from allsource import InvalidRequest
-from allsource.cli.transfer.foreign import time_at, time_in
+from allsource.cli.transfer.inputs.foreign import time_at, time_in
 from allsource.storage.model.times import rfc3339
 
 

@@ -5,8 +5,8 @@ from uuid import UUID
 
 import pytest
 
-from allsource.cli.transfer import checking, piped
-from allsource.cli.transfer.input_mark import InputMark
+from allsource.cli.transfer.importer import checking, piped
+from allsource.cli.transfer.precautions.input_mark import InputMark
 from tests.node.users import grant
 from tests.support.imports import NAMED, cli, lines, refused, remove
 from tests.support.transfers import starting

@@ -6,8 +6,8 @@ from uuid import UUID
 
 import pytest
 
-from allsource.cli.transfer import piped
-from allsource.cli.transfer.source import ReadAhead
+from allsource.cli.transfer.importer import piped
+from allsource.cli.transfer.inputs.source import ReadAhead
 from tests.support.imports import NAMED, cli, lines, refused, remove
 from tests.waiting import DEADLINE_S
 

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from allsource.cli.event_fields import fields_of
 from allsource.cli.records import Record, Splitter
-from allsource.cli.transfer import source as inflow
-from allsource.cli.transfer.source import ReadAhead, text_of
+from allsource.cli.transfer.inputs import source as inflow
+from allsource.cli.transfer.inputs.source import ReadAhead, text_of
 from allsource.client import InvalidRequest, TooLarge
 from tests.json_values import JSON_VALUES
 

@@ -12,8 +12,7 @@ import pytest
 from allsource.cli.event_fields import fields_of
 from allsource.cli.records import Place, Record, Splitter
 from allsource.cli.show import event_json
-from allsource.cli.transfer.events import EventReader
-from allsource.cli.transfer.lines import (
+from allsource.cli.transfer.export_format.lines import (
     Header,
     SectionEnd,
     Stored,
@@ -22,7 +21,8 @@ from allsource.cli.transfer.lines import (
     other_bytes,
     section_end_in,
 )
-from allsource.cli.transfer.sections import sink_for, what_is_in
+from allsource.cli.transfer.export_format.sections import sink_for, what_is_in
+from allsource.cli.transfer.inputs.events import EventReader
 from allsource.client import Event, InvalidRequest, NewEvent, StoredBatch
 from allsource.storage.model.events import BINARY, JSON, new_event_id
 
@@ -138,7 +138,7 @@ def test_the_last_section_is_found_however_long_it_was(
     """The search runs backwards block by block, and a section mark may span two blocks."""
     text = other_bytes(header()) + other_bytes(SectionEnd(cursor="c", count=0))
     for block in range(9, 60):
-        monkeypatch.setattr("allsource.cli.transfer.sections._BLOCK", block)
+        monkeypatch.setattr("allsource.cli.transfer.export_format.sections._BLOCK", block)
         found = what_is_in(tmp_path / "x", io.BytesIO(text + b"-" * 100))
         assert found is not None
         assert found.size == len(text)

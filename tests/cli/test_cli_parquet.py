@@ -13,8 +13,9 @@ import polars as pl
 import pyarrow.parquet as pq
 import pytest
 
-from allsource.cli.transfer import export, parquet
-from allsource.cli.transfer.selection import EndPositions
+from allsource.cli.transfer.export_format import parquet
+from allsource.cli.transfer.exporter import export
+from allsource.cli.transfer.exporter.selection import EndPositions
 from allsource.client import BINARY, AccessDenied, NewEvent
 from allsource.testing.node import MemoryNode
 from tests.examples import commands, fenced, page

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 import structlog
 
-from allsource.cli.transfer.lines import Stored
-from allsource.cli.transfer.newest import newest_events
-from allsource.cli.transfer.selection import EndPositions
-from allsource.cli.transfer.storing import Storing, StreamMismatch, appends_of
+from allsource.cli.transfer.export_format.lines import Stored
+from allsource.cli.transfer.exporter.newest import newest_events
+from allsource.cli.transfer.exporter.selection import EndPositions
+from allsource.cli.transfer.importer.storing import Storing, StreamMismatch, appends_of
 from allsource.client import Client, EventIdConflict, NewEvent
 from allsource.storage.model.subscriptions import selection_of
 from tests.support.nodes import Nodes, settings_in

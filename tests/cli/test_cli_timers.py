@@ -13,7 +13,7 @@ import pytest
 import structlog
 
 from allsource import NewEvent, Timer, TimerFired
-from allsource.cli.transfer import export
+from allsource.cli.transfer.exporter import export
 from allsource.config.load import load_settings
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.timer_records import REQUESTS_MAX

@@ -14,11 +14,11 @@ import structlog
 
 from allsource.cli.app import run
 from allsource.cli.targets import DEFAULT_CONFIG, Target
-from allsource.cli.transfer.export import Export
-from allsource.cli.transfer.importing import Import
-from allsource.cli.transfer.lines import new_export_id
-from allsource.cli.transfer.selection import start_of
-from allsource.cli.transfer.tail import Begin, Tail, shown_as
+from allsource.cli.transfer.export_format.lines import new_export_id
+from allsource.cli.transfer.exporter.export import Export
+from allsource.cli.transfer.exporter.selection import start_of
+from allsource.cli.transfer.exporter.tail import Begin, Tail, shown_as
+from allsource.cli.transfer.importer.importing import Import
 from allsource.client import Event, InvalidRequest, NewEvent, NotFound
 from allsource.storage.model.subscriptions import selection_of
 from tests.support.nodes import Nodes, settings_in

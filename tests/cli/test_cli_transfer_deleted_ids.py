@@ -9,9 +9,9 @@ from uuid import NAMESPACE_URL, UUID, uuid5
 import pytest
 
 from allsource import EventIdConflict, NewEvent, RetentionPolicy, Timer
-from allsource.cli.transfer import export
-from allsource.cli.transfer.deleted_ids import DeletedIds
 from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.exporter import export
+from allsource.cli.transfer.exporter.deleted_ids import DeletedIds
 from allsource.storage.model.errors import Unavailable
 from allsource.storage.reading import deleted
 from allsource.storage.subscriptions.causes import HandlerCall

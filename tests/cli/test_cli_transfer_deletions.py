@@ -13,8 +13,8 @@ import pytest
 
 from allsource import AccessDenied, BlockingClient, NewEvent, RetentionPolicy
 from allsource.cli import records
-from allsource.cli.transfer import importing, piped
 from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.importer import importing, piped
 from allsource.storage.model.partition import deletions_stream
 from tests.node.users import grant, token_of
 from tests.support.transfers import starting

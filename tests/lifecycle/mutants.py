@@ -61,7 +61,7 @@ MUTANTS = {
         "log-1 version 1 is gone",
     ),
     "import-ignores-deletions": Mutant(
-        "cli.transfer.deletions.Removing.apply",
+        "cli.transfer.stream_state.deletions.Removing.apply",
         AsyncMock(return_value=False),
         "append('log-1', 3); export(); truncate('log-1', 1); migrate()",
         "log-1 differs",
@@ -118,13 +118,13 @@ MUTANTS = {
         "the timer of log-1 is pending",
     ),
     "import-drops-timers": Mutant(
-        "cli.transfer.timers.InputTimers.store",
+        "cli.transfer.stream_state.timers.InputTimers.store",
         AsyncMock(),
         "append('log-1', 1); set_timer('log-1', 0.5); migrate()",
         "the timer of log-1 is lost",
     ),
     "import-forgets-fired-timers": Mutant(
-        "cli.transfer.timers.InputTimers._store_ended",
+        "cli.transfer.stream_state.timers.InputTimers._store_ended",
         AsyncMock(),
         "append('log-1', 1); set_timer('log-1', 0.5); pass_time(); migrate()",
         "is cancelled after it has fired",

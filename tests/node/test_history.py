@@ -17,7 +17,7 @@ import structlog
 
 from allsource.cli.app import run
 from allsource.cli.control.ports import free_ports
-from allsource.cli.transfer.export_mark import ExportMark, Section
+from allsource.cli.transfer.importer.export_mark import ExportMark, Section
 from allsource.client import Backoff, HandlerFailed, HistoryChanged, NewEvent, SqliteTable
 from allsource.client.consuming import consumer as consumer_module
 from allsource.config.load import load_settings

@@ -1,0 +1,8 @@
+"""The format of an export (docs/reference/export-format.md).
+
+Modules
+    lines          encodes an event, a deletion or a timer as a lossless line (pure)
+    sections       reads and writes export files, plain or zstd
+    completeness   detects missing lines (pure)
+    parquet        writes an export as Parquet files
+"""

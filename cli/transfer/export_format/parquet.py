@@ -1,0 +1,358 @@
+"""An export as a directory of Parquet files, partitioned by day: `day=2026-01-31/part-000007.parquet`.
+
+The events are written in numbered *sections*, each with one file for every day that it has events of. The
+directory has no other files, not even an unfinished or a hidden one, because Polars would try to read them.
+Instead, each file's metadata says where the export continues (`Section`).
+
+A file may be missing because a user removed old days, or because a run was killed. Three rules cover both:
+
+- A section's files are written in the order of their days. If its last file exists, it is complete.
+- The last file of a run belongs to the day of that run, even without events, so it outlasts the old days.
+- No file is ever removed, because the cluster may have deleted its events. An incomplete section is read
+  from the cluster again, and the events that its files have are left out.
+
+Events that are deleted later stay in the files. A file beside the directory says which those are.
+
+This module needs pyarrow, so it is imported only for `--format parquet`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
+from operator import attrgetter
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from allsource.cli.schema_versions import version_in
+from allsource.cli.transfer.export_format.lines import Header, uuid_texts
+from allsource.client import Event, InvalidRequest, StoredBatch
+from allsource.storage.files.durable import fsync, fsync_directory
+from allsource.storage.kernels import all_json
+from allsource.storage.model.deletions import DeletionState
+from allsource.storage.model.events import JSON
+from allsource.storage.model.json_text import is_json
+from allsource.storage.model.partition import tag_of
+from allsource.storage.model.times import rfc3339
+
+SECTION_BYTES = 128 << 20
+"""The approximate memory of the events that are collected before they are written."""
+_EVENT_BYTES = 400
+_ROW_GROUP_EVENTS = 50_000
+_DAY_US = 86_400_000_000
+_KEY = b"allsource"
+_NAME = re.compile(r"part-(\d+)\.parquet")
+_UNFINISHED = ".unfinished"
+_ESCAPE = re.compile(rb"\\(?:ud[89ab]..\\ud[c-f]..|(ud[89a-f]..)|.)", re.IGNORECASE)
+"""The start of an escape in JSON text. The group is a surrogate that is not part of a pair."""
+
+SCHEMA = pa.schema(
+    [
+        ("stream", pa.string()),
+        ("version", pa.int64()),
+        ("type", pa.string()),
+        ("timestamp", pa.timestamp("us", tz="UTC")),
+        ("data", pa.string()),
+        ("metadata", pa.string()),
+        ("data_binary", pa.binary()),
+        ("metadata_binary", pa.binary()),
+        ("erased", pa.bool_()),
+        ("id", pa.string()),
+        ("partition", pa.int32()),
+        ("position", pa.int64()),
+        ("tag", pa.string()),
+        ("tag_number", pa.int64()),
+        ("labels", pa.list_(pa.string())),
+        ("schema_version", pa.int64()),
+    ]
+)
+
+
+DELETIONS_SCHEMA = pa.schema(
+    [
+        ("stream", pa.string()),
+        ("first_version", pa.int64()),
+        ("deleted_at", pa.int64()),
+        ("forever", pa.bool_()),
+        ("erased", pa.list_(pa.list_(pa.int64()))),
+    ]
+)
+
+
+class Section(msgspec.Struct):
+    """The metadata in each file of a section."""
+
+    header: Header
+    number: int
+    files: int
+    cursor: str
+    """The cursor after the section. Release 0.3 wrote none of the fields below."""
+    start: str = ""
+    """The cursor before the section."""
+    last_folder: str = ""
+    """The folder of the file that is written last."""
+    ahead: tuple[int, ...] = ()
+    """The incomplete earlier sections, whose files may have events after `start`."""
+    ends_run: bool = False
+    """Whether `cursor` is past the events of those sections."""
+
+
+class Dataset:
+    """The files of one export."""
+
+    def __init__(self, directory: Path) -> None:
+        """Raises `InvalidRequest` if the directory holds something else. Changes nothing."""
+        self.header: Header | None = None
+        """None for a new export."""
+        self.cursor = ""
+        """Where the export continues; empty if it starts from the beginning."""
+        self.saved_cursors: list[str] = []
+        """The files hold no event after all of these cursors."""
+        self._directory = directory
+        self._events: list[Event] = []
+        self._size = 0
+        self._ahead: tuple[int, ...] = ()
+        self._present: set[tuple[str, int, str]] = set()
+        """The stream, version and id of each event in the sections `_ahead`."""
+        self._last_run = ""
+        """The last folder of the newest section, if that is complete and has ended a run."""
+        sections = _files_by_section(directory)
+        self._number = max(sections, default=0)
+        self._lacks_labels = False
+        """Whether an earlier release wrote the first files. Polars rejects files with different columns,
+        so a new file then gets the column `labels` only if it needs it."""
+        self._lacks_schema_version = False
+        """Likewise, but no new file gets that column, because `metadata` has its values."""
+        if sections:
+            self._resume(sections)
+            with _opened(sections[min(sections)][0]) as oldest:
+                self._lacks_labels = "labels" not in oldest.schema_arrow.names
+                self._lacks_schema_version = "schema_version" not in oldest.schema_arrow.names
+
+    def _resume(self, sections: Mapping[int, list[Path]]) -> None:
+        paths = sections[self._number]
+        newest = _section_in(paths[-1])
+        self.header = newest.header
+        if len(paths) < newest.files and paths[-1].parent.name != newest.last_folder:
+            self.cursor, self._ahead = newest.start, (*newest.ahead, self._number)
+            if not self.cursor and len(sections) > 1:  # written by release 0.3
+                self.cursor = _section_in(sections[sorted(sections)[-2]][-1]).cursor
+        elif newest.ends_run:
+            self.cursor, self._last_run = newest.cursor, newest.last_folder
+        else:
+            self.cursor, self._ahead = newest.cursor, newest.ahead
+        cursors = {newest.cursor}
+        for number in sections.keys() & self._ahead:
+            for path in sections[number]:
+                cursors.add(_section_in(path).cursor)
+                self._present.update(_keys_in(path))
+        self.saved_cursors = sorted(cursors)
+
+    def begin(self, header: Header, cursor: str) -> None:
+        """Start a run that reads the cluster from this cursor."""
+        self.header, self.cursor = header, cursor
+        for draft in self._drafts():
+            with suppress(OSError):
+                draft.unlink()
+
+    def add(self, events: Sequence[Event]) -> bool:
+        """Collect events for the next section. Returns whether it is full."""
+        if self._present:
+            events = [e for e in events if (e.stream, e.version, str(e.uuid)) not in self._present]
+        self._events += events
+        self._size += sum(len(event.data) + len(event.metadata) + _EVENT_BYTES for event in events)
+        return self._size >= SECTION_BYTES
+
+    def end_run(self, cursor: str, now_us: int) -> int:
+        """Like `end_section`, for the last section of a run."""
+        today = _folder_of(now_us // _DAY_US)
+        if not self._events and self._last_run >= today:
+            return 0
+        return self.end_section(cursor, day_of_run=now_us // _DAY_US)
+
+    def end_section(self, cursor: str, *, day_of_run: int | None = None) -> int:
+        """Durably write the collected events, and return their number. Within a file, they are sorted by
+        stream and version."""
+        assert self.header is not None, "the run has begun"
+        days: dict[int, list[Event]] = {} if day_of_run is None else {day_of_run: []}
+        for event in sorted(self._events, key=attrgetter("stream", "version")):
+            days.setdefault(event.timestamp_us // _DAY_US, []).append(event)
+        section = Section(
+            header=self.header,
+            number=self._number + 1,
+            files=len(days),
+            cursor=cursor,
+            start=self.cursor,
+            last_folder=_folder_of(max(days)),
+            ahead=self._ahead,
+            ends_run=day_of_run is not None,
+        )
+        for day, events in sorted(days.items()):
+            folder = self._directory / _folder_of(day)
+            folder.mkdir(exist_ok=True)
+            fsync_directory(self._directory)
+            table = table_of(StoredBatch.of_events(events)) if events else SCHEMA.empty_table()
+            if self._lacks_labels and not any(event.labels for event in events):
+                table = table.drop_columns("labels")
+            if self._lacks_schema_version:
+                table = table.drop_columns("schema_version")
+            self._write(table, section, folder / f"part-{section.number:06d}.parquet")
+        count = len(self._events)
+        self.cursor, self._number, self._last_run = cursor, section.number, ""
+        self._events, self._size = [], 0
+        return count
+
+    def _write(self, table: pa.Table, section: Section, path: Path) -> None:
+        """Create a file that readers see only when it is complete."""
+        table = table.replace_schema_metadata({_KEY: msgspec.json.encode(section)})
+        beside, inside = self._drafts()
+        if hasattr(os, "O_TMPFILE"):
+            with suppress(OSError):  # not every file system has it; any other error occurs again below
+                _write_unnamed(table, path)
+                return
+        with suppress(OSError):  # the directory may be a mount point, or have a read-only parent
+            _write_renamed(table, beside, path)
+            return
+        _write_renamed(table, inside, path)
+
+    def _drafts(self) -> tuple[Path, Path]:
+        """The names for an unfinished file: beside the directory, and inside it."""
+        directory = self._directory.resolve()
+        return directory.parent / f".{directory.name}{_UNFINISHED}", directory / _UNFINISHED
+
+
+def _folder_of(day: int) -> str:
+    return f"day={rfc3339(day * _DAY_US)[:10]}"
+
+
+def _files_by_section(directory: Path) -> dict[int, list[Path]]:
+    """The files of each section, oldest day first. Like Spark and pyarrow, it ignores hidden names."""
+    entries = [entry for entry in directory.iterdir() if entry.name[0] not in "._"]
+    files = [file for entry in entries for file in (entry.iterdir() if entry.is_dir() else [entry])]
+    sections: dict[int, list[Path]] = {}
+    for path in sorted(file for file in files if file.name[0] not in "._"):
+        name = _NAME.fullmatch(path.name)
+        if name is None or not path.parent.name.startswith("day="):
+            raise InvalidRequest(
+                f"{path} is not part of an export; move it away, or name a new or empty directory"
+            )
+        sections.setdefault(int(name[1]), []).append(path)
+    return sections
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[pq.ParquetFile]:
+    try:
+        with path.open("rb") as file:
+            yield pq.ParquetFile(file)
+    except PermissionError:
+        raise
+    except (KeyError, ValueError, OSError):
+        raise InvalidRequest(
+            f"{path} is corrupt, or another program wrote it; export into a new directory"
+        ) from None
+
+
+def _section_in(path: Path) -> Section:
+    with _opened(path) as file:
+        return msgspec.json.decode((file.schema_arrow.metadata or {})[_KEY], type=Section)
+
+
+def _keys_in(path: Path) -> Iterator[tuple[str, int, str]]:
+    with _opened(path) as file:
+        columns = file.read(["stream", "version", "id"]).to_pydict()
+        return zip(columns["stream"], columns["version"], columns["id"], strict=True)
+
+
+def write_deletions(path: Path, states: Mapping[str, DeletionState]) -> None:
+    """Replace the file with one row for each stream. It is written even without rows, because a query
+    fails on a missing file."""
+    rows = [{"stream": stream, **msgspec.structs.asdict(states[stream])} for stream in sorted(states)]
+    table = pa.Table.from_pylist(rows, schema=DELETIONS_SCHEMA)
+    _write_renamed(table, path.with_name(f".{path.name}{_UNFINISHED}"), path)
+
+
+def _write_unnamed(table: pa.Table, path: Path) -> None:
+    """Write a file without a name, and then link it. A killed process leaves nothing. Needs Linux."""
+    with ExitStack() as closing:
+        folder = os.open(path.parent, os.O_RDONLY)
+        closing.callback(os.close, folder)
+        file = closing.enter_context(open(os.open(path.parent, os.O_TMPFILE | os.O_WRONLY, 0o666), "wb"))
+        _write_synced(table, file)
+        os.link(f"/proc/self/fd/{file.fileno()}", path.name, dst_dir_fd=folder)
+        fsync(file.fileno())  # its link count has changed
+        fsync(folder)
+
+
+def _write_renamed(table: pa.Table, draft: Path, path: Path) -> None:
+    try:
+        with draft.open("wb") as file:
+            _write_synced(table, file)
+        draft.replace(path)
+    except BaseException:
+        with suppress(OSError):
+            draft.unlink()
+        raise
+    fsync_directory(path.parent)
+
+
+def _write_synced(table: pa.Table, file: BinaryIO) -> None:
+    pq.write_table(table, file, row_group_size=_ROW_GROUP_EVENTS, compression="zstd")
+    file.flush()
+    fsync(file.fileno())
+
+
+def table_of(batch: StoredBatch) -> pa.Table:
+    """One row for each event. JSON is text; anything else is in the binary columns, so that a query over
+    the text columns never meets invalid JSON."""
+    data, data_binary = _by_kind(batch.data, batch.encodings)
+    metadata, metadata_binary = _by_kind(batch.metadata, (JSON,) * len(batch))
+    tags = {stream: tag_of(stream) or None for stream in set(batch.streams)}
+    columns = {
+        "stream": batch.streams,
+        "version": batch.versions,
+        "type": batch.types,
+        "timestamp": batch.timestamps_us,
+        "data": data,
+        "metadata": metadata,
+        "data_binary": [
+            None if erased else raw for raw, erased in zip(data_binary, batch.erased, strict=True)
+        ],
+        "metadata_binary": [raw or None for raw in metadata_binary],
+        "erased": batch.erased,
+        "id": uuid_texts(batch.ids),
+        "partition": batch.partitions,
+        "position": batch.positions,
+        "tag": [tags[stream] for stream in batch.streams],
+        "tag_number": [number or None for number in batch.tag_numbers],
+        "labels": batch.labels,
+        "schema_version": list(map(cache(version_in), batch.metadata)),
+    }
+    return pa.Table.from_pydict(columns, schema=SCHEMA)
+
+
+def _by_kind(
+    column: Sequence[bytes], encodings: Sequence[int]
+) -> tuple[list[bytes | None], list[bytes | None]]:
+    """Split a column into one with JSON texts, and one with the values that the first lacks or alters."""
+    are_valid = all_json(tuple(filter(None, column)))  # also false for an unpaired surrogate
+    texts = [
+        (raw if are_valid else _queryable(raw)) if raw and encoding == JSON else None
+        for raw, encoding in zip(column, encodings, strict=True)
+    ]
+    return texts, [None if text == raw else raw for raw, text in zip(column, texts, strict=True)]
+
+
+def _queryable(raw: bytes) -> bytes | None:
+    """JSON text with U+FFFD for each unpaired surrogate, on which DuckDB would fail the whole query. None
+    if the bytes are not JSON."""
+    if all_json((raw,)):
+        return raw
+    return _ESCAPE.sub(lambda escape: rb"\ufffd" if escape[1] else escape[0], raw) if is_json(raw) else None

@@ -1,0 +1,534 @@
+"""`allsource export`: writes the events of a running cluster as JSON lines or Parquet files."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, contextmanager
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import click
+import msgspec
+
+from allsource.cli.loop import run_loop
+from allsource.cli.options import PREFIX, TAG, NewPath
+from allsource.cli.output import note
+from allsource.cli.targets import Target, target_options
+from allsource.cli.transfer.export_format.lines import (
+    Barrier,
+    DeletedEventsLine,
+    DeletionCursor,
+    DeletionLine,
+    EndedTimersLine,
+    Header,
+    SectionEnd,
+    TimerLine,
+    founding_digest,
+    lines_of,
+    new_export_id,
+    other_bytes,
+)
+from allsource.cli.transfer.export_format.sections import (
+    COMPRESSED,
+    PlainSink,
+    ResumedSink,
+    Sink,
+    is_misnamed,
+    sink_for,
+    what_is_in,
+)
+from allsource.cli.transfer.exporter.deleted_ids import DeletedIds
+from allsource.cli.transfer.exporter.selection import EndPositions, start_of, subscribed, type_options
+from allsource.cli.transfer.progress import ProgressLine, reporting_outages
+from allsource.cli.transfer.records import DeletionRecord, DeletionRecords, read_records
+from allsource.cli.transfer.stream_state.timers import (
+    ExportedTimers,
+    digest_of,
+    has_stream,
+    pending_at,
+    without_removed,
+)
+from allsource.client import Client, Event, StoredBatch, Subscription
+from allsource.node.admission.redaction import HIDDEN_STREAM
+from allsource.storage.model.deletions import DeletionState
+from allsource.storage.model.errors import AccessDenied, HistoryChanged, InvalidRequest
+from allsource.storage.model.groups import is_group_event
+from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted
+from allsource.storage.model.printable import pluralize
+from allsource.storage.model.subscriptions import Selection, selection_of
+from allsource.storage.platform import IS_POSIX
+from allsource.storage.subscriptions.subscription import Start
+
+SECTION_BYTES = 8 << 20
+"""A section is ended and synced after this many bytes."""
+SECTION_S = 5.0
+"""A section also ends after this time, which bounds the work repeated after a power cut."""
+_DELETIONS_DENIED = "allsource: deletions are not exported: this user can read them only on upgraded nodes"
+
+
+@click.command()
+@target_options
+@click.argument("file", type=NewPath(allow_dash=True, path_type=Path))
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(["jsonl", "parquet"], case_sensitive=False),
+    default="jsonl",
+    show_default=True,
+    help="With parquet, FILE is a directory.",
+)
+@click.option(
+    "--prefix", type=PREFIX, multiple=True, help="Only events of streams with this prefix; repeatable."
+)
+@click.option("--tag", type=TAG, help="Only events of the streams with this {tag}.")
+@type_options
+@click.option(
+    "--from",
+    "from_",
+    metavar="TIME",
+    help="Only events from this date or time on; in UTC if it has no zone.",
+)
+def export(
+    target: Target,
+    file: Path,
+    form: str,
+    prefix: tuple[str, ...],
+    tag: str | None,
+    types: tuple[str, ...],
+    not_types: tuple[str, ...],
+    from_: str | None,
+) -> int:
+    """Export events to FILE as JSON lines or Parquet.
+
+    `-` is standard output. A FILE that ends in .zst is compressed.
+
+    JSON data is copied byte for byte, with each event's id, type, metadata, version and time. The events of
+    a partition, and so of a stream or tag, keep their order. An atomic append to several streams is
+    exported as separate events.
+
+    If FILE already contains an export, the command resumes where that export ended or was interrupted. Run
+    it again with the same options to add new events and new deletions. Each run ends with the timers that
+    are pending then.
+
+    --format parquet writes one directory for each day, for DuckDB, Polars or Spark. It needs the extra
+    `parquet`. The deletions are in FILE.deletions.parquet. Timers are left out.
+    """
+    _check_destination(file, form)
+    selection = selection_of(None, tag, None, prefix or None, types, not_types)
+    given = {"prefix": selection.prefix, "tag": tag, "type": types, "not_type": not_types, "from": from_}
+    what = {name: value for name, value in given.items() if value}
+    command = Export(selection, start_of(from_), what)
+    place = "standard output" if str(file) == "-" else str(file)
+    if str(file) == "-" and sys.stdout.isatty():
+        raise click.UsageError(
+            "cannot export to a terminal: redirect the output, or view events with `allsource tail`"
+        )
+    try:
+        run_loop(command.run_parquet(target, file) if form == "parquet" else command.run(target, file))
+    except HistoryChanged as error:
+        raise HistoryChanged(
+            f"{place} has events that a restore or a forced recovery has lost since, so it cannot be"
+            " continued. Keep it if you need those events, and export into a new file",
+            **error.details,
+        ) from error
+    except KeyboardInterrupt:
+        note(f"interrupted after {pluralize(command.written, 'event')}")
+        if str(file) != "-" and file.exists():
+            note(f"{place} is intact up to that point; run the same command to resume")
+        raise
+    note(f"{pluralize(command.written, 'event')} exported to {place}")
+    if command.timers:
+        what_happened = "exported" if form == "jsonl" else "left out; only JSON lines can hold them"
+        note(f"{pluralize(command.timers, 'pending timer')} {what_happened}")
+    if command.deleted:  # scavenging makes it unknown whether a deleted event was selected
+        note(f"up to {pluralize(command.deleted, 'event was', 'events were')} deleted before the export")
+    if command.deleted_from:
+        place = place if form == "jsonl" else str(deletions_path(file))
+        note(f"deletions of {pluralize(len(command.deleted_from), 'stream')} exported to {place}")
+    return 0
+
+
+def deletions_path(directory: Path) -> Path:
+    """The file for the deletions of a Parquet export. Inside it, query engines would take it for events."""
+    named = directory if directory.name not in ("", "..") else directory.resolve()
+    return named.parent / f"{named.name}.deletions.parquet"
+
+
+def _check_destination(file: Path, form: str) -> None:
+    if form == "parquet":
+        if str(file) == "-" or (file.exists() and not file.is_dir()):
+            raise click.UsageError("--format parquet writes several files: name a directory")
+        if find_spec("pyarrow") is None:
+            raise click.ClickException("--format parquet needs pyarrow: pip install pyarrow")
+    elif file.is_dir() or file.suffix == ".parquet":
+        raise click.UsageError(f"{file} cannot take JSON lines: name a file, or pass --format parquet")
+    elif is_misnamed(file):
+        raise click.UsageError(
+            f"{file} would not be compressed: only names that end in {COMPRESSED} are. For other formats,"
+            " use a pipe: allsource export - | gzip > FILE.gz"
+        )
+
+
+@contextmanager
+def _claimed_directory(path: Path) -> Iterator[None]:
+    """Create and lock a directory. A new one is removed if it stays empty because the export fails."""
+    is_new = not path.exists()
+    path.mkdir(parents=True, exist_ok=True)
+    with ExitStack() as closing:
+        if IS_POSIX:
+            descriptor = os.open(path, os.O_RDONLY)
+            closing.callback(os.close, descriptor)
+            _claim(path, descriptor)
+        try:
+            yield
+        except BaseException:
+            if is_new and not any(path.iterdir()):
+                path.rmdir()
+            raise
+
+
+def _claim(file: Path, opened: BinaryIO | int) -> None:
+    """Lock the file against a concurrent export."""
+    if not IS_POSIX:
+        return
+    import fcntl
+
+    try:
+        fcntl.flock(opened, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise click.ClickException(f"another export is writing into {file}") from None
+
+
+class Export:
+    """One run of `export`. `what` holds the selection options as the header stores them."""
+
+    def __init__(self, selection: Selection, start: Start, what: dict[str, Any]) -> None:
+        self.progress = ProgressLine("exported")
+        self.deleted = 0
+        """An upper bound for the events that were deleted before the export reached them."""
+        self.written = 0
+        """How many events this run has written."""
+        self.deleted_from: set[str] = set()
+        """The streams whose deletions this run has written."""
+        self.timers = 0
+        """How many of the selected timers are pending."""
+        self._timers_digest = ""
+        """Of the timer lines with which the file ends."""
+        self._ended_cursor: dict[int, int] = {}
+        self._barriers: dict[int, Barrier] = {}
+        self._selection = selection
+        self._start = start
+        self._what = what
+        self._count = 0
+        """The number of events in the file, including earlier runs."""
+        self._deletions = 0
+        """The same for deletion lines."""
+        self._deletion_cursor: DeletionCursor = {}
+
+    async def run(self, target: Target, path: Path) -> None:
+        async with target.connect() as client:
+            now = await EndPositions.of(client, self._selection)
+            header = await self._header(client)
+            if str(path) == "-":
+                await self._start_new(client, now, header, PlainSink(sys.stdout.buffer))
+                return
+            with self._opened(path) as file:
+                existing = what_is_in(path, file)
+                if existing is None:
+                    await self._start_new(client, now, header, sink_for(path, file))
+                    return
+                self._check_same(path, existing.header, header)
+                await now.check_history(client, self._selection, existing.mark.after)
+                async with subscribed(client, self._selection, after=existing.mark.after) as events:
+                    self._count, self._deletions = existing.mark.count, existing.mark.deletions
+                    self._deletion_cursor = dict(existing.mark.deletion_cursor)
+                    self._timers_digest = existing.mark.timers_digest
+                    self._ended_cursor = existing.mark.ended_timers_cursor
+                    self._barriers = existing.mark.timer_barriers
+                    sink = ResumedSink(path, file, existing.size)
+                    await self._write(client, header, events, now, sink, is_open=existing.mark.continues)
+
+    async def run_parquet(self, target: Target, path: Path) -> None:
+        from allsource.cli.transfer.export_format.parquet import Dataset
+
+        async with target.connect() as client:
+            now = await EndPositions.of(client, self._selection)
+            header = await self._header(client)
+            with _claimed_directory(path):
+                dataset = Dataset(path)
+                if dataset.header is not None:
+                    self._check_same(path, dataset.header, header)
+                for saved in dataset.saved_cursors:
+                    await now.check_history(client, self._selection, saved)
+                if dataset.cursor:
+                    subscription = subscribed(client, self._selection, after=dataset.cursor)
+                else:
+                    subscription = subscribed(client, self._selection, start=self._start)
+                async with subscription as events:
+                    cursor = events.cursor
+                    dataset.begin(header, cursor)
+                    try:
+                        async with reporting_outages(events):
+                            async for exported, _, cursor in self._batches(events, now):
+                                if dataset.add(exported):
+                                    self.written += await asyncio.to_thread(dataset.end_section, cursor)
+                    finally:
+                        self.progress.end()
+                    self.written += await asyncio.to_thread(dataset.end_run, cursor, time.time_ns() // 1000)
+                await self._replace_deletions(client, header.partitions, deletions_path(path))
+                self.timers = len(
+                    (await pending_at(client, self._selection, now.numbers_in(cursor))).timers
+                )
+
+    async def _replace_deletions(self, client: Client, partitions: int, path: Path) -> None:
+        """Write the deletions of a Parquet export. If they cannot be read, the last ones stay."""
+        from allsource.cli.transfer.export_format.parquet import write_deletions
+
+        try:
+            states = {
+                record.stream: record.state
+                async for _, new in self._new_deletions(client, partitions)
+                for record in new.records
+            }
+        except AccessDenied:
+            note(_DELETIONS_DENIED)
+            return
+        try:
+            await asyncio.to_thread(write_deletions, path, states)
+        except OSError as error:
+            is_stale = await asyncio.to_thread(path.exists)
+            if states or is_stale:
+                note(f"allsource: deletions are not exported: {path}: {error.strerror}")
+        else:
+            self.deleted_from = set(states)
+
+    @contextmanager
+    def _opened(self, path: Path) -> Iterator[BinaryIO]:
+        """Open or create the file. A new file is removed if the export fails before its first event."""
+        is_new = not path.exists()
+        if is_new:
+            path.touch()
+        with path.open("r+b") as file:
+            _claim(path, file)
+            try:
+                yield file
+            except BaseException:
+                if is_new and not self._count:
+                    path.resolve().unlink(missing_ok=True)
+                raise
+
+    async def _start_new(self, client: Client, now: EndPositions, header: Header, sink: Sink) -> None:
+        async with subscribed(client, self._selection, start=self._start) as events:
+            sink.write(other_bytes(header))
+            if now.missing(events.cursor):
+                sink.end_section(self._section_end(events.cursor, continues=True))
+            await self._write(client, header, events, now, sink, is_open=True)
+
+    def _check_same(self, path: Path, existing_header: Header, header: Header) -> None:
+        """Raise `InvalidRequest` unless this run continues the export in the file."""
+        foundings = {founding_digest(existing_header.export), founding_digest(header.export)} - {""}
+        if existing_header.cluster_id != header.cluster_id or len(foundings) > 1:
+            raise InvalidRequest(f"{path} has events of another cluster; name another file")
+        if existing_header.events != msgspec.json.decode(msgspec.json.encode(self._what)):
+            raise InvalidRequest(
+                f"{path} was exported with {_options(existing_header.events)}, but this command has"
+                f" {_options(self._what)}: use the same options or another file"
+            )
+
+    async def _header(self, client: Client) -> Header:
+        view = await client.cluster()
+        whole = self._start == "beginning" and not (self._selection.types or self._selection.not_types)
+        return Header(
+            export=new_export_id(view.get("founding_id", "")),
+            cluster_id=view["cluster_id"],
+            partitions=len(view["partitions"]),
+            events=self._what,
+            whole_streams=whole,
+        )
+
+    async def _batches(
+        self, events: Subscription, now: EndPositions, ids: DeletedIds | None = None
+    ) -> AsyncIterator[tuple[list[Event], list[DeletedEventsLine], str]]:
+        """Yield the events up to `now`, except those of system streams, the `ids` of the deleted ones among
+        them, and each batch's cursor."""
+        if not (total := now.missing(cursor := events.cursor)):
+            return
+        async for batch in events.batches():
+            deleted = []
+            if ids is not None and batch.deleted:
+                deleted = await ids.between(
+                    now.numbers_in(cursor), now.numbers_in(batch.cursor), batch.events
+                )
+            cursor = batch.cursor
+            exported = [event for event in batch.events if not _is_system_event(event)]
+            missing = now.missing(batch.cursor)
+            self.deleted += batch.deleted
+            self.progress.passed(len(exported), 1 - missing / total)
+            yield exported, deleted, cursor
+            if not missing:
+                return
+
+    async def _new_deletions(
+        self, client: Client, partitions: int
+    ) -> AsyncIterator[tuple[int, DeletionRecords]]:
+        """Yield the records of the selected streams that the export lacks, for each partition.
+        Raises `AccessDenied`, and `HistoryChanged` if the cluster has lost one that the export has."""
+        selection = self._selection
+        for _, partition, _ in selection.sources(partitions):
+            version, timestamp_us = self._deletion_cursor.get(partition, (0, 0))
+            records, newest, removals = await read_records(client, partition, partitions, version)
+            if newest < version or any(
+                record.version == version and record.timestamp_us != timestamp_us for record in records
+            ):
+                raise HistoryChanged(f"partition {partition} has lost deletions", partition=partition)
+            yield (
+                partition,
+                DeletionRecords(self._after(version, records), newest, self._after(version, removals)),
+            )
+
+    def _after(self, version: int, records: list[DeletionRecord]) -> list[DeletionRecord]:
+        return [
+            each
+            for each in records
+            if each.version > version
+            and (each.state.is_barrier or has_stream(self._selection, each.stream))
+        ]
+
+    def _note_barrier(self, partition: int, removals: list[DeletionRecord], found: ExportedTimers) -> None:
+        """Keep the newest of these records that may concern exported timers."""
+        if partition not in self._ended_cursor and partition not in found.changed:
+            return
+        known = [self._barriers[partition]._replace(is_settled=True)] if partition in self._barriers else []
+        for each in removals:
+            is_settled = each.position <= found.positions.get(partition, 0)
+            if each.state.is_barrier or not is_settled or each.stream in found.changed.get(partition, ()):
+                known.append(Barrier(each.timestamp_us, each.version, is_settled))
+        if known:
+            self._barriers[partition] = max(known)
+
+    async def _write(
+        self,
+        client: Client,
+        header: Header,
+        events: Subscription,
+        now: EndPositions,
+        sink: Sink,
+        *,
+        is_open: bool,
+    ) -> None:
+        """Write the events up to `now`, then the deletions, which so explain every missing event, and then
+        the timers. `is_open`: the file lacks its closing line. On cancellation, the lines written so far
+        are kept."""
+        cursor, size, ends = events.cursor, 0, time.monotonic() + SECTION_S
+        barriers = dict(self._barriers)
+        ids = DeletedIds(client, header.partitions, self._selection)
+        await ids.advise(self._selection.sources(header.partitions) if header.has_whole_streams else ())
+
+        def write(text: bytes, *, is_last: bool = False) -> None:
+            nonlocal size, ends, is_open
+            if text:
+                sink.write(text)
+            size, is_open = size + len(text), True
+            if not is_last and (size >= SECTION_BYTES or time.monotonic() >= ends):
+                sink.end_section(self._section_end(cursor, continues=True))
+                size, ends = 0, time.monotonic() + SECTION_S
+
+        try:
+            async with reporting_outages(events):
+                while True:
+                    async for exported, deleted, cursor in self._batches(events, now, ids):
+                        text = b"".join(map(other_bytes, deleted)) + lines_of(
+                            StoredBatch.of_events(exported)
+                        )
+                        self._deletions += len(deleted)
+                        self._count += len(exported)
+                        self.written += len(exported)
+                        write(text, is_last=not now.missing(cursor))
+                    numbers = now.numbers_in(cursor)
+                    pending = await pending_at(client, self._selection, numbers, self._ended_cursor)
+                    if not pending.unfinished:
+                        break
+                    now.ends.update({source: numbers[source] + 1 for source in pending.unfinished})
+            removed: set[str] = set()
+            try:
+                async for partition, (records, _, removals) in self._new_deletions(
+                    client, header.partitions
+                ):
+                    self._note_barrier(partition, removals, pending)
+                    if not records:
+                        continue
+                    lines = _deletion_lines(records)
+                    self._deletions += len(lines)
+                    self._deletion_cursor[partition] = records[-1].version, records[-1].timestamp_us
+                    self.deleted_from.update(record.stream for record in records)
+                    write(b"".join(map(other_bytes, lines)))
+                    at = pending.positions.get(partition, 0)
+                    removed.update(
+                        each.stream for each in records if each.position > at and each.may_cancel
+                    )
+            except AccessDenied:
+                note(_DELETIONS_DENIED)
+            pending = await without_removed(client, pending, removed, header.partitions)
+        except asyncio.CancelledError:
+            if is_open:
+                sink.end_section(self._section_end(cursor, continues=True))
+            raise
+        finally:
+            self.progress.end()
+        self._end_run(sink, cursor, pending, is_open=is_open or barriers != self._barriers)
+
+    def _end_run(self, sink: Sink, cursor: str, found: ExportedTimers, *, is_open: bool) -> None:
+        """Write the timers and the closing line, unless the file is up to date."""
+        text = b"".join(other_bytes(TimerLine.of(timer)) for timer in found.timers)
+        self.timers, digest = len(found.timers), digest_of(text)
+        if is_open or found.ended or digest != self._timers_digest:
+            self._ended_cursor = self._ended_cursor | found.indexes
+            end = self._section_end(cursor, continues=False)
+            end.timers, end.timers_digest, end.ended_timers_count = self.timers, digest, len(found.ended)
+            sink.write(b"".join(other_bytes(EndedTimersLine(each)) for each in found.ended) + text)
+            sink.end_section(end)
+
+    def _section_end(self, cursor: str, *, continues: bool) -> SectionEnd:
+        end = SectionEnd.at(
+            cursor,
+            self._count,
+            continues=continues,
+            deletions=self._deletions,
+            deletion_cursor=self._deletion_cursor,
+        )
+        return msgspec.structs.replace(
+            end, ended_timers_cursor=self._ended_cursor, timer_barriers=self._barriers
+        )
+
+
+def _deletion_lines(records: list[DeletionRecord]) -> list[DeletionLine]:
+    """A line cannot erase versions that it deletes, so such erasures come first, in lines of their own."""
+    erasures = [
+        each._replace(state=DeletionState(erased=each.erased_deleted))
+        for each in records
+        if each.erased_deleted
+    ]
+    return [DeletionLine.of(each.stream, each.state, each.timestamp_us) for each in (*erasures, *records)]
+
+
+def _is_system_event(event: Event) -> bool:
+    """Whether the store wrote the event. A user without the role `ops` gets a placeholder for it."""
+    stream = event.stream
+    if stream[:1] != SYSTEM_PREFIX:
+        return False
+    is_placeholder = stream == HIDDEN_STREAM and not any(event.id)
+    return is_placeholder or is_unlisted(stream) or is_group_event(stream, event.type)
+
+
+def _options(what: dict[str, Any]) -> str:
+    options = [
+        f"--{name.replace('_', '-')} {value}"
+        for name, values in what.items()
+        for value in (values if isinstance(values, list | tuple) else [values])
+    ]
+    return " ".join(options) or "no options"

@@ -1,0 +1,149 @@
+"""Stores an export with new timestamps, and still keeps causes before their effects.
+
+An effect has a later time than its cause, but an export lists each partition on its own. So a temporary
+SQLite database puts the events in the order of their original times, and the import stores them in *steps*.
+A step begins when the previous one is committed, so the client's clock dates it later. An interrupted
+import has thus stored the causes of all that it has stored.
+"""
+
+from __future__ import annotations
+
+import pickle
+import sqlite3
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+
+from allsource.cli.records import Place
+from allsource.cli.transfer.export_format.lines import Stored
+from allsource.cli.transfer.importer.reused_ids import ReusedIds
+from allsource.cli.transfer.importer.storing import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, weight_of
+from allsource.cli.transfer.stream_state.deletions import Removal
+from allsource.cli.transfer.temporary import explaining_disk_errors
+from allsource.storage.model.events import NewEvent
+from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.partition import is_reserved, partition_of
+
+BATCH_BYTES = 4 << 20
+
+Step = list[Stored | Removal]
+"""Items that can be stored together: they have one original time, or go to one partition."""
+
+
+class CausalOrder:
+    """Collects the items of an export from `sources` partitions for a cluster with `partitions`. Its
+    methods raise `InvalidRequest` if the temporary file fails."""
+
+    def __init__(self, sources: int, partitions: int) -> None:
+        self.times = 0
+        """About how many distinct times the waiting items have."""
+        self.reused = ReusedIds(partitions)
+        self._sources = max(sources, 1)
+        self._partitions = partitions
+        self._reached: dict[int, int] = {}
+        """The time that each partition of the source has reached."""
+        self._database = sqlite3.connect("")  # deleted when it is closed, or the process ends
+        self._database.execute("CREATE TABLE runs (time, items)")
+        self._database.execute("CREATE INDEX by_time ON runs (time)")
+
+    def add(self, items: Step) -> None:
+        """Take items that have their original times. They lose these times."""
+        self.reused.add([item for item in items if isinstance(item, Stored)])
+        with explaining_disk_errors():
+            for time_us, run in groupby(items, self._time_of):
+                self._database.execute("INSERT INTO runs VALUES (?, ?)", (time_us, _packed(run)))
+                self.times += 1
+
+    def _time_of(self, item: Stored | Removal) -> int:
+        """A deletion, or an event whose time was edited, keeps its place in its partition."""
+        source = partition_of(item.stream, self._sources)
+        own_us = item.timestamp_us if isinstance(item, Stored) else 0
+        self._reached[source] = time_us = max(own_us, self._reached.get(source, 0))
+        return time_us
+
+    def batches(self) -> Iterator[list[Step]]:
+        """Remove all items, and yield them as consecutive steps."""
+        with explaining_disk_errors():
+            runs: list[tuple[int, Step]] = []
+            size = 0
+            for time_us, packed in self._database.execute("SELECT * FROM runs ORDER BY time, rowid"):
+                if size >= BATCH_BYTES and (time_us != runs[-1][0] or size >= 2 * BATCH_BYTES):
+                    yield steps_of(runs, self._sources, self._partitions)
+                    runs, size = [], 0
+                runs.append((time_us, _unpacked(packed)))
+                size += len(packed)
+            if runs:
+                yield steps_of(runs, self._sources, self._partitions)
+            self._database.execute("DELETE FROM runs")
+            self.times = 0
+
+    def close(self) -> None:
+        self._database.close()
+        self.reused.close()
+
+
+def _packed(items: Iterable[Stored | Removal]) -> bytes:
+    """Events become plain tuples, because the constructor of `NewEvent` rejects an erased one."""
+    return pickle.dumps(
+        [
+            (item.stream, item.version, tuple(item.event), tuple(item.place), item.labels)
+            if isinstance(item, Stored)
+            else item._replace(timestamp_us=0)
+            for item in items
+        ]
+    )
+
+
+def _unpacked(packed: bytes) -> Step:
+    items: Step = []
+    for item in pickle.loads(packed):
+        if isinstance(item, Removal):
+            items.append(item)
+            continue
+        stream, version, event, place, labels = item
+        items.append(Stored(stream, version, new_tuple(NewEvent, event), Place(*place), labels=labels))
+    return items
+
+
+def steps_of(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) -> list[Step]:
+    """Join runs of items, which are sorted by their time, into steps. A joined step fits one append, so
+    that the events of an original append get one time: `deleted_copies` relies on that."""
+    steps: list[Step] = []
+    room = 0
+    previous: set[int | str] = set()
+    for items in _simultaneous(runs, sources, partitions):
+        # A reserved name may change, and so its partition.
+        targets: set[int | str] = {
+            stream if is_reserved(stream) else partition_of(stream, partitions)
+            for stream in {item.stream for item in items}
+        }
+        size = sum(weight_of(item) for item in items if isinstance(item, Stored))
+        is_same = len(targets) == 1 and targets == previous
+        if is_same and size <= room and len(steps[-1]) + len(items) <= APPEND_EVENTS_MAX:
+            steps[-1] += items
+            room -= size
+        else:
+            steps.append(items)
+            room = APPEND_BYTES_MAX - size
+        previous = targets
+    return steps
+
+
+def _simultaneous(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) -> Iterator[Step]:
+    """The items of each time. If those of one source go to several partitions, the partition of its last
+    event follows on its own: `reaches` relies on that event being stored after the others."""
+    for _, same_time in groupby(runs, lambda run: run[0]):
+        items = [item for _, run in same_time for item in run]
+        if sources == partitions or len(items) == 1:
+            yield items
+            continue
+        by_source: dict[int, Step] = {}
+        for item in items:
+            by_source.setdefault(partition_of(item.stream, sources), []).append(item)
+        first: Step = []
+        last: Step = []
+        for own in by_source.values():
+            targets = [partition_of(item.stream, partitions) for item in own if isinstance(item, Stored)]
+            late = targets[-1] if len(set(targets)) > 1 else None
+            for item in own:
+                (last if partition_of(item.stream, partitions) == late else first).append(item)
+        yield from filter(None, (first, last))

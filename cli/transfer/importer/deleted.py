@@ -1,0 +1,452 @@
+"""Finds the events of an import that the cluster has deleted, and brings them back for `--undelete`.
+
+A deleted event cannot be read, so other evidence must tell it from a new one. In an export of whole
+streams, that is its version. In other input, it is an earlier import of its line, a later event of the
+input that the stream still has, or its id, which the cluster knows for the deduplication window, or for
+good (`kept_ids`). Without any of these, `forgotten` decides.
+
+Versions are never reused, and the id would count as a retry. An event therefore comes back as a *copy*: at
+the end of its stream, with an id that is derived from the original one.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import compress
+from operator import not_
+from typing import NamedTuple
+
+from allsource.cli.output import note
+from allsource.cli.records import Place
+from allsource.cli.schema_versions import KEY
+from allsource.cli.transfer.destination import Destination, Head, StoredPart, StreamMismatch, at_line
+from allsource.cli.transfer.export_format.lines import Stored
+from allsource.cli.transfer.inputs.events import comparable
+from allsource.cli.transfer.precautions.forgotten import Forgotten, Verdict
+from allsource.cli.transfer.precautions.repeats import is_derived
+from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
+from allsource.cli.transfer.stream_state.deletions import Removal, copy_key, stream_mark
+from allsource.cli.transfer.stream_state.later_lines import LaterLines
+from allsource.client import AccessDenied, Event, NewEvent
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.deletions import INTACT, LABEL_ERASURE_MARK, DeletionState
+from allsource.storage.model.partition import partition_of
+from allsource.storage.model.recent import Recent
+
+IDS_MAX = 1_000_000
+"""About how many ids of stored events are cached. An evicted stream is read again."""
+_DELETED_ID = (
+    "the cluster has deleted an event with this id, and still knows the id. If the event is to stay"
+    " deleted, remove its line, and pass --partial for an export. Pass --undelete to store it with a new"
+    " id, which also brings back every other deleted event of the input"
+)
+_LOST_MEANWHILE = "this event's stream has lost events during the import. Repeat the import"
+_MISSED_BY_LABEL = (
+    "this event has labels, and an erasure by label may have missed it because it was deleted. Pass"
+    " --undelete-unverified to bring back all such events, and then repeat the erasures by label"
+)
+
+
+class _Content(NamedTuple):
+    """What a stream holds."""
+
+    version: int
+    ids: dict[bytes, int | None]
+    """The ids of its events, each with the event's digest, and their possible copy keys."""
+    first_us: int
+    """The time of its first event."""
+
+    def has_original(self, incoming: Stored, *, may_be_reused: bool) -> bool:
+        """Whether it has this event under its own id. A deleted event's id may belong to another one."""
+        return incoming.event.id in self.ids and not (may_be_reused and self.has_other_content(incoming))
+
+    def has_other_content(self, incoming: Stored) -> bool:
+        """Whether its event with this id differs, and neither is erased."""
+        return (
+            len({self.ids.get(incoming.event.id), _digest(incoming.event, incoming.labels)} - {None}) == 2
+        )
+
+    def has_copy(self, incoming: Stored) -> bool:
+        return copy_key(incoming.stream, incoming.event.id) in self.ids
+
+
+class _Missing:
+    """Events that one stream lacks. The first question looks up all their ids."""
+
+    def __init__(self, destination: Destination, events: list[Stored], first_version: int) -> None:
+        self._destination, self._events, self._first_version = destination, events, first_version
+        self.parts: dict[bytes, StoredPart] | None = None
+        self.is_exact = True
+
+    async def deleted_from(self, incoming: Stored) -> int:
+        """If this event began a part, how many events that part has lost."""
+        if self.parts is None:
+            self.parts = await self._destination.parts_from(self._events)
+            self.is_exact = all(part.is_exact for part in self.parts.values())
+        part = self.parts.get(incoming.event.id)
+        return 0 if part is None else max(0, min(part.last + 1, self._first_version) - part.first)
+
+
+class DeletedEvents:
+    """Sorts the input's events for the streams that have lost their beginning.
+
+    `by_version`: the input has whole streams, and the cluster no other events in them.
+    `unverified`: an event comes back even if it may be erased.
+    """
+
+    def __init__(
+        self,
+        destination: Destination,
+        *,
+        by_version: bool,
+        undelete: bool,
+        skip_deleted: bool,
+        unverified: bool,
+    ) -> None:
+        self.present = 0
+        """How many events `without_stored` has found in their streams."""
+        self.edited: set[Place] = set()
+        """Those that have another type, or other data, metadata or labels there."""
+        self.by_field = False
+        """Whether `--id` identifies the events, so that their order proves nothing."""
+        self.sorts_all = False
+        """Whether `without_stored` also sorts the events of intact streams. It accepts any order."""
+        self.skipped = 0
+        """How many events `without_stored` has found to be deleted."""
+        self.missing: dict[str, int] = {}
+        """By stream, the last skipped version whose absence the user does not expect."""
+        self.imported_lines = 0
+        """The last line that an earlier import has stored."""
+        self.forgotten: Forgotten | None = None
+        self.later = LaterLines(notes_events=False)
+        self.ends: dict[str, int] = {}
+        """The newest version of each stream whose remaining events belong at its end."""
+        self.emptied: set[str] = set()
+        """The streams that the cluster has deleted as a whole, or whose timers it has erased."""
+        self._erased: dict[str, DeletionState] = {}
+        self._maybe_erased: dict[str, int] = {}
+        """By stream, the lowest erased version whose event can have another version in the input."""
+        self._erased_late: dict[str, int] = {}
+        """By stream, the highest version that was erased after its deletion. It may have held a copy."""
+        self._imported_erasures: dict[str, bool] = {}
+        self._missed: dict[int, dict[str, int]] = {}
+        self._unverified = unverified
+        self._destination = destination
+        self.by_version = by_version
+        self._undelete = undelete
+        self._skip_deleted = skip_deleted
+        self._states: dict[str, DeletionState] = {}
+        self._record_versions: dict[int, int] = {}
+        self._is_denied = False
+        self._renumbered: set[str] = set()
+        """The streams in which versions no longer identify events."""
+        self._contents: Recent[str, _Content] = Recent(IDS_MAX, lambda content: len(content.ids) + 1)
+        self._outdated: set[str] = set()
+        self._deleted_next: dict[str, int] = {}
+        """How many of a stream's next events are deleted, or -1 if they are probably new."""
+        self._counted: set[str] = set()
+        """The streams whose last event was taken for deleted because of that number alone."""
+
+    def state_of(self, stream: str) -> DeletionState:
+        """`INTACT` unless the stream had lost events when its partition was last refreshed."""
+        return self._states.get(stream, INTACT)
+
+    def erased_in(self, stream: str) -> DeletionState:
+        """The state that has only the stream's erasures, including those of deleted versions."""
+        return self._erased.get(stream, INTACT)
+
+    async def load(self, partition: int) -> bool:
+        """Read a partition's deletion records, once. Returns False if the user may not."""
+        if partition not in self._record_versions:
+            await self.refresh(partition, ())
+        return not self._is_denied
+
+    async def refresh(self, partition: int, streams: Sequence[str]) -> None:
+        """Read the partition's new deletion records, and expect new events in these streams."""
+        self._outdated.update(stream for stream in streams if self._contents[stream] is not None)
+        for stream in streams:
+            self.ends.pop(stream, None)
+            if self._deleted_next.get(stream) == -1:
+                del self._deleted_next[stream]
+        known = self._record_versions.setdefault(partition, 0)
+        if self._is_denied:
+            return
+        try:
+            records, self._record_versions[partition], _ = await self._destination.records(
+                partition, known + 1
+            )
+        except AccessDenied:
+            if not self._is_denied:
+                note(
+                    "allsource: this user cannot see which events are deleted until all nodes are upgraded"
+                )
+            self._is_denied = True
+            return
+        self._contents.drop([record.stream for record in records])
+        erased: dict[str, list[tuple[int, int]]] = {}
+        for record in records:
+            stream, state = record.stream, record.state
+            if state.first_version > 1:
+                self._states[stream] = state
+            if state.deleted_at or state == INTACT:
+                self.emptied.add(stream)
+            if ranges := state.erased + record.erased_deleted:
+                erased.setdefault(stream, []).extend(ranges)
+            if record.erased_deleted:
+                self._erased_late[stream] = max(
+                    record.erased_deleted[-1][1], self._erased_late.get(stream, 0)
+                )
+            # Copies follow a deletion.
+            if ranges and (not self.by_version or (state.first_version > 1 and state.erased)):
+                lowest = min(state.erased if self.by_version else ranges)[0]
+                self._maybe_erased[stream] = min(lowest, self._maybe_erased.get(stream, lowest))
+        self._erased |= {stream: self.erased_in(stream).with_erased(own) for stream, own in erased.items()}
+
+    def removed(self, removal: Removal) -> None:
+        """The input itself deletes events, so their absence is expected."""
+        if self.missing.get(removal.stream, NUMBER_MAX) < removal.state.first_version:
+            del self.missing[removal.stream]
+        if self._undelete and removal.earlier:  # they stay, so the versions after a gap cannot be kept
+            self._renumbered.add(removal.stream)
+
+    async def without_stored(self, events: Sequence[Stored]) -> Sequence[Stored]:
+        """The events without those that such a stream has or had. For `--undelete`, copies replace the
+        latter. Raises `StreamMismatch`."""
+        if not (self.sorts_all or self._states or self._renumbered):
+            return events
+        numbers: dict[str, list[int]] = {}
+        for number, incoming in enumerate(events):
+            if self.sorts_all or incoming.stream in self._states or incoming.stream in self._renumbered:
+                numbers.setdefault(incoming.stream, []).append(number)
+        left: list[Stored | None] = list(events)
+        for own in numbers.values():
+            for number, outcome in zip(own, await self._sorted([events[at] for at in own]), strict=True):
+                left[number] = outcome
+        return [kept for kept in left if kept is not None]
+
+    async def _sorted(self, events: list[Stored]) -> Sequence[Stored | None]:
+        """What to append for each of these events of one stream."""
+        stream = events[0].stream
+        state = self.state_of(stream)
+        keeps_versions = self.by_version and stream not in self._renumbered
+        if keeps_versions and events[0].version >= state.first_version and stream not in self.missing:
+            return events
+        content = await self._content(stream)
+        are_original = [
+            content.has_original(
+                candidate, may_be_reused=self.by_version and candidate.version < state.first_version
+            )
+            for candidate in events
+        ]
+        are_present = [
+            is_original or content.has_copy(candidate)
+            for candidate, is_original in zip(events, are_original, strict=True)
+        ]
+        last_present = max((at for at, is_present in enumerate(are_present) if is_present), default=-1)
+        has_copies = self.by_version and are_present != are_original
+        if not keeps_versions or has_copies or (self._undelete and events[0].version < state.first_version):
+            self.ends.setdefault(stream, content.version)
+            self._renumbered.add(stream)
+        outcomes: list[Stored | None] = []
+        absent = list(compress(events, map(not_, are_present)))
+        missing = _Missing(self._destination, absent, state.first_version)
+        for at, incoming in enumerate(events):
+            outcome: Stored | None = incoming
+            if are_present[at] and (stream in self.ends or incoming.version < state.first_version):
+                self.present += 1
+                if are_original[at] and content.has_other_content(incoming):
+                    self.edited.add(incoming.place)
+                self._deleted_next[stream] = min(0, self._deleted_next.get(stream, 0))
+                self._counted.discard(stream)
+                outcome = None
+            elif not incoming.copy_id and await self._is_deleted(
+                incoming, state, content, missing, precedes_present=at < last_present
+            ):
+                outcome = await self._copy_or_skip(incoming, state)
+            elif stream in self.missing and content.version == state.deleted_at and not self._skip_deleted:
+                raise at_line(incoming.place, _would_reopen(stream))
+            outcomes.append(outcome)
+        return outcomes
+
+    async def _content(self, stream: str) -> _Content:
+        """Only new events are read after a conflict, or another writer could win each time."""
+        if (content := self._contents[stream]) is not None and stream not in self._outdated:
+            return content
+        self._outdated.discard(stream)
+        self._contents.drop([stream])
+        head = await self._destination.head(stream) or Head(0, 1)
+        version, ids, first_us = (
+            content if content and content.version <= head.version else (0, {}, NUMBER_MAX)
+        )
+        async for event in self._destination.events(
+            stream, max(version + 1, head.first_version), head.version
+        ):
+            ids[event.id], ids[event.id[:COPY_KEY_BYTES]] = _digest(event, event.labels), None
+            first_us = min(first_us, event.timestamp_us)
+        self._contents.put(stream, content := _Content(head.version, ids, first_us))
+        return content
+
+    async def _is_deleted(
+        self,
+        incoming: Stored,
+        state: DeletionState,
+        content: _Content,
+        missing: _Missing,
+        *,
+        precedes_present: bool,
+    ) -> bool:
+        """Whether the stream had this event, which it does not have now."""
+        if self.by_version and incoming.version < state.first_version:
+            return True
+        if state.forever and incoming.version and not self.by_version:
+            return True  # whatever its version was here
+        if state is INTACT or (self.by_version and incoming.stream not in self._renumbered):
+            return False
+        forgotten = self.forgotten
+        verdict = forgotten.verdict(incoming, content.ids, content.first_us) if forgotten else None
+        if incoming.place.line <= self.imported_lines or verdict is Verdict.DELETED:
+            return True
+        if verdict is None and precedes_present:
+            return await self._is_deleted_meanwhile(incoming, missing)
+        if self.by_field and verdict in (Verdict.PROBABLY_DELETED, Verdict.DISPUTED):
+            verdict = Verdict.UNDECIDED
+        return await self._is_deleted_by_id(incoming, verdict, missing)
+
+    async def _is_deleted_meanwhile(self, incoming: Stored, missing: _Missing) -> bool:
+        """For an event before a stored one, in a stream that was intact when `forgotten` was loaded. A
+        version or a derived id fixes an event's place. Any other event can be a late one."""
+        has_place = not self.by_field and (incoming.version or is_derived(incoming.event.id))
+        if has_place or await self._is_deleted_by_id(incoming, None, missing):
+            return True
+        if incoming.stream not in self._destination.with_kept_ids:
+            raise at_line(incoming.place, StreamMismatch(_LOST_MEANWHILE))
+        return False
+
+    async def _is_deleted_by_id(self, incoming: Stored, verdict: Verdict | None, missing: _Missing) -> bool:
+        """The cluster knows the first id of a deleted part. The part's other events are only counted."""
+        forgotten, count = self.forgotten, self._deleted_next.get(incoming.stream, 0)
+        follows_counted = incoming.stream in self._counted
+        self._counted.discard(incoming.stream)
+        is_doubtful = count >= 0 or verdict not in (None, Verdict.NEW) or missing.parts is not None
+        may_be_kept = self._destination.keeps_ids or not is_derived(incoming.event.id)
+        if (is_doubtful or may_be_kept) and (known := await missing.deleted_from(incoming)):
+            count = known
+            if forgotten:
+                forgotten.found_deleted(incoming)
+        elif count > 0 and forgotten and forgotten.disputes_count(incoming, is_exact=missing.is_exact):
+            count = count if forgotten.counts_as_deleted(incoming, Verdict.DISPUTED) else 0
+        elif count > 0:
+            self._counted.add(incoming.stream)
+        elif follows_counted and forgotten:
+            forgotten.check_after_counted(incoming)
+        has_kept_ids = incoming.stream in self._destination.with_kept_ids
+        if (
+            count <= 0
+            and forgotten
+            and forgotten.counts_as_deleted(
+                incoming, verdict, has_kept_ids=has_kept_ids, by_field=self.by_field
+            )
+        ):
+            return True
+        self._deleted_next[incoming.stream] = count - 1 if count > 0 else -1
+        return count > 0
+
+    async def with_free_id(self, incoming: Stored) -> list[Stored] | None:
+        """A copy of an event whose id the cluster has rejected, if a deleted event has that id, such as one
+        in a stream with a misread name. Without `--undelete`, that raises `StreamMismatch`. The list is
+        empty if an earlier copy was deleted, and stays so."""
+        stream = incoming.stream
+        if incoming.copy_id or not await self._destination.is_deleted_id(stream, incoming.event.id):
+            return None
+        first = _copy(incoming, INTACT)
+        if await self._destination.is_deleted_id(stream, first.copy_id):
+            return list(filter(None, [await self._copy_or_skip(incoming, self.state_of(stream))]))
+        if not self._undelete:
+            raise at_line(incoming.place, StreamMismatch(_DELETED_ID))
+        return [first]
+
+    async def _verified(self, incoming: Stored, state: DeletionState) -> Stored:
+        """What may come back of a deleted event. Raises `StreamMismatch` if that is unknown."""
+        if self._is_erased(incoming, state):
+            return incoming.erased()
+        if self._unverified or incoming == incoming.erased():
+            return incoming
+        is_unsure = self._maybe_erased.get(incoming.stream, NUMBER_MAX) < state.first_version
+        is_unsure |= self._erased_late.get(incoming.stream, 0) > self.later.last_version(incoming)
+        if is_unsure or await self._has_imported_erasure(incoming.stream):
+            raise at_line(incoming.place, _may_be_erased(incoming.stream))
+        lowest_version = incoming.version if self.by_version else 1
+        if incoming.labels and lowest_version <= await self._missed_by_label(incoming.stream):
+            raise at_line(incoming.place, StreamMismatch(_MISSED_BY_LABEL))
+        return incoming
+
+    async def _has_imported_erasure(self, stream: str) -> bool:
+        if stream not in self._imported_erasures:
+            mark = await stream_mark(self._destination, "erased", stream)
+            self._imported_erasures[stream] = bool(mark.position)
+        return self._imported_erasures[stream]
+
+    async def _missed_by_label(self, stream: str) -> int:
+        """At most how many events the stream had lost at the last erasure by label."""
+        destination = self._destination
+        if (partition := partition_of(stream, destination.partitions)) not in self._missed:
+            self._missed[partition] = {}
+            with suppress(AccessDenied):  # the report warns of undeleted labels
+                if erased_us := (await destination.mark(0, LABEL_ERASURE_MARK)).position:
+                    until_us = max(erased_us, await destination.window_start_us())
+                    self._missed[partition] = await destination.lost_until(partition, until_us)
+        return self._missed[partition].get(stream, 0)
+
+    def _is_erased(self, incoming: Stored, state: DeletionState) -> bool:
+        """Whether the cluster has erased this deleted event's version, or all that it has deleted."""
+        erased, version = self.erased_in(incoming.stream), incoming.version
+        if self.by_version and 0 < version < state.first_version:
+            return erased.blanks(version, version) or self.later.has_erased_copy(incoming, erased)
+        return erased.blanks_all(1, state.first_version - 1)
+
+    async def _copy_or_skip(self, incoming: Stored, state: DeletionState) -> Stored | None:
+        if self._undelete and not state.forever:
+            return _copy(await self._verified(incoming, state), state)
+        self.skipped += 1
+        is_truncated = state.first_version > state.deleted_at + 1
+        if not (is_truncated and incoming.place.line <= self.imported_lines):  # as by a retention policy
+            self.missing[incoming.stream] = incoming.version or NUMBER_MAX
+        return None
+
+
+def _copy(incoming: Stored, state: DeletionState) -> Stored:
+    # An earlier copy may be deleted too, and its id would count as a retry.
+    generation = (state.first_version % (1 << 48)).to_bytes(16 - COPY_KEY_BYTES)
+    return incoming._replace(copy_id=copy_key(incoming.stream, incoming.event.id) + generation)
+
+
+def is_copy(event: Event, incoming: Stored) -> bool:
+    """Whether `--undelete` has stored this event for that one."""
+    return event.id[6] >> 4 == 8 and event.id.startswith(copy_key(event.stream, incoming.event.id))
+
+
+def _digest(event: Event | NewEvent, labels: Sequence[str]) -> int | None:
+    """None if the event may be erased, so that its content cannot be compared."""
+    if not event.data:
+        return None
+    metadata: object = event.metadata
+    with suppress(ValueError, RecursionError):
+        if event.metadata and isinstance(metadata := json.loads(comparable(event.metadata)), dict):
+            metadata.pop(KEY, None)  # a repeated import may add the schema version
+    return hash((event.type, comparable(event.data), repr(metadata or None), frozenset(labels)))
+
+
+def _may_be_erased(stream: str) -> StreamMismatch:
+    return StreamMismatch(
+        f"stream {stream!r} has had an erasure that may cover this deleted event. Pass"
+        " --undelete-unverified to bring back all such events, and then repeat the erasure"
+    )
+
+
+def _would_reopen(stream: str) -> StreamMismatch:
+    return StreamMismatch(
+        f"stream {stream!r} is deleted in the cluster, and this event would reopen it without the earlier"
+        " events of the input; pass --undelete to bring those back, or --skip-deleted to go on without them"
+    )

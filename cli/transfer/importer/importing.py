@@ -1,0 +1,632 @@
+"""One run of `import`: checks the input, stores it, and records the progress.
+
+The cluster records the progress in a mark named after the export's id. The mark moves to the end of a
+section once all earlier events are stored. An import can therefore resume from any machine, and a
+re-created cluster starts from the beginning.
+
+Two files can have the same id but different content, if one was copied or truncated by a power cut and both
+were continued. The mark therefore also stores a checksum of the section's last line.
+
+The cluster may have deleted events since they were imported. The lines of streams that have lost events
+are therefore checked again.
+
+Other input, and an export that was filtered or whose keys were reordered, has no such mark. Every event is
+then checked against its stream.
+
+In an export of whole streams, a gap in a stream's versions means that the earlier versions were deleted,
+unless somebody removed lines. What follows a gap is stored only when the section's end has confirmed that.
+
+An export that gets new times waits in a `CausalOrder` until it has ended, so its mark moves only then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from io import BufferedReader
+from itertools import chain
+from typing import NotRequired, TypedDict, Unpack
+
+from allsource.cli.event_fields import Fields, fields_of
+from allsource.cli.output import note, say
+from allsource.cli.records import Record, RecordTooLarge, Splitter, text_bytes_max
+from allsource.cli.targets import Target
+from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.export_format.completeness import Completeness, LinesMissing
+from allsource.cli.transfer.export_format.lines import (
+    EVENT_LINES,
+    Stored,
+    event_key_in,
+    header_in,
+    is_export_of,
+    other_bytes,
+    section_end_in,
+)
+from allsource.cli.transfer.importer.causes import CausalOrder
+from allsource.cli.transfer.importer.checking import (
+    OUT_OF_ORDER,
+    InputCheck,
+    TimeDecreases,
+    advice,
+    is_unused,
+    newest_times,
+)
+from allsource.cli.transfer.importer.export_mark import ExportMark, Section
+from allsource.cli.transfer.importer.input_part import InputPart
+from allsource.cli.transfer.importer.piped import HeldPipe
+from allsource.cli.transfer.importer.report import ImportReport, warn
+from allsource.cli.transfer.importer.sorting import SortedInput
+from allsource.cli.transfer.importer.storing import Index, Storing
+from allsource.cli.transfer.inputs.reading import Reading
+from allsource.cli.transfer.inputs.source import ReadAhead
+from allsource.cli.transfer.precautions.forgotten import NO_ASSUMPTIONS, Assumptions, Forgotten
+from allsource.cli.transfer.precautions.input_mark import InputMark
+from allsource.cli.transfer.progress import ProgressLine
+from allsource.cli.transfer.stream_state.deletions import InputStreams, Removal
+from allsource.cli.transfer.stream_state.later_lines import LaterLines
+from allsource.cli.transfer.stream_state.timers import InputTimers
+from allsource.client import Client, InvalidRequest
+from allsource.client.client import limits_of
+from allsource.storage.model.deletions import INTACT
+from allsource.storage.model.partition import is_reserved
+from allsource.storage.model.printable import pluralize
+
+_HELD_BYTES_MAX = 1 << 30
+"""The limit for the lines after a gap that wait for a section end. No section is that large."""
+_PAUSE_S = 1.0
+"""If a pipe is silent for this long after a finished export, the export is stored. More runs may follow."""
+_READ_AGAIN = (b'{"deletion":', b'{"deleted_events":', b'{"timer":', b'{"ended_timers":')
+_MANY_TIMES = 20_000
+_EVENTS_ONLY = (
+    "--undelete brings back no timers. To set one again, run `allsource append STREAM --no-event --timer"
+    " JSON`, with the object under `timer` in its line of the input, but without `stream` and the event's"
+    " `id`. If it is overdue, first check that it has not fired"
+)
+_PIPE_UNCHECKED = (
+    "the rest of this pipe is not checked for events that an earlier import has stored under other ids. If"
+    " the input or the options have changed since one, stop this import, and import a file"
+)
+
+
+class _StoringOptions(TypedDict):
+    """The options that are passed on to `Storing`."""
+
+    behind: bool
+    unverified: NotRequired[bool]
+    index: NotRequired[Index]
+    keep_ids: NotRequired[bool | None]
+
+
+class Import:
+    """One run of `import`."""
+
+    def __init__(
+        self,
+        *,
+        again: bool,
+        partial: bool = False,
+        undelete: bool = False,
+        skip_deleted: bool = False,
+        skip_timers: bool = False,
+        keep_times: bool = False,
+        new_times: bool = False,
+        assumptions: Assumptions = NO_ASSUMPTIONS,
+        unordered: bool = False,
+        sort: bool = False,
+        reading: Reading | None = None,
+        **storing: Unpack[_StoringOptions],
+    ) -> None:
+        self.progress = ProgressLine("imported")
+        self._storing_options = storing
+        self._is_unchecked = self._is_past_check = False
+        self._again = again
+        self._new_events = assumptions.new_events
+        self._partial = partial
+        self._undelete = undelete
+        self._skip_deleted = skip_deleted
+        self._skip_timers = skip_timers
+        self._is_own = False
+        """Whether the current export comes from this cluster, whose timers are newer than its lines."""
+        self._reading = reading or Reading()
+        self._orders = not (keep_times or unordered)
+        self._reader = self._reading.reader(
+            warn, keep_times=keep_times, new_times=new_times, dates_exports=self._orders
+        )
+        self._keep_times = keep_times
+        self._input_mark = InputMark(self._reading, warn, keep_times=keep_times)
+        self._new_forgotten: Callable[[], Forgotten] = lambda: Forgotten(
+            assumptions, warn, undelete=undelete
+        )
+        self._forgotten = self._new_forgotten()
+        """For the rows before the first export, and then for the current export."""
+        self._check: InputCheck | None = None
+        self._sorted = SortedInput(self._reader, partial=partial) if sort else None
+        self._uses_marks = not (partial or keep_times or sort or undelete)
+        """Moving a mark gives its partition the current time, and says that the deletions are applied.
+        A sorted export has other sections than its file."""
+        self._completeness = Completeness()
+        self._later = LaterLines(notes_events=undelete)
+        self._part: InputPart | None = None
+        self._storings: list[Storing] = []
+        self.report = ImportReport(self._storings, self._reader, undelete=undelete)
+        self._last_line = 0
+        self._skipped_text: list[str] = []
+        """The warnings of the passes that check a file."""
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether there is anything to report."""
+        return bool(self.progress.events or any(storing.removed_from for storing in self._storings))
+
+    def close(self) -> None:
+        self.progress.end()
+        if self._check is not None:
+            self._check.close()
+        if self._sorted is not None:
+            self._sorted.close()
+        if self._part is not None and self._part.order is not None:
+            self._part.order.close()
+
+    async def run(self, target: Target, file: BufferedReader) -> None:
+        async with target.connect() as client:
+            try:
+                await self._import(client, file)
+            except RecordTooLarge as error:
+                raise self._reading.explained(error) from None
+            except InvalidRequest as error:
+                if error.details.get("reason") != OUT_OF_ORDER:
+                    raise
+                can_sort = isinstance(error, TimeDecreases) and await self._can_sort(client)
+                raise InvalidRequest(f"{error.message}. {advice(can_sort=can_sort)}") from None
+
+    async def _can_sort(self, client: Client) -> bool:
+        if self._check is not None:
+            return self._check.can_sort
+        return not any(await newest_times(await _destination(client)))
+
+    async def _check_first(self, client: Client, batches: Callable[[], Iterable[Iterable[Record]]]) -> None:
+        """Read the whole input without storing it."""
+        destination = await _destination(client)
+        is_sorted = self._sorted is not None
+        self._check = InputCheck(
+            lambda: self._reading.reader(keep_times=self._keep_times or is_sorted),
+            await newest_times(destination) if self._keep_times else [],
+            (await limits_of(client)).event_bytes_max,
+            self._input_mark,
+            self._forgotten,
+            partitions=destination.partitions,
+            is_unused=await is_unused(destination),
+            is_partial=self._partial,
+            is_sorted=is_sorted,
+            new_events=self._new_events,
+        )
+        progress = ProgressLine("checked", "records")
+        try:
+            for batch in batches():
+                progress.passed(self._check.add(self._later.noting(batch)), None)
+                if self._check.is_done:
+                    break
+                await asyncio.sleep(0)  # for signals and the client's connections
+        except InvalidRequest:
+            if not self._check.records:  # the first event may lack what was skipped
+                for warning in self._skipped_text:
+                    warn(warning)
+            raise
+        finally:
+            progress.end()
+        self._check.check_version_field()
+        await self._check.end(destination, batches)
+        if self._check.is_done and not self._orders:  # the export is stored while it is read
+            await self._look_ahead(batches())
+
+    async def _look_ahead(self, batches: Iterable[Iterable[Record]]) -> None:
+        with suppress(InvalidRequest):  # the import stops when it reaches that line
+            for batch in batches:
+                self._later.note_all(batch)
+                await asyncio.sleep(0)  # for signals and the client's connections
+
+    def _batches(self, file: BufferedReader, start: int, bytes_max: int) -> Iterator[Iterable[Record]]:
+        file.seek(start)
+        splitter = Splitter(bytes_max)
+        texts = self._reading.texts(file, bytes_max, self._skipped_text.append)
+        try:
+            yield from map(splitter.feed, filter(None, texts))
+        except InvalidRequest as error:
+            raise InvalidRequest(f"line {splitter.line}: {error.message}") from None
+        yield splitter.feed(b"", last=True)
+
+    async def _import(self, client: Client, file: BufferedReader) -> None:
+        readable, loop = asyncio.Event(), asyncio.get_running_loop()
+
+        def notify() -> None:
+            with suppress(RuntimeError):  # the loop has ended before the file
+                loop.call_soon_threadsafe(readable.set)
+
+        status = os.fstat(file.fileno())
+        size = status.st_size
+        bytes_max = text_bytes_max(await limits_of(client))
+        if self._sorted is None and stat.S_ISREG(status.st_mode):
+            start = file.tell()
+            await self._check_first(client, lambda: self._batches(file, start, bytes_max))
+            file.seek(start)
+        splitter = Splitter(bytes_max)
+        source = ReadAhead(self._reading.texts(file, bytes_max, warn), notify)
+        if self._sorted is None and not stat.S_ISREG(status.st_mode):
+            await self._begin_pipe(client, HeldPipe(source, readable, bytes_max), splitter)
+        while (text := _taken(source, splitter)) is not None:
+            if text:
+                await self._receive(client, self._records(splitter, text))
+                self.progress.passed(0, os.lseek(file.fileno(), 0, os.SEEK_CUR) / size if size else None)
+            else:
+                await self._wait_for(readable)
+        await self._receive(client, splitter.feed(b"", last=True))
+        if self._sorted is not None:
+            await self._check_first(client, self._sorted.batches)
+            for records in self._sorted.batches():
+                await self._take(client, records)
+        if complaint := self._reader.schema_versions.complaint:  # a file was checked for that
+            warn(complaint)
+        if not self._partial:
+            self._check_end(is_blank=splitter.is_blank)
+        await self._store_rest()
+        await self._store_in_order()
+        if timers := self._sorted or self._part:
+            await self._set_timers(client, timers.timers, self._completeness.events, self._is_own)
+
+    async def _begin_pipe(self, client: Client, held: HeldPipe, splitter: Splitter) -> None:
+        """Check and store the beginning of a pipe. That text has left the pipe, so the first signal ends
+        the import only after it is stored."""
+        beginning = asyncio.create_task(self._store_held(client, held, splitter))
+        try:
+            await asyncio.wait([beginning])
+        except asyncio.CancelledError:
+            held.stop()
+            if held.texts:
+                note("allsource: storing what was read from the pipe; interrupt again to discard it")
+            else:
+                beginning.cancel()
+            await beginning
+            raise
+        beginning.result()
+
+    async def _store_held(self, client: Client, held: HeldPipe, splitter: Splitter) -> None:
+        destination = await _destination(client)
+        is_used = not await is_unused(destination)
+        if self._orders and not is_used:
+            return
+        check = InputCheck(
+            self._reading.reader,
+            [],
+            (await limits_of(client)).event_bytes_max,
+            self._input_mark,
+            self._forgotten,
+            partitions=destination.partitions,
+            is_unused=False,
+            is_partial=True,
+            is_sorted=False,
+            new_events=self._new_events,
+        )
+        await held.fill(holds_rows=is_used, holds_export=not self._orders)
+        if is_used:
+            await held.check(check, destination)
+        await self._look_ahead(held.batches())
+        for text in held.texts:
+            await self._receive(client, self._records(splitter, text))
+            self.progress.passed(0, None)
+        self._is_unchecked = self._is_past_check = is_used and not held.has_ended
+
+    async def _wait_for(self, readable: asyncio.Event) -> None:
+        if self._part is not None and self._part.is_finished:
+            try:
+                await asyncio.wait_for(readable.wait(), _PAUSE_S)
+            except TimeoutError:
+                await self._store_in_order()
+        await readable.wait()
+        readable.clear()
+
+    async def _set_timers(self, client: Client, timers: InputTimers, events: int, is_own: bool) -> None:
+        """Set the timers of an export that has ended after this many events."""
+        count = timers.end(events)
+        if self._skip_timers or is_own:
+            self.report.skipped_timers += count
+        else:
+            self.report.timers.append(timers)
+            is_unordered = not (self._orders or self._keep_times)
+            await timers.store(client, keep_times=self._keep_times, is_unordered=is_unordered)
+            for storing in self._storings:
+                await storing.removing.record_spared(timers.streams())
+        if self._undelete and self._storings and not self._skip_timers:
+            spared = {stream for storing in self._storings for stream in storing.removing.spared}
+            destination, deleted = await _destination(client), self._storings[-1].deleted
+            await asyncio.gather(*map(deleted.load, range(destination.partitions)))
+            ended = await timers.left_ended(destination, deleted.emptied | spared)
+            for stream, names in sorted(ended.items()):
+                count_of = pluralize(len(names), "timer stays", "timers stay")
+                say(f"{stream}: {count_of} cancelled or fired: {', '.join(map(repr, sorted(names)))}")
+            if ended:
+                warn(_EVENTS_ONLY)
+
+    def _check_end(self, *, is_blank: bool) -> None:
+        if is_blank:
+            raise InvalidRequest("the input is empty; if that is expected, pass --partial")
+        if self._part is not None and self._part.imported is not None:
+            raise _other_text(self._last_line)
+        try:
+            self._completeness.end()
+        except InvalidRequest as error:
+            raise InvalidRequest(f"line {self._last_line}: {error.message}") from None
+        if self._completeness.in_export and not self._completeness.events:
+            note("allsource: the export has no events")
+
+    def _records(self, splitter: Splitter, text: bytes) -> Iterator[Record]:
+        """Yield the records of a text, except the event lines that can be read together."""
+        for number, piece in enumerate(EVENT_LINES.split(text)):
+            if not (number % 2 and self._read_together(splitter, piece)):
+                yield from splitter.feed(piece)
+
+    def _read_together(self, splitter: Splitter, lines: bytes) -> bool:
+        """Add these lines to what is to be stored, if they are plain event lines of an export."""
+        part = self._part
+        if part is None or part.header is None or part.imported is not None or not splitter.can_skip(lines):
+            return False
+        if not (part.storing.deleted.by_version or self._input_mark.has_rows):
+            return False
+        if self._undelete or (events := self._reader.read_exported(lines, splitter.line)) is None:
+            return False
+        if (streams := self._forgotten.streams) and any(each.stream in streams for each in events):
+            return False
+        splitter.skip(len(events))
+        self._completeness.event(len(events))
+        self._last_line = events[-1].place.line
+        part.size += len(lines)
+        for event in events:
+            part.add(event)
+        return True
+
+    async def _receive(self, client: Client, records: Iterator[Record]) -> None:
+        if self._sorted is None:
+            await self._take(client, records)
+        else:
+            self._sorted.add(self._later.noting(records))
+
+    async def _take(self, client: Client, records: Iterable[Record]) -> None:
+        try:
+            for record in self._later.noting(records):
+                self._last_line = record.place.line
+                if self._part is not None and self._part.imported is not None:
+                    self._pass_over(record, self._part, self._part.imported)
+                    continue
+                fields = fields_of(record)
+                if self._part is None or "allsource_export" in fields:
+                    await self._store_rest()
+                    if self._completeness.is_whole:
+                        await self._store_in_order()
+                    ended, events, was_own = self._part, self._completeness.events, self._is_own
+                    self._part = await self._begin(client, record)
+                    if ended is not None:
+                        if ended.order is not None:
+                            ended.order.close()
+                        await self._set_timers(client, ended.timers, events, was_own)
+                if "allsource_export" not in fields:
+                    self._read(record, fields, self._part)
+                    if self._input_mark.is_due:
+                        await self._record_options(client, self._part)
+                elif self._part.header is None:
+                    raise InvalidRequest(f"{record.place}: the export's first line cannot be read")
+        except InvalidRequest:
+            await self._store()  # the events before an invalid line
+            raise
+        await self._store()
+
+    async def _record_options(self, client: Client, part: InputPart) -> None:
+        try:
+            rows = await self._input_mark.record(await _destination(client))
+        except InvalidRequest:
+            part.items = []  # the first row may be stored under another id too
+            raise
+        if not part.storing.deleted.imported_lines:  # the export's own mark is exact
+            self._forgotten.imported_rows = rows
+
+    async def _begin(self, client: Client, record: Record) -> InputPart:
+        try:
+            header = header_in(record.text)
+            if header is not None and self._reading.has_version:
+                raise InvalidRequest("an export's events keep their metadata: drop --schema-version")
+            if header is not None and not self._partial:
+                self._completeness.header()
+        except InvalidRequest as error:
+            raise InvalidRequest(f"{record.place}: {error.message}") from None
+        view = await client.cluster()
+        partitions = len(view["partitions"])
+        whole = header is not None and header.has_whole_streams and not self._partial
+        storing = Storing(
+            client,
+            partitions,
+            whole=whole,
+            undelete=self._undelete,
+            skip_deleted=self._skip_deleted,
+            **self._storing_options,
+        )
+        self._storings.append(storing)
+        if header is not None:
+            storing.expect_own_ids()
+            self._forgotten = self._new_forgotten()
+            self._input_mark = InputMark(Reading(), warn, keep_times=self._keep_times)
+            if not storing.deleted.by_version:
+                await self._forgotten.load(Destination(client, partitions), range(partitions))
+        storing.deleted.forgotten, storing.deleted.later = self._forgotten, self._later
+        storing.deleted.by_field = header is None and self._reading.id_field is not None
+        if self._check is not None:
+            storing.unindexed |= self._check.unindexed
+        self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))
+        timers = InputTimers(header, partial=self._partial)
+        has_all = header.selects if header is not None and not self._partial else lambda _: False
+        streams = InputStreams(has_all, keeps_all=storing.renumbers, undelete=self._undelete)
+        part = InputPart(header, storing, streams, whole, timers)
+        if header is not None and self._uses_marks and other_bytes(header) == record.text + b"\n":
+            part.size = len(record.text) + 1
+            part.mark = ExportMark(client, header.export, partitions)
+            part.imported = await part.mark.read(again=self._again)
+            if part.imported and not all(
+                await asyncio.gather(*map(storing.deleted.load, range(partitions)))
+            ):
+                part.mark = part.imported = None  # any stream may have lost events
+        if header is not None and self._orders:
+            part.order = CausalOrder(header.partitions, partitions)
+        return part
+
+    def _read(self, record: Record, fields: Fields, part: InputPart) -> None:
+        """Add an event, a deletion or a section end to what is to be stored."""
+        part.size += len(record.text) + 1
+        try:
+            if "cursor" in fields and (end := section_end_in(record.text)):
+                if not self._partial:
+                    self._completeness.section_end(end)
+                part.section_end(end)
+                part.ended = Section.ending(part.size, record.text)
+                part.is_finished = not end.continues
+                return
+            if self._reader.is_timer(fields, in_export=part.header is not None):
+                part.timers.add(record, self._completeness.events)
+                self._completeness.timer()
+                return
+            if self._reader.is_deletion(fields, in_export=part.header is not None):
+                part.add_deletion(self._reader.read_deletion(record, fields))
+                self._completeness.deletion()
+                return
+            event = self._reader.read(record, fields, in_export=part.header is not None)
+        except InvalidRequest as error:
+            if isinstance(error, LinesMissing):  # their versions may have gaps
+                part.items, part.ended = [], None
+            raise InvalidRequest(f"{record.place}: {error.message}") from None
+        self._completeness.event()
+        if event is not None:
+            part.add(event)
+            if self._reader.derivation is None:
+                part.storing.expect_own_ids()
+            if not part.storing.deleted.by_version:
+                self._note_row(record, event.stream)
+            self._note_forgotten(event, record, fields, in_export=part.header is not None)
+
+    def _note_forgotten(self, event: Stored, record: Record, fields: Fields, *, in_export: bool) -> None:
+        """Note an event that no check has seen, if its stream has lost events."""
+        if event.stream in self._forgotten.streams and (in_export or self._is_past_check):
+            time_us = 0
+            with suppress(InvalidRequest):  # with new times, it needs none
+                time_us = self._reader.time_of(record, fields, in_export=in_export)
+            is_derived = self._reader.derivation is not None
+            self._forgotten.add(event, self._completeness.events, time_us, is_derived=is_derived)
+
+    def _note_row(self, record: Record, stream: str) -> None:
+        """Note a row, and warn at the first with a computed id after the checked part of a pipe."""
+        self._input_mark.note(record, stream, self._reader.derivation)
+        if self._is_unchecked and self._reader.has_computed_id:
+            self._is_unchecked = False
+            warn(f"{record.place}: {_PIPE_UNCHECKED}")
+
+    def _pass_over(self, record: Record, part: InputPart, imported: Section) -> None:
+        """Skip a line that was imported earlier, unless its stream has lost events."""
+        deleted = part.storing.deleted
+        deleted.imported_lines = record.place.line
+        key = event_key_in(record.text)
+        end = None if key else section_end_in(record.text)
+        if key and deleted.state_of(key[0]) is INTACT and not is_reserved(key[0]):
+            part.size += len(record.text) + 1
+            part.streams.add(*key)
+            part.passed += 1
+            self._completeness.event()
+        elif key or record.text.startswith(_READ_AGAIN):
+            self._read(record, fields_of(record), part)
+        else:
+            part.size += len(record.text) + 1
+            if end is not None and self._completeness.agrees_with(end):
+                part.section_end(end)
+        if part.size < imported.size:
+            return
+        is_same = Section.ending(part.size, record.text) == imported
+        if end is None or not is_same or not self._completeness.agrees_with(end):
+            raise _other_text(record.place.line)
+        self._completeness.section_end(end)
+        self.report.passed += part.passed
+        part.imported = None
+
+    async def _store(self) -> None:
+        """Store what was read and is not held back, and then move the mark."""
+        if (part := self._part) is None:
+            return
+        ready = len(part.items) if part.held_from is None else part.held_from
+        items, part.items = part.items[:ready], part.items[ready:]
+        part.held_from = None if part.held_from is None else 0
+        if part.order is None:
+            ended, part.ended = part.ended, None
+            await self._store_step(part.storing, items)
+            await self._move_mark(part, ended)
+        else:
+            part.order.add(items)
+        if part.held_from is not None and part.size - part.held_at > _HELD_BYTES_MAX:
+            raise InvalidRequest(
+                f"line {self._last_line}: the export lacks its cursor lines. If you removed them on"
+                " purpose, pass --partial"
+            )
+
+    async def _store_rest(self) -> None:
+        """Like `_store`, after the last line of an export."""
+        if self._part is not None:
+            self._part.items += self._part.streams.end()
+        await self._store()
+
+    async def _store_in_order(self) -> None:
+        """Store what waits in the causal order, and then move the mark."""
+        if (part := self._part) is None or part.order is None:
+            return
+        if part.order.times > _MANY_TIMES:
+            warn(
+                f"storing up to {part.order.times:,} appends one after the other, to keep causes before"
+                " their effects. If no reader needs that order, --unordered is much faster"
+            )
+        part.storing.unindexed |= part.order.reused.take()
+        for steps in part.order.batches():
+            # An earlier run that has stored the last event has stored its causes too.
+            is_repeated = len(steps) > 1 and await part.storing.has(steps[-1][-1])
+            for step in [list(chain.from_iterable(steps))] if is_repeated else steps:
+                await self._store_step(part.storing, step)
+                self.progress.passed(0, None)
+        ended, part.ended = part.ended, None
+        await self._move_mark(part, ended)
+
+    async def _store_step(self, storing: Storing, items: list[Stored | Removal]) -> None:
+        before = _handled(storing)
+        try:
+            await storing.store(self._later.applied(items))
+        finally:
+            self.progress.events += _handled(storing) - before
+
+    async def _move_mark(self, part: InputPart, ended: Section | None) -> None:
+        if part.mark and ended and (self._skip_deleted or not part.storing.deleted.missing):
+            await part.mark.move(ended)
+
+
+async def _destination(client: Client) -> Destination:
+    return Destination(client, len((await client.cluster())["partitions"]))
+
+
+def _handled(storing: Storing) -> int:
+    return storing.new + storing.known + storing.undeleted_count
+
+
+def _taken(source: ReadAhead, splitter: Splitter) -> bytes | None:
+    try:
+        return source.take()
+    except InvalidRequest as error:
+        raise InvalidRequest(f"line {splitter.line}: {error.message}") from None
+
+
+def _other_text(line: int) -> InvalidRequest:
+    return InvalidRequest(
+        f"line {line}: this file does not match what was already imported from the same export: it is cut"
+        " off, edited or an older copy, or it was continued separately. Pass --again to check every event"
+        " and store the missing ones"
+    )

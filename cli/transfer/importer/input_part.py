@@ -1,0 +1,71 @@
+"""What `import` has read of one export, and has not stored yet."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from allsource.cli.transfer.export_format.lines import (
+    Header,
+    SectionEnd,
+    Stored,
+)
+from allsource.cli.transfer.importer.causes import CausalOrder
+from allsource.cli.transfer.importer.export_mark import ExportMark, Section
+from allsource.cli.transfer.importer.storing import Storing
+from allsource.cli.transfer.stream_state.deletions import DeletedLine, InputStreams, Removal
+from allsource.cli.transfer.stream_state.timers import InputTimers
+from allsource.storage.model.deletions import DeletionState
+
+
+@dataclass
+class InputPart:
+    """One of the exports in the input, or the events before the first."""
+
+    header: Header | None
+    storing: Storing
+    streams: InputStreams
+    whole: bool
+    timers: InputTimers
+    order: CausalOrder | None = None
+    is_finished: bool = False
+    """Whether a run of `export` has ended since the last event."""
+    mark: ExportMark | None = None
+    imported: Section | None = None
+    """The last section that was imported earlier; None once the reader has passed it."""
+    passed: int = 0
+    """How many events were skipped on the way there."""
+    size: int = 0
+    """The bytes that were read, counting one line break per record."""
+    items: list[Stored | Removal] = field(default_factory=list)
+    """What was read but not yet stored."""
+    ended: Section | None = None
+    """The last section that ended among them."""
+    held_from: int | None = None
+    """The index of the first gap among them that no section end has confirmed."""
+    held_at: int = 0
+    """The `size` at that gap."""
+
+    def add(self, item: Stored) -> None:
+        """Add an event, after the truncation that a gap before it implies."""
+        self.is_finished = False
+        if self.whole and self.streams.skips(item.stream, item.version):
+            if self.held_from is None:
+                self.held_from, self.held_at = len(self.items), self.size
+            gap = Removal(item.stream, DeletionState(item.version), item.place, item.timestamp_us, True)
+            self.items.append(self.streams.remove(gap))
+        if item.version:
+            self.streams.add(item.stream, item.version, item.event.id)
+        self.items.append(item)
+
+    def section_end(self, end: SectionEnd) -> None:
+        """Confirm the gaps so far."""
+        self.held_from = None
+        self.streams.section_end()
+        self.timers.section_end(end)
+
+    def add_deletion(self, line: Removal | DeletedLine) -> None:
+        """Add a deletion. Deleted events wait for the gap or the deletion that covers them."""
+        if isinstance(line, Removal):
+            self.items.append(self.streams.remove(line))
+        else:
+            self.streams.add_deleted(line)

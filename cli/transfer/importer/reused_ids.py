@@ -1,0 +1,57 @@
+"""Finds the ids that an input has more than once in a partition.
+
+A cluster indexes only the first id of each part, so a source can have an id twice. An import that indexed
+both events could not store the later one. As in the source, all but one of them must therefore follow
+another event in its part. The ids wait in a temporary SQLite database.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable
+
+from allsource.cli.records import Place
+from allsource.cli.transfer.export_format.lines import Stored
+from allsource.cli.transfer.temporary import explaining_disk_errors
+from allsource.storage.model.partition import partition_of
+
+_REUSED = """
+SELECT id, follows, line, item FROM ids
+WHERE id IN (SELECT id FROM ids GROUP BY id HAVING count(*) > 1) ORDER BY rowid"""
+
+
+class ReusedIds:
+    """For a cluster with this number of `partitions`. Its methods raise `InvalidRequest` if the temporary
+    file fails."""
+
+    def __init__(self, partitions: int) -> None:
+        self._partitions = partitions
+        self._database = sqlite3.connect("")  # deleted when it is closed, or the process ends
+        self._database.execute("CREATE TABLE ids (id, follows, line, item)")
+        self._previous: tuple[str, int] = ("", 0)
+
+    def add(self, events: Iterable[Stored]) -> None:
+        """Take the next events of one export or other input, with their original times."""
+        rows = []
+        for each in events:
+            key = each.event.id + partition_of(each.stream, self._partitions).to_bytes(2)
+            rows.append((key, self._previous == (each.stream, each.timestamp_us), *each.place))
+            self._previous = each.stream, each.timestamp_us
+        with explaining_disk_errors():
+            self._database.executemany("INSERT INTO ids VALUES (?, ?, ?, ?)", rows)
+
+    def take(self) -> set[Place]:
+        """Forget the events, and return those that must not begin a part. Of the events with one id, that
+        leaves the last that has surely begun a part in the source."""
+        reused: set[Place] = set()
+        indexed: dict[bytes, Place] = {}
+        with explaining_disk_errors():
+            for key, follows, *place in self._database.execute(_REUSED):
+                reused.add(Place(*place))
+                if not follows:
+                    indexed[key] = Place(*place)
+            self._database.execute("DELETE FROM ids")
+        return reused.difference(indexed.values())
+
+    def close(self) -> None:
+        self._database.close()

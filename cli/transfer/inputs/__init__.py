@@ -1,0 +1,14 @@
+"""Turns the input of `import` into events with ids. It needs no cluster.
+
+Modules, in the order in which the text passes them
+    reading        combines the others as the options say
+    source         reads a file or a pipe as text, with bounded read-ahead
+    csv_rows       converts CSV to JSON
+    wrapped        finds an array of events under a key
+    foreign        finds the stream, type and time in other programs' objects
+    events         makes an event of each object, and derives its id
+    id_field       computes the ids of `--id`
+    row_versions   finds each object's schema version
+    seen_rows      recognizes the rows that an input repeats
+    suggestions    suggests the options for an input that cannot be read
+"""

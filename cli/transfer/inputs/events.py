@@ -1,0 +1,413 @@
+"""Turns the objects that `import` reads into events with ids. Pure.
+
+An object is a line as `export` writes it, of which only `stream`, `type` and `data` are required, or a
+CloudEvent. `foreign` renames the fields of other formats.
+
+An event without an id gets a hash of its content and of the previous such id in its stream. So the same
+input always gives the same ids, and two equal lines get different ones. The chain is per stream because an
+error stops each stream at a different line: a corrected file must keep the ids of the other streams.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from hashlib import blake2b
+from itertools import count, repeat
+from typing import NamedTuple
+
+import msgspec
+
+from allsource.cli.event_fields import (
+    Fields,
+    check_keys,
+    event_of,
+    id_in,
+    shown_json,
+    string_in,
+)
+from allsource.cli.records import Place, Record
+from allsource.cli.transfer.export_format.lines import (
+    Stored,
+    deleted_events_in,
+    deletion_in_line,
+    event_lines_in,
+)
+from allsource.cli.transfer.inputs.foreign import KEYS, FieldMissing, FieldNames, time_in
+from allsource.cli.transfer.inputs.id_field import field_id
+from allsource.cli.transfer.inputs.row_versions import RowVersions
+from allsource.cli.transfer.inputs.seen_rows import SeenRows
+from allsource.cli.transfer.inputs.suggestions import suggest_options
+from allsource.cli.transfer.stream_state.deletions import DeletedLine, Removal
+from allsource.node.http.cloudevents.incoming import Mode, cloud_events
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import NewEvent
+from allsource.storage.model.labels import labels_of
+from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.partition import check_stream_id
+
+_STREAMS_MAX = 100_000
+"""The order of versions is checked for this many recent streams."""
+NO_ID = bytes(16)
+"""What precedes the first derived id of a stream."""
+
+_REQUIRED = ("stream", "type", "data")
+_NOT_STORED = {
+    "timestamp": "events get the time of the import without --keep-times",
+    "partition": "the stream's name determines the partition",
+    "tag": "a tag is the {part} of the stream's name",
+    "tag_number": "the cluster numbers the events of a tag",
+}
+"""Keys of an exported event that another program may use for its own data."""
+_LABELS_AS_DATA = (
+    "the whole object is stored as the event's data, so 'labels' gives it no labels. To label it, name its"
+    " fields stream, type and timestamp, and pass --keep-times in place of --stream, --type and --time"
+)
+_ID_NOT_STORED = "'id' is no UUID, so only its hash is stored. To keep it, copy it into 'metadata'"
+_NOT_AGAIN = (
+    "Do that only for other events or another cluster: this one could store the edited events twice"
+)
+
+
+class Derivation(NamedTuple):
+    """What an id was derived from."""
+
+    previous: bytes
+    text: bytes
+    time: bytes
+    """The row's time, as JSON."""
+    is_wrapped: bool
+    """Whether the event's data is the whole row."""
+
+    @property
+    def is_dated(self) -> bool:
+        """Whether the text has a time, so that an equal row of another input is the same event."""
+        return self.time != b"null"
+
+    @property
+    def time_us(self) -> int:
+        """0 if the row has no readable time, which is valid with new times."""
+        with suppress(InvalidRequest):
+            return time_in({"timestamp": self.time}, "timestamp")
+        return 0
+
+
+def text_for_id(fields: Fields) -> bytes:
+    """What an event contributes to its derived id."""
+    keys = ("stream", "type", "data", "metadata", "version", "timestamp")
+    text = b"".join([_canonical(fields.get(key, b"null")) + b"\n" for key in keys])
+    if "labels" in fields and (labels := _labels(fields)):
+        text += json.dumps(sorted(labels)).encode()
+    return text
+
+
+def derived_id(previous: bytes, text: bytes) -> bytes:
+    """A UUID of version 8. This derivation must never change, or a repeated import adds events."""
+    raw = bytearray(blake2b(previous + text, digest_size=16).digest())
+    raw[6], raw[8] = raw[6] & 0x0F | 0x80, raw[8] & 0x3F | 0x80
+    return bytes(raw)
+
+
+class EventReader:
+    """Reads the events of one input, in order. `repeated` counts the events that it listed again.
+    `warn` is called once for each way in which the input may not mean what is stored. With
+    `dates_exports`, an export's events have their original times, if readable, without `keep_times`.
+    `under` is the key of the input's array. `version_field` and `schema_version` are for `RowVersions`.
+    `id_field` identifies the events that have no UUID as their `id`."""
+
+    def __init__(
+        self,
+        warn: Callable[[str], object] = lambda _: None,
+        *,
+        names: FieldNames | None = None,
+        keep_times: bool = False,
+        new_times: bool = False,
+        dates_exports: bool = False,
+        under: str | None = None,
+        schema_version: int | None = None,
+        version_field: str | None = None,
+        id_field: str | None = None,
+    ) -> None:
+        self.id_field = id_field
+        self.repeated = 0
+        self.derivation: Derivation | None = None
+        """That of the event that was read last; None if it has its own id, or one from `id_field`."""
+        self.has_computed_id = False
+        """Whether the id of that event is derived, or comes from `id_field`."""
+        self._warn = warn
+        self._names = names
+        self._under = under
+        self.schema_versions = RowVersions(version_field, schema_version, warn)
+        self._keep_times = keep_times
+        self._dates_exports = dates_exports
+        self._has_reported_labels = self._has_reported_id = False
+        self._has_read = self._has_dated = False
+        self._unreported = dict(_NOT_STORED)
+        if keep_times or new_times:
+            del self._unreported["timestamp"]
+        self._versions: dict[str, int] | None = {}
+        """The last version of recent streams; None once a wrong order was reported."""
+        self._last_ids: dict[str, bytes] = {}
+        self._seen = SeenRows()
+
+    @property
+    def has_time_format(self) -> bool:
+        return self._names is not None and self._names.time_format is not None
+
+    @property
+    def wraps(self) -> bool:
+        """Whether each whole row is the data of its event."""
+        return self._names is not None and self._names.wraps
+
+    def read(self, record: Record, fields: Fields, *, in_export: bool = False) -> Stored | None:
+        """The event; None if it repeats an earlier one with its id. Raises `InvalidRequest`."""
+        self.derivation, given, versions = None, fields, self.schema_versions
+        is_wrapped = self.has_computed_id = False
+        if self._names is not None and not in_export:
+            fields, is_wrapped = self._renamed(self._names, record, fields), self._names.wraps
+            is_unlabelled = "labels" in given and "data" in given and "labels" not in fields
+            if is_unlabelled and not self._has_reported_labels:
+                self._has_reported_labels = True
+                self._warn(f"{record.place}: {_LABELS_AS_DATA}. {_NOT_AGAIN}")
+        elif "specversion" in fields:
+            parsed = _cloud_event(record)._replace(timestamp_us=self._time_in(fields, "time"))
+            parsed = parsed._replace(event=versions.applied(parsed.event, given, record.place))
+            # A redelivery may have other attributes, such as `traceparent`.
+            return self._once(
+                parsed, hash((parsed.event.type, parsed.event.data, frozenset(parsed.labels)))
+            )
+        # Without other options, the id is the same as without --schema-version.
+        for_id = fields
+        if self._names is None and versions.field in fields:
+            fields = {key: raw for key, raw in fields.items() if key != versions.field}
+        try:
+            check_keys(fields, _REQUIRED, KEYS)
+        except InvalidRequest as error:
+            if in_export or self._names is not None or self._has_read:  # options apply to all objects
+                raise
+            # Without a stream or a type, the other keys are not the problem.
+            missing = [f"{key!r} is missing" for key in ("stream", "type") if key not in fields]
+            options = suggest_options(fields, {}, record.text, self._under)
+            raise InvalidRequest(f"{[*missing, error.message][0]}. {options}") from None
+        self._has_read = True
+        stream = string_in(fields, "stream")
+        check_stream_id(stream)
+        id_ = id_in(fields) if in_export else self._id_of_row(stream, fields, given, record.place)
+        event = event_of(
+            _with_erasure(fields), id_ or self._derived_id(stream, for_id), was_stored=in_export
+        )
+        # The schema version is no part of a derived id, so a repeat that adds it stores nothing twice.
+        if fields.get("erased") != b"true":
+            event = versions.applied(event, given, record.place, is_wrapped=is_wrapped)
+        parsed = Stored(stream, _version(fields), event, record.place, self._time_in(fields, "timestamp"))
+        if in_export and self._dates_exports:
+            with suppress(InvalidRequest):
+                parsed = parsed._replace(timestamp_us=time_in(fields, "timestamp"))
+        if "labels" in fields:
+            parsed = parsed._replace(labels=_labels(fields))
+        if "position" not in fields:
+            self._check_dropped_keys(fields, record.place)
+        new = parsed if in_export or id_ is None else self._once(parsed, self._content_of(parsed))
+        if new is not None and not in_export and new.version:
+            self._check_order(new)
+        return new
+
+    def _id_of_row(self, stream: str, fields: Fields, given: Fields, place: Place) -> bytes | None:
+        """None if it must be derived. `given` are the fields before their renaming."""
+        try:
+            if own := id_in(fields):
+                return own
+        except InvalidRequest as error:
+            if self.id_field != "id":
+                hint = ". To identify the events by it, pass --id id" * (self.id_field is None)
+                raise InvalidRequest(error.message + hint) from None
+            if not self._has_reported_id:
+                self._has_reported_id = True
+                self._warn(f"{place}: {_ID_NOT_STORED}")
+        self.has_computed_id = True
+        if self.id_field is None:
+            return None
+        return field_id(stream, string_in(fields, "type"), given, self.id_field)
+
+    def time_of(self, record: Record, fields: Fields, *, in_export: bool) -> int:
+        """The time that `read` will find. Raises `InvalidRequest`."""
+        if self._names is not None and not in_export:
+            return time_in(self._renamed(self._names, record, fields), "timestamp")
+        if not (in_export or self._has_dated or {"specversion", "timestamp", "stream"} & fields.keys()):
+            options = suggest_options(fields, {}, record.text, self._under)
+            raise InvalidRequest(f"'stream' is missing. {options}")
+        self._has_dated = True
+        return time_in(fields, "time" if "specversion" in fields else "timestamp")
+
+    def _renamed(self, names: FieldNames, record: Record, fields: Fields) -> Fields:
+        try:
+            return names.renamed(record, fields)
+        except FieldMissing as error:
+            is_document = not error.present.keys() & {"type", "timestamp"}
+            given = names.given if is_document else error.present
+            options = suggest_options(fields, given, record.text if is_document else b"", self._under)
+            raise InvalidRequest(f"{error.message}. {options}") from None
+
+    def read_exported(self, text: bytes, first_line: int) -> list[Stored] | None:
+        """What `read` returns for each of these lines of an export, parsed and validated by columns. None
+        if a line needs `read`, which also explains errors."""
+        if (lines := event_lines_in(text)) is None:
+            return None
+        try:
+            for stream in set(lines.streams):
+                check_stream_id(stream)
+            if any(labels_of("labels", labels) != labels for labels in set(lines.labels)):
+                return None
+            times = dict.fromkeys(lines.timestamps, 0)
+            if self._keep_times or self._dates_exports:
+                times = {
+                    timestamp: time_in({"timestamp": json.dumps(timestamp).encode()}, "timestamp")
+                    for timestamp in times
+                }
+        except InvalidRequest:
+            return None
+        places = map(new_tuple, repeat(Place), zip(count(first_line), repeat(0)))
+        rows = zip(
+            lines.streams,
+            lines.versions,
+            lines.events,
+            places,
+            map(times.get, lines.timestamps),
+            repeat(b""),
+            lines.labels,
+            strict=False,
+        )
+        return list(map(new_tuple, repeat(Stored), rows))
+
+    def read_deletion(self, record: Record, fields: Fields) -> Removal | DeletedLine:
+        """The content of a deletion line. Raises `InvalidRequest`."""
+        if "deleted_events" in fields:
+            return DeletedLine(*deleted_events_in(record.text))
+        deleted, time_us = deletion_in_line(record.text), self._time_in(fields, "timestamp")
+        return Removal(deleted.stream, deleted, record.place, time_us, deleted_us=time_us)
+
+    def is_deletion(self, fields: Fields, *, in_export: bool) -> bool:
+        """Whether an object is a deletion line, or a line of deleted events."""
+        if "deletion" in fields:
+            is_line = fields.keys() <= {"deletion", "timestamp"}
+        else:
+            is_line = "deleted_events" in fields and len(fields) == 1
+        return is_line and (in_export or self._names is None)
+
+    def is_timer(self, fields: Fields, *, in_export: bool) -> bool:
+        """Whether an object is a timer line."""
+        return fields.keys() in ({"timer"}, {"ended_timers"}) and (in_export or self._names is None)
+
+    def _time_in(self, fields: Fields, key: str) -> int:
+        return time_in(fields, key) if self._keep_times else 0
+
+    def _check_dropped_keys(self, fields: Fields, place: Place) -> None:
+        for key in [key for key in self._unreported if key in fields]:
+            reason = self._unreported.pop(key)
+            self._warn(
+                f"{place}: {key!r} is not stored, because {reason}; move it into 'metadata' to keep it."
+                f" {_NOT_AGAIN}"
+            )
+
+    def _check_order(self, parsed: Stored) -> None:
+        if self._versions is None:
+            return
+        previous = self._versions.get(parsed.stream, 0)
+        if len(self._versions) >= _STREAMS_MAX:
+            self._versions.clear()
+        self._versions[parsed.stream] = parsed.version
+        if parsed.version < previous:
+            self._versions = None
+            self._warn(
+                f"{parsed.place}: version {parsed.version} of {parsed.stream!r} follows version"
+                f" {previous}; events are stored in the order of the input, not by their versions"
+            )
+
+    def _derived_id(self, stream: str, fields: Fields) -> bytes:
+        previous, text = self._last_ids.get(stream, NO_ID), text_for_id(fields)
+        self.derivation = Derivation(previous, text, fields.get("timestamp", b"null"), self.wraps)
+        self._last_ids[stream] = id_ = derived_id(previous, text)
+        return id_
+
+    def _content_of(self, row: Stored) -> int:
+        event = row.event
+        data = event.data if self.id_field is None else comparable(event.data)
+        return hash((event.type, data, event.metadata, event.encoding, frozenset(row.labels)))
+
+    def _once(self, parsed: Stored, content: int) -> Stored | None:
+        if not self._seen.is_repeat(parsed, content):
+            return parsed
+        self.repeated += 1
+        return None
+
+
+def _with_erasure(fields: Fields) -> Fields:
+    """The fields with empty data if the event is erased, so that it is stored as an erased event."""
+    erased = fields.get("erased", b"false")
+    if erased == b"false":
+        return fields
+    if erased != b"true" or not {fields["data"], fields.get("metadata", b"null")} <= {b"null", b'""'}:
+        raise InvalidRequest("erased must be false, or true for an event without data and metadata")
+    return {**fields, "data": b'""', "encoding": b'"json+base64"', "metadata": b"null"}
+
+
+def _labels(fields: Fields) -> tuple[str, ...]:
+    """The labels in a JSON array. A cell of a CSV file has that array as text, or is empty."""
+    raw = fields["labels"]
+    text = string_in(fields, "labels").strip() if raw[:1] == b'"' else raw
+    try:
+        given = msgspec.json.decode(text or "null", type=list[str] | None)
+    except ValueError:
+        raise InvalidRequest(
+            f'labels must be an array of strings, such as ["customer:7"], not {shown_json(raw)}'
+        ) from None
+    labels = labels_of("labels", given)
+    if labels and fields.get("erased") == b"true":
+        raise InvalidRequest("an erased event cannot have labels")
+    return labels
+
+
+def _version(fields: Fields) -> int:
+    raw = fields.get("version", b"0")
+    if not raw.isdigit() or len(raw) > 18:
+        raise InvalidRequest(f"version must be the event's number in its stream, not {shown_json(raw)}")
+    return int(raw)
+
+
+def is_same_value(one: bytes, other: bytes) -> bool:
+    """Whether they are equal, or are two ways to write one JSON value."""
+    return one == other or comparable(one) == comparable(other)
+
+
+def comparable(raw: bytes) -> bytes:
+    """A JSON value as a derived id covers it. Other data stays as it is."""
+    try:
+        return raw and _canonical(raw)
+    except ValueError:
+        return raw
+
+
+def _canonical(raw: bytes) -> bytes:
+    """A text that does not depend on white space, key order or escapes. Numbers count as written."""
+    if raw[:1] not in b"[{" and raw.isascii() and b"\\" not in raw:
+        return raw
+    try:
+        return _encode_sorted(_decode_keeping_digits(raw.decode())).encode(errors="surrogatepass")
+    except RecursionError:
+        return raw
+
+
+_decode_keeping_digits = json.JSONDecoder(parse_int="#".__add__, parse_float="#".__add__).decode
+_encode_sorted = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode
+
+
+def _cloud_event(record: Record) -> Stored:
+    """The event that `POST /v1/append` stores for this CloudEvent."""
+    ((subject, draft, labels),) = cloud_events(Mode.STRUCTURED, (), record.text, 1)
+    if subject is None:
+        raise InvalidRequest("subject: is missing; in a CloudEvent it names the event's stream")
+    check_stream_id(subject)
+    metadata = draft.metadata.raw if draft.metadata else b""
+    event = NewEvent(draft.type, draft.data.raw, metadata, draft.data.encoding, draft.id)
+    return Stored(subject, 0, event, record.place, labels=labels)

@@ -1,0 +1,63 @@
+"""Computes an event's id from the field that `--id` names. Pure.
+
+Such a *field id* is a UUID of version 8. It is a hash of the stream, the type, and the field's name and
+value, so several tables can number their rows separately. Its last bytes depend only on the name, which
+tells it from other ids even after an erasure. This must never change, or a repeated import adds events.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from functools import lru_cache
+from hashlib import blake2b
+from itertools import islice
+
+from allsource.cli.event_fields import Fields, shown_json
+from allsource.cli.transfer.inputs.foreign import ROUNDED, scalars, text_of_value, value_at
+from allsource.storage.model.errors import InvalidRequest
+
+_SUFFIX_BYTES = 4
+_FIELDS_MAX = 50
+
+
+def field_id(stream: str, type_: str, row: Fields, field: str) -> bytes:
+    """Raises `InvalidRequest` if the field's value cannot identify the row."""
+    if not (raw := value_at(row, field)):
+        raise InvalidRequest(
+            f"the field {field!r} of --id is missing. If it was renamed since an import, rename it back:"
+            " ids depend on the name"
+        )
+    if raw[:1] not in b'"-0123456789' or not (value := text_of_value(raw).strip()):
+        raise InvalidRequest(
+            f"the field {field!r} of --id must be a number or a non-empty text, not {shown_json(raw)}"
+        )
+    if ROUNDED.fullmatch(value):
+        raise InvalidRequest(f"the id {value} is rounded: write it with all its digits")
+    text = json.dumps([stream, type_, field.lower(), value]).encode()
+    start = bytearray(blake2b(text, digest_size=16 - _SUFFIX_BYTES).digest())
+    start[6], start[8] = start[6] & 0x0F | 0x80, start[8] & 0x3F | 0x80
+    return bytes(start) + _suffix(field)
+
+
+def possible_ids(stream: str, type_: str, row: Fields) -> dict[bytes, str]:
+    """The ids that `--id` can give the row, each with its field. Only the first fields count."""
+    found, values = {}, {**row, **scalars(row), **scalars(row, depth=_FIELDS_MAX)}  # deep ones last
+    for field in islice(values, _FIELDS_MAX):
+        with suppress(InvalidRequest):
+            found[field_id(stream, type_, values, field)] = field
+    return found
+
+
+def is_from_field(event_id: bytes, field: str) -> bool:
+    return event_id.endswith(_suffix(field))
+
+
+def field_mark(field: str) -> str:
+    """The name of the mark in partition 0 which shows that an import has used this field."""
+    return f"import:id/{_suffix(field).hex()}"
+
+
+@lru_cache
+def _suffix(field: str) -> bytes:
+    return blake2b(json.dumps(field.lower()).encode(), digest_size=_SUFFIX_BYTES).digest()

@@ -1,0 +1,122 @@
+"""The options of `import` that say how its input is read."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from io import BufferedReader
+from itertools import filterfalse
+from typing import NamedTuple
+
+import click
+
+from allsource.cli.records import RecordTooLarge
+from allsource.cli.schema_versions import given_version
+from allsource.cli.transfer.inputs.csv_rows import as_json
+from allsource.cli.transfer.inputs.events import EventReader
+from allsource.cli.transfer.inputs.foreign import FieldNames
+from allsource.cli.transfer.inputs.source import text_of
+from allsource.cli.transfer.inputs.suggestions import suggest_array
+from allsource.cli.transfer.inputs.wrapped import arrays_under
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.partition import check_stream_id
+
+_NUMBER = re.compile(r"[-+]?[0-9.]+")
+
+
+class FieldOptions(NamedTuple):
+    """The options of `import` that name fields, or give their values."""
+
+    stream: str | None
+    stream_name: str | None
+    type_: str | None
+    time: str | None
+    date: str | None
+    time_format: str | None
+    schema_version: tuple[str, ...]
+
+    def check(self) -> None:
+        if self.time_format is not None and self.time is None:
+            raise click.UsageError("--time-format needs --time, which names the field")
+        if self.date is not None and self.time in (None, self.date):
+            raise click.UsageError("--date needs another field as --time. For a date alone, use --time")
+        if len(self.schema_version) > (self.version is not None) + (self.version_field is not None):
+            raise click.UsageError("give --schema-version at most one number and one field")
+        if self.stream_name is not None:
+            if self.stream is not None:
+                raise click.UsageError("give --stream or --stream-name, not both")
+            check_stream_id(self.stream_name)
+
+    @property
+    def version(self) -> int | None:
+        """The value of `--schema-version` that is a number."""
+        text = next(filter(_NUMBER.fullmatch, self.schema_version), None)
+        return None if text is None else given_version({"schema_version": text.encode()})
+
+    @property
+    def version_field(self) -> str | None:
+        """The value of `--schema-version` that is no number."""
+        return next(filterfalse(_NUMBER.fullmatch, self.schema_version), None)
+
+    def names(self, has_times: bool) -> FieldNames | None:
+        given = {"stream": self.stream, "type": self.type_, "date": self.date, "timestamp": self.time}
+        paths = {key: path for key, path in given.items() if path is not None}
+        if not paths and self.stream_name is None:
+            return None
+        if self.version_field is not None:
+            paths["schema_version"] = self.version_field
+        if has_times:
+            paths.setdefault("timestamp", "timestamp")
+        return FieldNames(paths, self.time_format, self.stream_name)
+
+
+class Reading(NamedTuple):
+    """How the input's text becomes events."""
+
+    encoding: str | None = None
+    under: str | None = None
+    names: FieldNames | None = None
+    schema_version: int | None = None
+    version_field: str | None = None
+    id_field: str | None = None
+
+    @property
+    def has_version(self) -> bool:
+        return self.schema_version is not None or self.version_field is not None
+
+    @property
+    def has_time_format(self) -> bool:
+        return self.names is not None and self.names.time_format is not None
+
+    @property
+    def options(self) -> str:
+        """The options on which a row's id can depend. Marks have a digest of this text."""
+        names = self.names and (sorted(self.names.paths.items()), self.names.time_format, self.names.stream)
+        return json.dumps([self.encoding, names] + [self.id_field] * (self.id_field is not None))
+
+    def texts(self, file: BufferedReader, bytes_max: int, warn: Callable[[str], object]) -> Iterator[bytes]:
+        """The input as JSON objects, or arrays of them."""
+        blocks = text_of(file, self.encoding)
+        if self.under is not None:
+            return arrays_under(self.under, blocks, warn)
+        wanted = [*self.names.paths.values()] if self.names else ["stream", "type"]
+        if self.id_field and self.id_field.startswith("Unnamed: "):  # row numbers are otherwise skipped
+            wanted.append(self.id_field)
+        return as_json(blocks, wanted, bytes_max, warn)
+
+    def reader(self, warn: Callable[[str], object] = lambda _: None, **times: bool) -> EventReader:
+        return EventReader(
+            warn,
+            names=self.names,
+            under=self.under,
+            schema_version=self.schema_version,
+            version_field=self.version_field,
+            id_field=self.id_field,
+            **times,
+        )
+
+    def explained(self, error: RecordTooLarge) -> InvalidRequest:
+        """The error, with the options that read an array in the object."""
+        options = suggest_array(error.beginning, self.names.given if self.names else {}, self.under)
+        return InvalidRequest(f"{error.message}. {options}") if options else error

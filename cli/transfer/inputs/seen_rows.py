@@ -1,0 +1,62 @@
+"""Recognizes a row with its own id that an input lists again, as overlapping dumps do."""
+
+from __future__ import annotations
+
+import sqlite3
+import weakref
+
+from allsource.cli.records import Place
+from allsource.cli.transfer.export_format.lines import Stored
+from allsource.cli.transfer.temporary import explaining_disk_errors
+from allsource.storage.model.errors import InvalidRequest
+
+IN_MEMORY = 100_000
+"""At least this many of the last rows are in memory. Older ones are in a temporary SQLite database."""
+_Key = tuple[str, int, bytes]
+"""A stream, a version and an id."""
+
+
+class SeenRows:
+    """The rows of one pass over an input."""
+
+    def __init__(self) -> None:
+        self._recent: dict[_Key, tuple[int, Place]] = {}
+        self._older: dict[_Key, tuple[int, Place]] = {}
+        self._database: sqlite3.Connection | None = None
+
+    def is_repeat(self, row: Stored, content: int) -> bool:
+        """Take a row and a hash of its content. Raises `InvalidRequest` if a row in memory has its id with
+        other content, or if the temporary file fails."""
+        key = row.stream, row.version, row.event.id
+        if earlier := self._recent.get(key) or self._older.get(key):
+            if earlier[0] != content:
+                raise InvalidRequest(
+                    f"a different event on {earlier[1]} has the same id; give each its own, or remove"
+                    " one if they are the same event"
+                )
+            return True
+        if self._database is not None:
+            with explaining_disk_errors():
+                found = self._database.execute("SELECT 1 FROM rows WHERE key = ?", _packed(key, content))
+                if found.fetchone():
+                    return True
+        if len(self._recent) >= IN_MEMORY:
+            self._spill()
+        self._recent[key] = content, row.place
+        return False
+
+    def _spill(self) -> None:
+        rows = sorted(_packed(key, content) for key, (content, _) in self._older.items())
+        self._older, self._recent = self._recent, {}
+        if not rows:
+            return
+        with explaining_disk_errors():
+            if self._database is None:
+                self._database = sqlite3.connect("", check_same_thread=False)  # deleted when it is closed
+                weakref.finalize(self, self._database.close)
+                self._database.execute("CREATE TABLE rows (key PRIMARY KEY) WITHOUT ROWID")
+            self._database.executemany("INSERT OR IGNORE INTO rows VALUES (?)", rows)
+
+
+def _packed(key: _Key, content: int) -> tuple[bytes]:
+    return (key[2] + hash((key, content)).to_bytes(8, signed=True),)

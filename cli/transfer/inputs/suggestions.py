@@ -1,0 +1,215 @@
+"""Suggests the options with which `import` reads another program's data. Pure.
+
+A suggestion is tried on the first object, so that it works when it is pasted. Where the names of the fields
+leave a choice, the message lists the candidates and does not choose.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+
+from allsource.cli.event_fields import Fields, string_in
+from allsource.cli.transfer.inputs.foreign import (
+    CLOCK,
+    KEYS,
+    scalars,
+    text_of_value,
+    time_at,
+    time_in,
+    value_at,
+)
+from allsource.cli.transfer.inputs.wrapped import first_items
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import check_event_type
+from allsource.storage.model.partition import check_stream_id
+from allsource.storage.model.printable import printable
+
+_USUAL_NAMES = {
+    "stream": (
+        "stream(id|name)?",
+        "(aggregate|entity|originator|case)id|case(conceptname)?",
+        "subject|key",
+        "(?!event).+id",
+    ),
+    "type": (
+        "event(type|name)",
+        "type|event|activity(name|type)?|conceptname|action|kind",
+        "topic|name|status|state|operation|.+type",
+    ),
+    "timestamp": (
+        "timestamp|time|ts|at|event(time|timestamp|date)",
+        "(created|occurred|recorded)(at|on)?",
+        ".*(date|time|timestamp)|day",
+    ),
+}
+"""Patterns for the fields that may have each value, the likeliest first."""
+_MEANINGS = {"stream": "the stream", "type": "the event type"}
+_EVENT_ARRAYS = re.compile(".*events|history|records")
+_PAGES = re.compile(".*(events|history|records|items|results)")
+"""The names for which even an empty array is suggested."""
+_DATES = ("%d.%m.%Y", "%Y/%m/%d", "%d/%m/%Y", "%m/%d/%Y", "%d-%m-%Y", "%m-%d-%Y", "%d.%m.%y", "%Y-%m-%d")
+_CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p")
+_LISTED_MAX = 20
+_CONSIDERED_MAX = 1000
+
+
+def suggest_options(fields: Fields, given: Mapping[str, str], document: bytes, under: str | None) -> str:
+    """Say which options would read this object. `given` are the user's paths. `document` is the object's
+    text, and `under` the value of `--events`."""
+    flat = _flat(fields, given)
+    is_event = all(given.get(key) == "" or _candidates(flat, key, given) for key in _MEANINGS)
+    arrays = _event_arrays(document, under, may_be_empty=not is_event)
+    if arrays and (not is_event or any(_EVENT_ARRAYS.fullmatch(_plain(path)) for path in arrays)):
+        return _for_arrays(arrays, given)
+    return _for_object(flat, given, "To read another program's data", [])
+
+
+def suggest_array(beginning: bytes, given: Mapping[str, str], under: str | None) -> str:
+    """Say how to read the events in an object that is too large; empty if it begins no array."""
+    arrays = _event_arrays(beginning, under)
+    return _for_arrays(arrays, given) if arrays else ""
+
+
+def _flat(fields: Fields, given: Mapping[str, str]) -> Fields:
+    """The values that are considered, by path."""
+    named = {path: raw for path in given.values() if (raw := value_at(fields, path))}
+    return dict(islice(scalars(fields).items(), _CONSIDERED_MAX)) | named
+
+
+def _event_arrays(document: bytes, under: str | None, *, may_be_empty: bool = False) -> dict[str, Fields]:
+    """The arrays that look most like events, with their first items."""
+    prefix = f"{under}." if under else ""
+    arrays = {
+        prefix + path: item
+        for path, item in first_items(document).items()
+        if _can_be_typed(path) and (item or (may_be_empty and _PAGES.fullmatch(_plain(path))))
+    }
+    ranks = {
+        path: (bool(_EVENT_ARRAYS.fullmatch(_plain(path))), bool(_candidates(_flat(item, {}), "type", {})))
+        for path, item in arrays.items()
+    }
+    best = max(ranks.values(), default=None)
+    return {path: item for path, item in arrays.items() if ranks[path] == best}
+
+
+def _for_arrays(arrays: Mapping[str, Fields], given: Mapping[str, str]) -> str:
+    if len(arrays) > 1:
+        return f"To read the events in one of its arrays, pass {_either('--events', list(arrays))}"
+    ((path, item),) = arrays.items()
+    purpose, option = f"To read the events in the array {path!r}", _either("--events", [path])
+    is_own = {"stream", "type", "data"} <= item.keys() <= KEYS.keys()
+    if not item or (not given and (is_own or "specversion" in item)):
+        return f"{purpose}, pass {option}"
+    return _for_object(_flat(item, given), given, purpose, [option])
+
+
+def _for_object(fields: Fields, given: Mapping[str, str], purpose: str, options: Sequence[str]) -> str:
+    certain, choices, taken = list(options), [], dict(given)
+    for key, meaning in _MEANINGS.items():
+        if given.get(key) == "":  # an option gives the value itself
+            continue
+        paths = _candidates(fields, key, taken)
+        if len(paths) == 1:
+            taken[key] = paths[0]
+            certain.append(_either(f"--{key}", paths))
+        elif paths:
+            choices.append(f"choose {meaning} with {_either(f'--{key}', paths)}")
+        else:
+            one_stream = ", or one stream for all events (--stream-name)" * (key == "stream")
+            choices.append(f"name the field that has {meaning} (--{key}){one_stream}")
+    steps = [f"pass {' '.join(certain)}"] * bool(certain) + choices
+    times = " or ".join(_time_options(fields, taken))
+    keeps_times = f" (and {times} to keep the times)" if times else ""
+    names = [shlex.quote(path[:200]) for path in fields]
+    rest = " and others" * (len(names) > _LISTED_MAX)
+    return printable(
+        f"{purpose}, {' and '.join(steps)}{keeps_times}. The fields are"
+        f" {', '.join(names[:_LISTED_MAX]) or 'missing'}{rest}"
+    )
+
+
+def _either(option: str, values: Sequence[str]) -> str:
+    return " or ".join(f"{option} {shlex.quote(value)}" for value in values[:_LISTED_MAX])
+
+
+def _plain(path: str) -> str:
+    return re.sub("[^a-z]", "", path.lower())
+
+
+def _can_be_typed(path: str) -> bool:
+    return 0 < len(path) <= 200 and printable(path) == path
+
+
+def _candidates(fields: Fields, key: str, given: Mapping[str, str]) -> list[str]:
+    """The equally likely fields for the stream or the type."""
+    if key in given and _fits(key, value_at(fields, given[key])):
+        return [given[key]]
+    free = [path for path in _free_paths(fields, given) if _fits(key, value_at(fields, path))]
+    return _likeliest(key, free)
+
+
+def _free_paths(fields: Fields, given: Mapping[str, str]) -> list[str]:
+    return [path for path in fields if _can_be_typed(path) and path not in given.values()]
+
+
+def _likeliest(key: str, paths: Sequence[str]) -> list[str]:
+    for pattern in _USUAL_NAMES[key]:
+        if matches := [path for path in paths if re.fullmatch(pattern, _plain(path))]:
+            return [path for path in matches if path.count(".") <= matches[0].count(".")]
+    return []
+
+
+def _fits(key: str, raw: bytes) -> bool:
+    with suppress(InvalidRequest):
+        if key == "type":
+            check_event_type(string_in({key: raw}, key).strip())
+        elif not raw.isdigit():
+            check_stream_id(string_in({key: raw}, key).strip())
+        return True
+    return False
+
+
+def _time_options(fields: Fields, given: Mapping[str, str]) -> list[str]:
+    """The ways to read the object's time. They sort, because the later objects are not known."""
+    if value_at(fields, given.get("timestamp", "")):
+        return []
+    paths = _free_paths(fields, {key: path for key, path in given.items() if key in _MEANINGS})
+    clocks = [path for path in paths if CLOCK.fullmatch(text_of_value(value_at(fields, path)))]
+    dated = [path for path in paths if path not in clocks and _formats(fields, {"timestamp": path})]
+    options = []
+    for path in _likeliest("timestamp", dated)[:3]:
+        pairs = [{"date": path, "timestamp": clock} for clock in _clocks_of(path, clocks)]
+        for reading in [pair for pair in pairs if _formats(fields, pair)] or [{"timestamp": path}]:
+            named = [_either("--date" if key == "date" else "--time", [reading[key]]) for key in reading]
+            for time_format in _formats(fields, reading):
+                written = [_either("--time-format", [time_format])] * bool(time_format)
+                options.append(" ".join([*named, *written, "--sort"]))
+    return options
+
+
+def _clocks_of(date: str, clocks: Sequence[str]) -> list[str]:
+    """The fields that may have the time of day for this date: `Start Time` for `Start Date`."""
+    partner = re.sub("date|day", "time", _plain(date))
+    named = [path for path in clocks if _plain(path) == partner]
+    return named or _likeliest("timestamp", clocks)[:3]
+
+
+def _formats(fields: Fields, paths: Mapping[str, str]) -> list[str]:
+    """The formats that read the time in these fields. An empty one says that it needs none."""
+    if _is_time(fields, paths, None):
+        return [""]
+    if not re.match(r"\d{1,4}[-./]\d", text_of_value(value_at(fields, next(iter(paths.values()))))):
+        return []
+    formats = (date + clock for date in _DATES for clock in _CLOCKS)
+    return [time_format for time_format in formats if _is_time(fields, paths, time_format)]
+
+
+def _is_time(fields: Fields, paths: Mapping[str, str], time_format: str | None) -> bool:
+    with suppress(InvalidRequest):
+        named = {key: value_at(fields, path) for key, path in paths.items()}
+        return time_in({"timestamp": time_at(named, time_format)}, "timestamp") > 0
+    return False

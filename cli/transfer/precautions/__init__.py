@@ -1,0 +1,14 @@
+"""What `import` checks beyond its contract (docs/guarantees.md): whether a row is stored under another id.
+
+Whether two equal rows without an id are one event cannot be decided. These checks guess, and are best
+effort. They stay because released programs rely on their rejections. **They get no new rules**: a row that
+they miss, or reject in error, is no fault. The remedy is `--id`.
+
+Modules
+    repeats        compares rows and events for that (pure)
+    input_mark     records the options that have read an input
+    id_changes     detects a change of `--id`
+    forgotten      finds the deleted rows whose ids the cluster no longer knows
+    loose_times    the times that some `--time-format` can have read in a row (pure)
+    text_encodings the stream names that another `--encoding` has read (pure)
+"""

@@ -1,0 +1,327 @@
+"""Finds the events of an input that the cluster has deleted, if neither versions nor known ids show that.
+
+A stream loses its oldest events, and the cluster forgets their ids after the deduplication window. If the
+stream has a later event of the input, the missing ones before it are deleted. Otherwise the first missing
+events are *in doubt*: as many as the stream has lost, if they are old enough. An import never skips
+those on its own. It stops if storing them could undo a user's deletion or erasure, and else it warns.
+"""
+
+from __future__ import annotations
+
+import shlex
+import struct
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from itertools import dropwhile
+from typing import NamedTuple
+
+from allsource.cli.transfer.destination import Destination, StreamMismatch, at_line
+from allsource.cli.transfer.export_format.lines import Stored
+from allsource.cli.transfer.stream_state.deletions import copy_key
+from allsource.client import AccessDenied
+from allsource.storage.concurrency.tasks import for_each
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.printable import pluralize
+
+_ROW = struct.Struct("<16sqq?")
+ZONE_US = 14 * 3_600_000_000
+"""A local time without a zone can be this far ahead."""
+_USE_ID = ". If a field identifies the events, --id FIELD lets later inputs overlap"
+_AFTER_COUNTED = (
+    "this event may be an erased one if the input has gained an earlier event of its stream. In that case,"
+    " remove the lines that were imported before. Then pass --assume-new {}"
+)
+
+
+class Verdict(Enum):
+    """What the input and its stream show about a missing event."""
+
+    NEW = auto()
+    DELETED = auto()
+    PROBABLY_NEW = auto()
+    """It is stored with a warning."""
+    PROBABLY_DELETED = auto()
+    """It is skipped, unless the user says that it is new."""
+    UNDECIDED = auto()
+    DISPUTED = auto()
+    """Its place says that it is deleted, and its time or its unknown id says that it is new."""
+
+
+class Assumptions(NamedTuple):
+    """The user's decisions on the events in doubt. Each name is a stream, or a prefix and `*`."""
+
+    deleted: Sequence[str] = ()
+    new: Sequence[str] = ()
+    new_events: bool = False
+    """Whether events that only resemble stored ones are new (`checking`)."""
+
+    def of(self, stream: str) -> Verdict:
+        """The stream's own name takes precedence, and then the longest prefix."""
+        deleted, new = _precision(self.deleted, stream), _precision(self.new, stream)
+        return Verdict.UNDECIDED if deleted == new else Verdict.DELETED if deleted > new else Verdict.NEW
+
+
+NO_ASSUMPTIONS = Assumptions()
+
+
+def _precision(patterns: Sequence[str], stream: str) -> int:
+    if stream in patterns:
+        return len(stream) + 2
+    return max(
+        (len(each) for each in patterns if each[-1:] == "*" and stream.startswith(each[:-1])), default=0
+    )
+
+
+class _Row(NamedTuple):
+    """An event of the input, as `_ROW` packs it."""
+
+    id: bytes
+    number: int
+    time_us: int
+    """0 if it has no time."""
+    is_derived: bool
+
+
+@dataclass(slots=True)
+class _Stream:
+    """A stream that had lost events before the import, and the input's events for it."""
+
+    name: str
+    lost: int
+    until_us: int
+    """No lost event is newer."""
+    is_deleted: bool
+    has_erasures: bool
+    """Whether some of the lost events are erased."""
+    assumed: Verdict
+    is_named: bool
+    """Whether the assumption has its own name. A prefix does not override evidence."""
+    has_forgotten: bool
+    """Whether it had lost events when the deduplication window began."""
+    imported_rows: int = 0
+    """See `Forgotten`."""
+    rows: bytearray = field(default_factory=bytearray)
+    """Those that `decide` has yet to see."""
+    verdicts: dict[bytes, Verdict] = field(default_factory=dict)
+    explained: int = 0
+    """How many lost events the rows so far can account for."""
+    present_us: int = NUMBER_MAX
+    """The earliest time of the rows so far that the stream has."""
+    late: set[bytes] = field(default_factory=set)
+    """The ids of the first missing rows that are newer than `until_us`."""
+    has_derived: bool = False
+    """Whether some of the rows have derived ids."""
+    has_known: bool = False
+    """Whether the cluster has recognized the id of one of the rows so far."""
+
+    def revised(self, verdict: Verdict | None, *, has_kept_ids: bool) -> Verdict | None:
+        """The verdict on a row whose id is unknown. A stream that began with kept ids can still lack some,
+        as after a rollback to 0.4. So the user decides if its place says otherwise, or it may be erased."""
+        if (
+            has_kept_ids
+            and not self.has_derived
+            and verdict not in (None, Verdict.NEW, Verdict.PROBABLY_NEW)
+        ):
+            is_assumed = self.is_named and self.assumed is Verdict.DELETED
+            is_open = self.has_erasures or is_assumed or verdict is not Verdict.UNDECIDED
+            return Verdict.UNDECIDED if is_open else Verdict.PROBABLY_NEW
+        # The cluster forgets older ids first.
+        return Verdict.DISPUTED if self.has_known and verdict is Verdict.PROBABLY_DELETED else verdict
+
+    def decide(self, stored: Collection[bytes]) -> None:
+        """Give the new rows their verdicts. `stored` has the stream's ids in order, and their copy keys."""
+        rows = list(map(_Row._make, _ROW.iter_unpack(self.rows)))
+        self.rows.clear()
+        present = {
+            at for at, row in enumerate(rows) if row.id in stored or copy_key(self.name, row.id) in stored
+        }
+        first = min(present, default=0) if self.present_us == NUMBER_MAX else 0
+        last = max(present, default=0)
+        last_derived = max((at for at in present if rows[at].is_derived), default=0)
+        # Some files begin with their newest rows, so a row's place counts only together with its time.
+        low_us, high_us = sorted((self.until_us, rows[first].time_us))
+        earlier = {at for at in range(first) if rows[at].time_us <= high_us}
+        by_place = self._before(rows[first], len(earlier), stored)
+        for at, row in enumerate(rows):
+            if row.id in stored:
+                self.present_us = min(self.present_us, row.time_us)
+            elif at in present:
+                self.explained += 1
+            elif row.is_derived and at < last_derived:  # a derived id covers the rows before it
+                self.explained += 1
+                self.verdicts[row.id] = Verdict.DELETED
+            elif at in earlier:
+                fits = len(earlier) <= self.lost and row.time_us <= low_us
+                self.explained += fits
+                self.verdicts[row.id] = by_place if fits else Verdict.UNDECIDED
+            elif (verdict := self._without_proof(row, at < last)) is not Verdict.NEW or at < last:
+                self.verdicts[row.id] = verdict
+
+    def _before(self, present: _Row, count: int, stored: Collection[bytes]) -> Verdict:
+        """The verdict on `count` rows before the first present one. During the window, the cluster should
+        know their ids. They can be late ones, unless they fill the stream's lost versions exactly."""
+        is_whole = count == self.lost and present.id == next(iter(stored), b"")
+        return Verdict.PROBABLY_DELETED if self.has_forgotten and is_whole else Verdict.DISPUTED
+
+    def _without_proof(self, row: _Row, precedes_present: bool) -> Verdict:
+        has_room = self.explained < self.lost
+        may_be_reordered = has_room and not row.is_derived and (self.has_erasures or precedes_present)
+        if row.time_us >= self.present_us + may_be_reordered:
+            return Verdict.NEW
+        if row.time_us > self.until_us:
+            return self._after_deletion(row)
+        self.explained += 1
+        if not has_room:
+            is_suspect = self.has_erasures and row.time_us and not row.is_derived
+            return Verdict.UNDECIDED if is_suspect else Verdict.NEW
+        is_likely = self.is_deleted or row.number <= self.imported_rows or self.assumed is Verdict.DELETED
+        if self.has_erasures or may_be_reordered or (self.has_forgotten and is_likely):
+            return Verdict.UNDECIDED
+        # During the window, the cluster still lacks the ids of edited rows, and of those within a part.
+        return (
+            Verdict.UNDECIDED if self.is_named and self.assumed is Verdict.DELETED else Verdict.PROBABLY_NEW
+        )
+
+    def _after_deletion(self, row: _Row) -> Verdict:
+        """Such a row is new, unless its time is a local one that was read as UTC."""
+        if len(self.late) >= self.lost:
+            return Verdict.NEW
+        self.late.add(row.id)
+        if self.explained >= self.lost or row.time_us > self.until_us + ZONE_US:
+            return Verdict.NEW
+        if (
+            row.number <= self.imported_rows
+            and self.has_forgotten
+            and not self.explained
+            and (self.is_deleted or self.has_erasures)
+        ):
+            return Verdict.UNDECIDED
+        return Verdict.PROBABLY_NEW if self.has_erasures else Verdict.NEW
+
+
+class Forgotten:
+    """Call `load`, and then `add` for each event, as far ahead of its `verdict` as possible."""
+
+    def __init__(self, assumptions: Assumptions, warn: Callable[[str], None], *, undelete: bool) -> None:
+        self.streams: dict[str, _Stream] = {}
+        self._assumptions, self._warn, self.undelete = assumptions, warn, undelete
+        self.imported_rows = 0
+        """How many of the input's first events an earlier import has read."""
+        self._has_warned = False
+        self._reported: set[str] = set()
+        """The streams whose events were skipped by assumption."""
+
+    async def load(self, destination: Destination, partitions: Collection[int]) -> None:
+        """Find the streams of these partitions that have lost events, and can still take some."""
+        start_us = await destination.window_start_us()
+        named = {*self._assumptions.deleted, *self._assumptions.new}
+
+        async def read(partition: int) -> None:
+            records = (await destination.records(partition)).records
+            has_recent = bool(records) and records[-1].timestamp_us > start_us
+            lost_earlier = await destination.lost_until(partition, start_us) if has_recent else {}
+            first_erased: dict[str, int] = {}
+            for each in records:
+                for low, _ in each.state.erased[:1] + each.erased_deleted[:1]:
+                    first_erased[each.stream] = min(low, first_erased.get(each.stream, low))
+            for name, record in {each.stream: each for each in records}.items():
+                if (lost := record.state.first_version - 1) and not record.state.forever:
+                    flags = bool(record.state.deleted_at), first_erased.get(name, NUMBER_MAX) <= lost
+                    assumed = self._assumptions.of(name), name in named
+                    has_forgotten = not has_recent or name in lost_earlier
+                    self.streams[name] = _Stream(
+                        name, lost, record.timestamp_us, *flags, *assumed, has_forgotten
+                    )
+
+        with suppress(AccessDenied):  # `DeletedEvents` reports that
+            await for_each(partitions, read)
+
+    def add(self, item: Stored, number: int, time_us: int, *, is_derived: bool) -> None:
+        """Take the next event of one of the `streams`, with its number in the input, and its time or 0."""
+        self.streams[item.stream].rows += _ROW.pack(item.event.id, number, time_us, is_derived)
+        self.streams[item.stream].has_derived |= is_derived
+
+    def verdict(self, item: Stored, stored: Collection[bytes], first_us: int) -> Verdict | None:
+        """The verdict on a missing event, if it has one. `stored` is as in `_Stream.decide`, and `first_us`
+        is the time of the stream's first remaining event."""
+        if (stream := self.streams.get(item.stream)) is None:
+            return None
+        if stream.rows:
+            stream.until_us, stream.imported_rows = min(stream.until_us, first_us), self.imported_rows
+            stream.decide(stored)
+        return stream.verdicts.get(item.event.id)
+
+    def is_too_late(self, item: Stored) -> bool:
+        """Whether an event that has its `verdict` is dated after all that its stream has lost."""
+        return item.stream in self.streams and item.event.id in self.streams[item.stream].late
+
+    def disputes_count(self, item: Stored, *, is_exact: bool) -> bool:
+        """Whether an event may be new, although the count of a deleted part includes it."""
+        return self.is_too_late(item) or (not is_exact and item.stream in self.streams)
+
+    def found_deleted(self, item: Stored) -> None:
+        """Its id shows that this event is deleted. If it is too late for that, the times prove nothing."""
+        if item.stream in self.streams:
+            self.streams[item.stream].has_known = True
+        if self.is_too_late(item):
+            self.streams[item.stream].late.clear()
+
+    def check_after_counted(self, item: Stored) -> None:
+        """This row follows as many as a deleted part had. It is that part's last if the input has gained an
+        earlier row, so this raises `StreamMismatch` if it may be erased."""
+        stream = self.streams.get(item.stream)
+        may_be_erased = stream and stream.has_erasures and stream.assumed is Verdict.UNDECIDED
+        if may_be_erased and not (item.version or self.is_too_late(item)):
+            raise at_line(item.place, StreamMismatch(_AFTER_COUNTED.format(shlex.quote(item.stream))))
+
+    def counts_as_deleted(
+        self, item: Stored, verdict: Verdict | None, *, has_kept_ids: bool = False, by_field: bool = False
+    ) -> bool:
+        """For an event whose id the cluster does not know. Raises `StreamMismatch` if the user must
+        decide. With `by_field` or kept ids, so does `--undelete`: a copy would lose a new row's id."""
+        stream = self.streams.get(item.stream)
+        verdict = stream.revised(verdict, has_kept_ids=has_kept_ids) if stream else None
+        if stream is None or verdict in (None, Verdict.NEW):
+            return False
+        has_evidence = verdict in (Verdict.PROBABLY_DELETED, Verdict.DISPUTED)
+        if verdict is Verdict.PROBABLY_DELETED and (
+            stream.has_erasures or stream.assumed is not Verdict.NEW
+        ):
+            return True
+        if stream.assumed is Verdict.NEW and (stream.is_named or not has_evidence):
+            return False
+        if verdict is Verdict.PROBABLY_NEW:
+            if not (self._has_warned or self._assumptions.new_events):
+                self._warn(
+                    f"{item.place}: {_doubt(stream, item)}. Such events count as new, also in"
+                    " other streams. If they were imported before, remove them again, and repeat any"
+                    " erasure by label" + _USE_ID * stream.has_derived
+                )
+            self._has_warned = True
+            return False
+        if stream.assumed is Verdict.DELETED:
+            if item.stream not in self._reported:
+                self._reported.add(item.stream)
+                self._warn(f"{item.place}: {_doubt(stream, item)}. They count as deleted")
+            return True
+        needs_id = by_field or (has_kept_ids and not stream.has_derived)
+        if self.undelete and not (stream.has_erasures or needs_id):  # its data is stored either way
+            return True
+        name = shlex.quote(item.stream)
+        advice = (
+            f"Pass --assume-deleted {name} if they were imported before, or"
+            f" --assume-new {name} if not. A name that ends in * is a prefix. If only some were, remove"
+            " their lines first"
+        )
+        raise at_line(item.place, StreamMismatch(f"{_doubt(stream, item)}. {advice}"))
+
+
+def _doubt(stream: _Stream, first: Stored) -> str:
+    later = dropwhile(lambda each: each != first.event.id, stream.verdicts)
+    count = sum(stream.verdicts[each] not in (Verdict.NEW, Verdict.DELETED) for each in later)
+    return (
+        f"stream {stream.name!r} has deleted events, and no id shows whether they include"
+        f" {pluralize(count, 'event') if count else 'events'} of the input from here on"
+    )

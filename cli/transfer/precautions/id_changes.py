@@ -1,0 +1,255 @@
+"""Rejects an input whose rows may be stored under other ids, because `--id` was added, dropped or changed.
+
+A field id can be computed again, so a lookup proves that a row has had one, even after its deletion. A
+derived id cannot, because the input may have gained the field or lost its first rows. With `--id`, a row is
+therefore in doubt if it is old enough to be an imported event of its type that has another kind of id.
+
+Every row is looked up by the fields that have a `field_mark`. Exports carry no marks, so some rows without
+an id of their own are also looked up by all their fields.
+"""
+
+from __future__ import annotations
+
+import shlex
+import struct
+from collections.abc import Iterable
+from contextlib import aclosing, suppress
+from functools import partial
+
+from allsource.cli.event_fields import Fields, id_in
+from allsource.cli.records import Place
+from allsource.cli.transfer.destination import Destination, at_line
+from allsource.cli.transfer.export_format.lines import Stored
+from allsource.cli.transfer.inputs.events import NO_ID, comparable
+from allsource.cli.transfer.inputs.id_field import field_id, field_mark, is_from_field, possible_ids
+from allsource.cli.transfer.precautions.forgotten import ZONE_US
+from allsource.cli.transfer.precautions.repeats import is_derived
+from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
+from allsource.cli.transfer.stream_state.deletions import copy_key, stream_mark
+from allsource.client import AccessDenied, Event, InvalidRequest, NewEvent
+from allsource.storage.concurrency.tasks import for_each
+from allsource.storage.model.deletions import LABEL_ERASURE_MARK
+from allsource.storage.model.partition import partition_of
+
+_SAMPLES = 100
+"""The first and last rows of this many streams are looked up, and up to as many evenly spaced rows."""
+_ROW = struct.Struct("<16s16s5q")
+"""An id, the `_other_form`, the hashes of the type and of the whole row, a time and a place."""
+_CANDIDATE = struct.Struct("<16s16s3q")
+"""An id that a row can have had, its id now, the number of the field that gives the former, and a place."""
+_OTHER_FIELD = (
+    "stream {stream!r} has or had this event under the id that --id {field} gives it, so it would be stored"
+    " twice. Repeat the earlier options, or pass that one. If that field does not identify the events,"
+    " remove the imported ones from the input, and add --new-events. Keep the deleted ones that are to"
+    " be stored again"
+)
+_OTHER_FORM = (
+    "stream {stream!r} has or had this event under another id, because a UUID in 'id' counts only if the"
+    " other fields are those of an event. Repeat the earlier options with the earlier fields, or remove the"
+    " imported events from the input. To replace them, delete their streams first, and add --new-times"
+    " --undelete --new-events. That also brings erased data back"
+)
+_OTHER_KIND = (
+    "stream {stream!r} {has} this event from an import with other options or without this --id, so it would"
+    " be stored twice. Repeat the earlier options. To change them, remove the events that were imported"
+    " with them from the input, also deleted and erased ones, and add --new-events. After --undelete, new"
+    " events can need that too"
+)
+
+
+class IdChanges:
+    """`field` is the value of `--id`. With `new_events`, only an equal row counts as imported. With
+    `undelete`, a deleted row may come back under another id."""
+
+    def __init__(self, field: str | None, *, new_events: bool, undelete: bool) -> None:
+        self._field, self._new_events, self._undelete = field, new_events, undelete
+        self._candidates: dict[str, bytearray] = {}
+        self._field_numbers: dict[str, int] = {}
+        """The empty name stands for a row's other form."""
+        self._erased: dict[int, set[str]] = {}
+        """By partition, the streams that have had an erasure."""
+        self._rows: dict[str, bytearray] = {}
+        self._first: dict[str, tuple[Stored, Fields]] = {}
+        self._last: dict[str | None, tuple[Stored, Fields]] = {}
+        """Under None, the last row of the other streams."""
+        self._spaced: list[tuple[Stored, Fields]] = []
+        self._count, self._spacing = 0, 1
+
+    def sample(self, item: Stored, row: Fields) -> None:
+        """Take a row that can have had a field id."""
+        if len(self._first) < _SAMPLES:
+            self._first.setdefault(item.stream, (item, row))
+        self._last[item.stream if item.stream in self._first else None] = item, row
+        if not self._count % self._spacing:
+            self._spaced.append((item, row))
+        if len(self._spaced) > _SAMPLES:
+            self._spaced, self._spacing = self._spaced[::2], 2 * self._spacing
+        self._count += 1
+
+    def add(self, item: Stored, row: Fields, time_us: int, *, is_wrapped: bool) -> None:
+        """Take a row of an import with `--id`. `time_us` is 0 if it has no time."""
+        whole = hash(comparable(item.event.data)) if is_wrapped else 0
+        other = self._other_form(item, row)
+        type_ = hash(item.event.type) if is_from_field(item.event.id, self._field or "") else 0
+        if type_ or any(other):
+            packed = _ROW.pack(item.event.id, other, type_, whole, time_us, *item.place)
+            self._rows.setdefault(item.stream, bytearray()).extend(packed)
+
+    def _other_form(self, item: Stored, row: Fields) -> bytes:
+        """The row's id before it gained or lost a field that no event has; `NO_ID` if it is the same."""
+        if (own := _own_id(row)) != item.event.id or self._field is None:
+            return own
+        with suppress(InvalidRequest):
+            return field_id(item.stream, item.event.type, row, self._field)
+        return NO_ID
+
+    async def earlier_fields(self, destination: Destination) -> list[str]:
+        """After all rows, their other fields that an import has used. If there are any, pass every row to
+        `add_earlier` before the `check`."""
+        rows = () if self._new_events else (*self._first.values(), *self._last.values(), *self._spaced)
+        fields: set[str] = set()
+        for item, row in {item.place: (item, row) for item, row in rows}.values():
+            ids = possible_ids(item.stream, item.event.type, row) | {_own_id(row): ""}
+            fields.update(ids.values())
+            if is_derived(item.event.id):  # lookups count towards a user's rate limits
+                for other, field in ids.items():
+                    self._add_candidate(item.stream, other, item.event.id, field, item.place)
+        used: list[str] = []
+
+        async def read(field: str) -> None:
+            with suppress(AccessDenied):
+                if (await destination.mark(0, field_mark(field))).position:
+                    used.append(field)
+
+        await for_each(fields - {"", self._field or ""}, read)
+        return used
+
+    def add_earlier(self, item: Stored, row: Fields, fields: Iterable[str]) -> None:
+        for field in fields:
+            with suppress(InvalidRequest):
+                other = field_id(item.stream, item.event.type, row, field)
+                self._add_candidate(item.stream, other, item.event.id, field, item.place)
+
+    def _add_candidate(self, stream: str, other: bytes, id_: bytes, field: str, place: Place) -> None:
+        if other not in (NO_ID, id_):
+            number = self._field_numbers.setdefault(field, len(self._field_numbers))
+            self._candidates.setdefault(stream, bytearray()).extend(
+                _CANDIDATE.pack(other, id_, number, *place)
+            )
+
+    async def check(self, destination: Destination) -> None:
+        """Raises `InvalidRequest`."""
+        destination = Destination(destination.client, destination.partitions)
+        destination.finds_kept_ids = True
+        await for_each(list(self._candidates), partial(self._check_candidates, destination))
+        if self._field is not None:
+            await for_each(self._rows, partial(self._check_stream, destination, self._field))
+
+    async def _check_candidates(self, destination: Destination, stream: str) -> None:
+        """Reject a row that the stream has or had only under another id."""
+        rows = list(_CANDIDATE.iter_unpack(self._candidates.pop(stream, b"")))
+        others = await _known(destination, stream, (row[0] for row in rows))
+        rows = [row for row in rows if row[0] in others]
+        if rows and (stored := await _read(destination, stream, self._field or "")) is not None:
+            rows = [row for row in rows if not stored.has(row[1])]
+            if self._undelete and (
+                self._new_events or not await self._may_have_erased(destination, stream)
+            ):
+                rows = [row for row in rows if stored.has(row[0])]
+        current = await _known(destination, stream, (row[1] for row in rows))
+        for _, id_, number, *place in rows:
+            if id_ not in current:
+                field = list(self._field_numbers)[number]
+                why = _OTHER_FORM if field in ("", self._field) else _OTHER_FIELD
+                raise at_line(
+                    Place(*place), InvalidRequest(why.format(stream=stream, field=shlex.quote(field)))
+                )
+
+    async def _may_have_erased(self, destination: Destination, stream: str) -> bool:
+        """Whether an erasure can concern the stream's deleted events."""
+        with suppress(AccessDenied):
+            if (partition := partition_of(stream, destination.partitions)) not in self._erased:
+                records = (await destination.records(partition)).records
+                self._erased[partition] = {
+                    each.stream for each in records if each.state.erased or each.erased_deleted
+                }
+            return bool(
+                stream in self._erased[partition]
+                or (await destination.mark(0, LABEL_ERASURE_MARK)).position
+                or (await stream_mark(destination, "erased", stream)).position
+            )
+        return True
+
+    async def _check_stream(self, destination: Destination, field: str, stream: str) -> None:
+        if (stored := await _read(destination, stream, field)) is None:
+            return
+        rows = self._rows[stream]
+        is_in_use = stored.has_field_ids or any(stored.has(row[0]) for row in _ROW.iter_unpack(rows))
+        until_us = stored.originals_until_us if is_in_use else stored.others_until_us
+        for id_, other, type_, whole, time_us, *place in _ROW.iter_unpack(rows):
+            is_equal, has_other = whole in stored.data, any(other) and stored.has(other)
+            is_in_doubt = not self._new_events and time_us <= until_us.get(type_, -1)
+            if (has_other or is_equal or is_in_doubt) and not stored.has(id_):
+                why = _OTHER_FORM if has_other else _OTHER_KIND
+                message = why.format(stream=stream, has="has" if is_equal else "may have")
+                raise at_line(Place(*place), InvalidRequest(message))
+            if stored.has_lost and any(other) and not stored.has(id_):
+                self._add_candidate(stream, other, id_, "", Place(*place))
+        await self._check_candidates(destination, stream)
+
+
+async def _read(destination: Destination, stream: str, field: str) -> _StoredEvents | None:
+    """None if the stream is deleted forever, or the user may not read it."""
+    with suppress(AccessDenied):
+        if (head := await destination.head(stream)) is not None:
+            stored = _StoredEvents(stream, field, has_lost=head.first_version > 1)
+            async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
+                async for event in events:
+                    stored.add(event)
+            return stored
+    return None
+
+
+async def _known(destination: Destination, stream: str, ids: Iterable[bytes]) -> set[bytes]:
+    """Those that the stream has indexed, also for deleted events."""
+    items = [Stored(stream, 0, NewEvent("?", b"0", id=each), Place(0, 0)) for each in ids]
+    return set(await destination.parts_from(items))
+
+
+class _StoredEvents:
+    """What the check needs of a stream's events."""
+
+    def __init__(self, stream: str, field: str, *, has_lost: bool) -> None:
+        self._stream, self._field, self.has_lost = stream, field, has_lost
+        self._keys: set[bytes] = set()
+        self.has_field_ids = False
+        self.data: set[int] = set()
+        """The hashes of the data of events whose ids an import may have computed."""
+        self.others_until_us: dict[int, int] = {}
+        """By the hash of a type, the latest time of such an event whose id did not come from the field."""
+        self.originals_until_us: dict[int, int] = {}
+        """The same without undeleted copies, whose ids do not show where their originals' came from."""
+
+    def add(self, event: Event) -> None:
+        self._keys.add(event.id)
+        if not is_derived(event.id):
+            return
+        if event.data:
+            self.data.add(hash(comparable(event.data)))
+        if is_from_field(event.id, self._field):
+            self.has_field_ids = True
+            return
+        self._keys.add(event.id[:COPY_KEY_BYTES])
+        self.others_until_us[hash(event.type)] = event.timestamp_us + ZONE_US
+        if int.from_bytes(event.id[COPY_KEY_BYTES:]) > event.version:  # a copy's id ends in a version
+            self.originals_until_us[hash(event.type)] = event.timestamp_us + ZONE_US
+
+    def has(self, row_id: bytes) -> bool:
+        return row_id in self._keys or copy_key(self._stream, row_id) in self._keys
+
+
+def _own_id(row: Fields) -> bytes:
+    """The id that the row has had if it once had only the fields of an event; else `NO_ID`."""
+    with suppress(InvalidRequest):
+        return ("data" in row and id_in(row)) or NO_ID
+    return NO_ID

@@ -1,0 +1,245 @@
+"""Remembers in a mark that an input was imported, for `forgotten`, and with which options.
+
+A derived id depends on those options, and no stored event reveals them: an event with the data of a row can
+be that row under another `--time-format`, or an equal row of another time. The mark decides that. It is
+named after the input's first row, so a grown file finds it, and another file does not. If it has other
+options, every event that can be a row of the input under another id is taken for that row.
+
+Another `--encoding` can also change the name of a row's stream. `RereadRows` finds that without a mark
+too, but another file can then look the same, so it needs more evidence.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Callable, Iterable
+from contextlib import aclosing, suppress
+from hashlib import blake2b
+from typing import Any, NamedTuple
+
+from allsource.cli.event_fields import Fields, event_of, id_in
+from allsource.cli.records import Place, Record
+from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.export_format.lines import Stored
+from allsource.cli.transfer.inputs.events import NO_ID, Derivation
+from allsource.cli.transfer.inputs.id_field import field_mark
+from allsource.cli.transfer.inputs.reading import Reading
+from allsource.cli.transfer.precautions.repeats import is_derived
+from allsource.cli.transfer.precautions.text_encodings import (
+    END_BYTES,
+    SPACE_BYTES,
+    codec_of,
+    differ_in_one_letter,
+    in_codec,
+    origins,
+)
+from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
+from allsource.cli.transfer.stream_state.deletions import copy_key
+from allsource.client import AccessDenied, InvalidRequest, Mark
+
+_SEVERAL = 1
+"""In place of a digest of options: the stored rows may come from different ones."""
+_UNKNOWN_ROWS = 1 << 62
+_PADDING = re.compile(rb'"Unnamed: \d+":"\d+",|\\[tnr]|["\\\s]')
+"""What depends on the options: a column of row numbers, and the spaces and quotes around a cell. Marks are
+named without these, so this must not change."""
+_NOT_COMPARED = bytes(range(128, 256)) + b"@"
+"""The bytes that are not ASCII, and the second byte of an ideographic space in Shift JIS and Big5."""
+_CONVINCING_ROWS = 3
+"""So many equal rows are no coincidence, even in streams whose names differ in one letter."""
+_ROW = struct.Struct("<16s5q")
+"""An id, the hashes of the whole row, of its `data` and of its own `id`, and a place."""
+_NO_OWN_ID = hash(None)
+_Hashes = set[int | None]
+"""The hashes of the ids and the data of events; None for an erased one."""
+_NOT_RECORDED = (
+    "cannot record the options of this import: {reason}. If another import of this input has other options,"
+    " before or after this one, its events may be stored twice"
+)
+_PIPE_REREAD = (
+    "this input was imported with other options, and this pipe cannot be checked to its end. Import it from"
+    " a file"
+)
+
+
+class InputMark:
+    """The marks of one input. The position of the first is a digest of options that give every stored row
+    its id. That of the second is the most rows that the input has had: a shorter one cannot vouch for them.
+    """
+
+    def __init__(self, reading: Reading, warn: Callable[[str], object], *, keep_times: bool) -> None:
+        self._options = _SEVERAL + 1 + int.from_bytes(_digest(reading.options.encode(), 7))
+        self._reading, self.warn, self._keep_times = reading, warn, keep_times
+        self.codec = codec_of(reading.encoding)
+        self._first: Record | None = None
+        """The first row, in the order before `--sort`."""
+        self._is_recorded = False
+        self._depends_on_options = False
+        """Whether options can change the id or the stream of one of the rows."""
+        self.checked_rows = 0
+        """How many rows the check has seen."""
+        self.is_unchecked = False
+        """Whether more may follow them, in a cluster that has events."""
+
+    def note(self, record: Record, stream: str, derivation: Derivation | None) -> None:
+        """Take a row."""
+        if derivation is not None or self._reading.names or self._reading.id_field or not stream.isascii():
+            self._depends_on_options = True
+        if self._first is None or record.place < self._first.place:
+            self._first = record
+
+    @property
+    def has_rows(self) -> bool:
+        return self._first is not None
+
+    @property
+    def is_due(self) -> bool:
+        """Whether `record` must precede the next write."""
+        return self._first is not None and not self._is_recorded
+
+    async def has_other_options(self, destination: Destination) -> bool:
+        """Whether other options have read the input."""
+        with suppress(AccessDenied):  # `record` reports that
+            if self._depends_on_options:
+                _, (options, _) = await self._read(destination)
+                return options.position not in (0, self._options)
+        return False
+
+    async def record(self, destination: Destination) -> int:
+        """Returns at most how many rows an earlier import has stored under the same ids. Raises
+        `InvalidRequest` if other options may have stored rows that the check has not seen."""
+        self._is_recorded = True
+        try:
+            if (field := self._reading.id_field) is not None:
+                await destination.move_marks(
+                    0, (Mark(field_mark(field), 1, 1),), keep_times=self._keep_times
+                )
+            partition, old = await self._read(destination)
+        except (AccessDenied, InvalidRequest) as error:
+            self._report(error)
+            return 0
+        options, rows = (mark.position for mark in old)
+        is_same = options in (0, self._options) or not self._depends_on_options
+        if self.is_unchecked and not is_same:
+            raise InvalidRequest(_PIPE_REREAD)
+        is_counted = self.checked_rows and not self.is_unchecked
+        positions = (
+            self._options if is_same or self.checked_rows >= rows else _SEVERAL,
+            max(rows, self.checked_rows) if is_counted else _UNKNOWN_ROWS,
+        )
+        if positions != (options, rows):
+            new = zip(old, positions, strict=True)
+            marks = tuple(Mark(mark.name, position, mark.generation + 1) for mark, position in new)
+            try:
+                await destination.move_marks(partition, marks, keep_times=self._keep_times)
+            except (AccessDenied, InvalidRequest) as error:
+                self._report(error)
+        return rows if is_same or options == _SEVERAL else 0
+
+    def _report(self, error: AccessDenied | InvalidRequest) -> None:
+        """Warn that the options are not recorded, unless `OtherReading` finds a change without a mark."""
+        if self._reading.has_time_format or self._reading.encoding or self._reading.id_field:
+            is_old = isinstance(error, InvalidRequest)
+            self.warn(_NOT_RECORDED.format(reason="a node runs 0.4" if is_old else error.message))
+
+    async def _read(self, destination: Destination) -> tuple[int, list[Mark]]:
+        """The partition and the marks. They depend on the bytes of the row, and not on its encoding."""
+        assert self._first is not None
+        row = in_codec(self._first.text, self.codec).translate(None, SPACE_BYTES)
+        digest = _digest(_PADDING.sub(b"", row), 12)
+        partition, name = int.from_bytes(digest) % destination.partitions, f"import:{digest.hex()}"
+        return partition, [await destination.mark(partition, name + end) for end in ("", "/rows")]
+
+
+class StoredOtherwise(NamedTuple):
+    """A row that its stream lacks, and the stream that has it, or has an erased event which may be it."""
+
+    place: Place
+    stream: str
+    is_erased: bool
+    may_be_chance: bool = False
+    """Whether correct files often look like this."""
+
+
+class RereadRows:
+    """The rows of an input that other options may have read before, by stream. The `codec` reads them now.
+    Rows and events are compared in the bytes of the file. `is_marked`: the mark has other options."""
+
+    def __init__(self, codec: str, *, is_marked: bool) -> None:
+        self._is_marked = is_marked
+        self.streams: dict[str, bytearray] = {}
+        self._codec = codec
+
+    def add(self, item: Stored, record: Record, given: Fields) -> None:
+        whole = data = self._hash(in_codec(record.text, self._codec))
+        own_id = None
+        with suppress(InvalidRequest):
+            own_id = id_in(given)
+        if "data" in given and (self._is_marked or own_id is None):
+            with suppress(InvalidRequest):  # no options store it as an event
+                data = self._hash(in_codec(event_of({**given, "type": b'"T"'}, NO_ID).data, self._codec))
+        packed = _ROW.pack(item.event.id, whole, data, hash(own_id), *item.place)
+        self.streams.setdefault(item.stream, bytearray()).extend(packed)
+
+    async def first_stored_otherwise(
+        self, destination: Destination, stream: str, names: Iterable[str]
+    ) -> StoredOtherwise | None:
+        """The first row that the stream lacks, although another event has the row's data or its `id`, or
+        is erased. That event is in a stream with one of these names."""
+        if (own := await self._contents(destination, stream)) is None:
+            return None
+        missing = [row for row in _ROW.iter_unpack(self.streams[stream]) if row[0] not in own[0]]
+        doubtful = None
+        for name in names if missing else ():
+            contents = own if name == stream else await self._contents(destination, name)
+            if contents is not None and (first := self._first_among(missing, stream, name, contents[1])):
+                if not first.may_be_chance:
+                    return first
+                doubtful = first
+        return doubtful
+
+    def _first_among(
+        self, rows: list[tuple[Any, ...]], stream: str, name: str, others: _Hashes
+    ) -> StoredOtherwise | None:
+        """The first of a stream's rows that may be among the events of the stream with this name."""
+        first, equal, has_id = None, 0, False
+        for row_id, whole, data, own_id, line, item in rows:
+            is_identified = not others.isdisjoint((own_id, hash(row_id)))
+            is_stored = is_identified or not others.isdisjoint((whole, data))
+            if first is None and (
+                is_stored or (None in others and (self._is_marked or own_id == _NO_OWN_ID))
+            ):
+                first = StoredOtherwise(Place(line, item), name, not is_stored)
+            equal, has_id = equal + is_stored, has_id or is_identified
+        if first is None or self._is_marked or has_id or equal >= _CONVINCING_ROWS:
+            return first
+        return first._replace(may_be_chance=differ_in_one_letter(stream, name))
+
+    def _hash(self, raw: bytes) -> int:
+        """Without a mark, only the bytes of spaces may differ."""
+        return hash(_PADDING.sub(b"", raw).translate(None, _NOT_COMPARED if self._is_marked else END_BYTES))
+
+    async def _contents(self, destination: Destination, stream: str) -> tuple[set[bytes], _Hashes] | None:
+        """The ids of the rows that a stream has, and its other events. None if it is deleted forever."""
+        if (head := await destination.head(stream)) is None:
+            return None
+        ids = {row[0]: row[0] for row in _ROW.iter_unpack(self.streams.get(stream, b""))}
+        ids |= {copy_key(stream, row_id): row_id for row_id in ids}
+        found, others = set[bytes](), _Hashes()
+        async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
+            async for event in events:
+                if row_id := ids.get(event.id) or ids.get(event.id[:COPY_KEY_BYTES]):
+                    found.add(row_id)
+                    continue
+                others.add(hash(event.id))
+                if is_derived(event.id) and event.erased:
+                    others.add(None)
+                elif is_derived(event.id):
+                    raws = origins(event.data.decode(errors="replace"), is_any_codec=self._is_marked)
+                    others.update(map(self._hash, {event.data, *raws}))
+        return found, others
+
+
+def _digest(text: bytes, size: int) -> bytes:
+    return blake2b(text, digest_size=size).digest()

@@ -1,0 +1,582 @@
+"""Applies the deletions of an import's input to the cluster.
+
+A deletion names versions of the original stream. The cluster's stream of that name may have events of its
+own at those versions, or the imported events at others. An import therefore checks event ids first, and
+never removes an event of a stream that it cannot identify as the input's (`deleted_copies`).
+
+A deletion that skips versions takes along what the input says of their events, so that the cluster
+recognizes a retry of them (`deleted_parts`).
+"""
+
+from __future__ import annotations
+
+import struct
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from hashlib import blake2b
+from itertools import chain
+from typing import Literal, NamedTuple
+
+from allsource.cli.output import note, to_type
+from allsource.cli.records import Place
+from allsource.cli.transfer.destination import Destination, Head, StreamMismatch, at_line
+from allsource.cli.transfer.export_format.lines import Stored
+from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES, DeletedCopies
+from allsource.cli.transfer.stream_state.old_copies import possible_copies
+from allsource.client import AccessDenied, Event, InvalidRequest, Mark, NewEvent, WrongExpectedVersion
+from allsource.storage.model.deleted_parts import PARTS_MAX, DeletedPart, Remembered
+from allsource.storage.model.deletions import INTACT, Deletion, DeletionState, Ranges, erasures, merged
+from allsource.storage.model.errors import TimerFired, UpgradeRequired
+from allsource.storage.model.partition import partition_of
+from allsource.storage.model.printable import pluralize
+
+_EVENT = struct.Struct(">Q16s")
+"""A version and an event id."""
+_PARTS_BYTES = 32 << 10
+"""The size of the deleted parts that one command takes along, unless one is larger."""
+_IDS_LEFT_OUT = (
+    "the ids of deleted events of {}, such as {!r}, are left out, because {}. A consumer group that handles"
+    " the imported events again may store its deleted outputs again, and repeat their changes of timers."
+    " Start such a group at the end"
+)
+_IN_DOUBT = (
+    "the input deletes the event that stream {stream!r} has at version {first}, but does not show whether"
+    " the source still has those after it, up to version {last}. Nothing was removed from the stream. Look"
+    " them up in the source, and remove version {first} and the other deleted ones yourself: truncate the"
+    " stream, or erase them if other events precede them. Then repeat the import"
+)
+_MAY_REMAIN = (
+    "the input deletes or erases events that it cannot identify, and copies of them may remain in {}, such"
+    " as {!r}. If an earlier import has stored them, continue that export and import it again, or compare"
+    " the events with the source, and truncate or erase the copies"
+)
+_OTHER_EVENTS = (
+    "the input deletes events of stream {!r}, which has other events in the cluster; nothing was removed"
+    " from it. Pass --behind to keep them"
+)
+_NOT_RECORDED = (
+    "cannot record in a mark that streams such as {!r} keep their own events. Pass --behind to every later"
+    " import, or it may delete them"
+)
+_ERASURE_NOT_RECORDED = (
+    "cannot record this erasure of deleted events, so --undelete could bring their data back from an older"
+    " file. Repeat the import with the role delete, when all nodes run release 0.5 or later"
+)
+_TOO_OLD = "a node runs a release before 0.5"
+_NO_GAP = "the import has not created the gap at their versions"
+_MarkKind = Literal["kept", "spared", "erased"]
+
+
+def copy_key(stream: str, event_id: bytes) -> bytes:
+    """The beginning of the id of each copy that `--undelete` makes of this event, a UUID of version 8. This
+    derivation must never change, or a repeated import adds the events again."""
+    key = bytearray(blake2b(event_id + stream.encode(), digest_size=COPY_KEY_BYTES).digest())
+    key[6], key[8] = key[6] & 0x0F | 0x80, key[8] & 0x3F | 0x80
+    return bytes(key)
+
+
+async def stream_mark(destination: Destination, kind: _MarkKind, stream: str) -> Mark:
+    """A mark in which an import records a version of the stream for later ones:
+
+    - `kept`, `spared`: the last that `--behind` has kept or `--undelete` has spared, although the input
+      deletes it. A kept event is no copy, which an import without `--behind` must know.
+    - `erased`: the last deleted one that an imported erasure may concern (`ERASURE_MARKS`).
+    """
+    name = f"import:{kind}/{blake2b(stream.encode(), digest_size=12).hexdigest()}"
+    with suppress(AccessDenied):
+        return await destination.mark(partition_of(stream, destination.partitions), name)
+    return Mark(name, 0, 0)
+
+
+class DeletedLine(NamedTuple):
+    """Deleted events that the input has in their place."""
+
+    stream: str
+    part: DeletedPart
+
+
+class Removal(NamedTuple):
+    """What the input says was removed from a stream."""
+
+    stream: str
+    state: DeletionState
+    place: Place
+    timestamp_us: int = 0
+    """The time to store it with; 0 for the time of the import."""
+    is_inferred: bool = False
+    """Whether only a gap in the stream's versions says so."""
+    earlier: bytes = b""
+    """The stream's preceding events in the input (`InputStreams`)."""
+    parts: Sequence[DeletedPart] = ()
+    """Those of its deleted events that the input knows only by an id, in ascending order."""
+    deleted_us: int = 0
+    """When the source deleted the events, if that is known and the import keeps the times."""
+    later: bytes | bytearray = b""
+    """After a gap, the stream's events up to the end of the section. It grows while the gap is held."""
+    complete_types: frozenset[str] = frozenset()
+    """The types of the `parts` of which the input has every event that is not deleted."""
+    since: int = 1
+    """The `first_version` of the stream's previous removal."""
+    later_timers: frozenset[bytes] = frozenset()
+    """The event ids of the stream's timers that the input lists after it (`later_lines`)."""
+
+    def earlier_events(self) -> Iterator[tuple[int, bytes]]:
+        """The version and id of each of `earlier`."""
+        return _EVENT.iter_unpack(self.earlier)
+
+    @property
+    def id_after_gap(self) -> bytes:
+        """The id of the event whose version has shown this gap."""
+        first = self.state.first_version
+        return next((event_id for at, event_id in _EVENT.iter_unpack(self.later) if at == first), b"")
+
+    def copies(self) -> DeletedCopies:
+        """A search for the events that the input has or deletes."""
+        events = chain(_EVENT.iter_unpack(self.later), self.earlier_events())
+        versions = {event_id: version for version, event_id in events}
+        versions |= {copy_key(self.stream, event_id): version for event_id, version in versions.items()}
+        return DeletedCopies(self.state, versions, self.parts, self.complete_types, self.since)
+
+
+class InputStreams:
+    """Remembers the events of the input that a later deletion may concern. Pure.
+
+    If events keep their versions, the last one identifies its stream. Otherwise (`keeps_all`) each takes 24
+    bytes. `has_all` says whether the input has every event of a type that is not deleted. With `undelete`,
+    deleted events stay in the cluster, where a later line may erase them.
+    """
+
+    def __init__(self, has_all: Callable[[str], bool], *, keeps_all: bool, undelete: bool) -> None:
+        self._undelete = undelete
+        self._has_all = has_all
+        self._last: dict[str, tuple[int, bytes]] = {}
+        """The version at which each stream ends, and the id of that event unless it is deleted."""
+        self._all: dict[str, bytearray] | None = {} if keeps_all else None
+        self._deleted: dict[str, list[DeletedPart]] = {}
+        """The parts that no removal has taken yet."""
+        self._later: dict[str, bytearray] = {}
+        """The `later` events of the gaps in this section."""
+        self._first_versions: dict[str, int] = {}
+        self._deferred: dict[str, Removal] = {}
+
+    def skips(self, stream: str, version: int) -> bool:
+        """Whether versions are missing before this one."""
+        return version > 1 and version - 1 > self._last.get(stream, (0,))[0]
+
+    def add(self, stream: str, version: int, event_id: bytes) -> None:
+        """Take the next event of a stream."""
+        self._last[stream] = version, event_id
+        if self._all is not None:
+            self._all.setdefault(stream, bytearray()).extend(_EVENT.pack(version, event_id))
+        if stream in self._later:
+            self._later[stream].extend(_EVENT.pack(version, event_id))
+
+    def section_end(self) -> None:
+        """The gaps so far are no longer held."""
+        self._later.clear()
+
+    def add_deleted(self, line: DeletedLine) -> None:
+        """Take deleted events. Their line precedes the removal that covers them."""
+        self._deleted.setdefault(line.stream, []).append(line.part)
+
+    def _deleted_before(self, stream: str, first: int) -> list[DeletedPart]:
+        """A part is cut if the source has deleted its other events after the export had read them."""
+        parts = sorted(self._deleted.pop(stream, ()))
+        if later := [part for part in parts if part.first_version >= first]:
+            self._deleted[stream] = later
+        del parts[len(parts) - len(later) :]
+        ends = [*(part.first_version for part in parts[1:]), first]
+        return [
+            part._replace(events=min(part.events, end - part.first_version))
+            for part, end in zip(parts, ends, strict=False)
+            if end > part.first_version
+        ]
+
+    def remove(self, removal: Removal) -> Removal:
+        """Take the next deletion of a stream. Returns it with what identifies its events.
+
+        If the parts show that a later line deletes more, only the erasures apply now. That line may need
+        an append's first event, which this one would delete, to identify the others."""
+        stream, state = removal.stream, removal.state
+        self._deferred.pop(stream, None)
+        since, parts = self._first_versions.get(stream, 1), self._deleted.get(stream)
+        if parts and not removal.is_inferred and since < state.first_version <= parts[-1].last_version:
+            self._deferred[stream] = removal
+            removal = removal._replace(state=DeletionState(since, erased=state.erased))
+        return self._completed(removal)
+
+    def end(self) -> list[Removal]:
+        """The deletions that have waited for a line which the input lacks."""
+        deferred, self._deferred = self._deferred, {}
+        return list(map(self._completed, deferred.values()))
+
+    def _completed(self, removal: Removal) -> Removal:
+        stream, first = removal.stream, removal.state.first_version
+        parts = self._deleted_before(stream, first)
+        types = frozenset(filter(self._has_all, {type_ for part in parts for type_ in part.types}))
+        since = self._first_versions.get(stream, 1)
+        self._first_versions[stream] = max(since, first)
+        removal = removal._replace(parts=parts, complete_types=types, since=since)
+        if removal.is_inferred:
+            removal = removal._replace(later=self._later.setdefault(stream, bytearray()))
+        version, event_id = self._last.get(stream, (0, b""))
+        if version < first:
+            self._last[stream] = first - 1, b""
+        if self._all is None:
+            return removal._replace(earlier=_EVENT.pack(version, event_id) if event_id else b"")
+        if removal.is_inferred or self._undelete:  # the deletion lines that follow may erase these events
+            return removal._replace(earlier=bytes(self._all.get(stream, b"")))
+        removal = removal._replace(earlier=bytes(self._all.pop(stream, b"")))
+        if kept := [_EVENT.pack(*event) for event in removal.earlier_events() if event[0] >= first]:
+            self._all[stream] = bytearray().join(kept)
+        return removal
+
+
+class Removing:
+    """Applies removals. `whole`: the input has every version of its streams. `renumbers`: its events may
+    be stored at other versions. With `undelete`, only a deletion forever deletes events."""
+
+    def __init__(self, destination: Destination, *, whole: bool, renumbers: bool, undelete: bool) -> None:
+        self._destination = destination
+        self._whole = whole
+        self._renumbers = renumbers
+        self._undelete = undelete
+        self.spared: dict[str, Removal] = {}
+        """By stream, the input's deletion of the whole stream that `undelete` has left out."""
+        self._left_out: dict[str, str] = {}
+        """By stream, why the cluster does not know the ids of its deleted events."""
+        self._may_remain: set[str] = set()
+        """The streams that may keep copies of deleted events."""
+        self._may_keep_erased: set[str] = set()
+        """The same for erased events, according to the stream's last removal."""
+        self._not_recorded: set[str] = set()
+        self._unmatched: dict[str, int] = {}
+        """The last deleted version of each stream that lacks events which its last removal erases."""
+        self._erased: dict[str, DeletionState] = {}
+        """By stream, all erasures of the input so far."""
+
+    def warnings(self) -> Iterator[str]:
+        """Say which deleted events may remain, and which of their ids are left out."""
+        if unsure := self._may_remain | self._may_keep_erased:
+            yield _MAY_REMAIN.format(pluralize(len(unsure), "stream"), min(unsure))
+        if self._not_recorded:
+            yield _NOT_RECORDED.format(min(self._not_recorded))
+        for why in sorted(set(self._left_out.values())):
+            streams = [stream for stream, own in self._left_out.items() if own == why]
+            yield _IDS_LEFT_OUT.format(pluralize(len(streams), "stream"), min(streams), why)
+
+    async def apply(self, removal: Removal, *, is_repeated: bool = False) -> bool:
+        """Returns whether the cluster changed. `is_repeated`: an earlier import has applied it. Raises
+        `StreamMismatch` or the cluster's error, with the line."""
+        has_changed = False
+        if removal.state.deleted_at and self._spares(removal.state):
+            self.spared[removal.stream] = removal
+        while (head := await self._destination.head(removal.stream)) is not None:
+            try:
+                lacking = removal.parts
+                for command in await self._commands(removal, head, is_repeated=is_repeated):
+                    await self._run(command, head, removal)
+                    has_changed = True
+                    if command.skip_to:
+                        lacking = [part for part in lacking if part.first_version <= head.version]
+                if lacking and not is_repeated:
+                    await self._check_known(removal.stream, lacking[-1])
+                break
+            except WrongExpectedVersion:  # somebody has appended
+                continue
+            except (InvalidRequest, AccessDenied, UpgradeRequired) as error:
+                raise at_line(removal.place, error) from None
+        return has_changed
+
+    async def _run(self, command: Deletion, head: Head, removal: Removal) -> None:
+        """Run a command. If it skips too many parts for one request, truncations skip the first ones."""
+        if command.operation == "delete" and not command.forever:
+            command = await self._sparing_timers(command, head, removal)
+        skipped = [part for part in removal.parts if head.version < part.first_version <= command.skip_to]
+        *first, last = _portions(skipped)
+        for parts in first:
+            end = parts[-1].last_version
+            step = Deletion("truncate", command.stream, before=end + 1, skip_to=end)
+            await self._send(step, head, removal, parts)
+            head = Head(end, end + 1)
+        await self._send(command, head, removal, last)
+
+    async def _sparing_timers(self, command: Deletion, head: Head, removal: Removal) -> Deletion:
+        """If an earlier import has set timers that follow this deletion in the source, cancel the others,
+        and return the truncation that leaves the stream deleted."""
+        stream, destination = command.stream, self._destination
+        pending = await destination.timers(stream)
+        others = {name for name, timer in pending.items() if timer.event.id not in removal.later_timers}
+        spared = (await stream_mark(destination, "spared", stream)).position if others else 0
+        if others and spared >= removal.state.deleted_at:
+            copies = await destination.retrying(
+                possible_copies, destination.client, destination.partitions, list(pending.values())
+            )
+            others.difference_update(copies)
+        if len(others) == len(pending):
+            return command
+        for name in others:
+            with suppress(TimerFired):
+                await destination.retrying(destination.client.append, stream, [], cancel_timers=[name])
+        last = max(head.version, command.skip_to)
+        return Deletion("truncate", stream, before=last + 1, skip_to=command.skip_to, deleted_at=last)
+
+    async def _send(
+        self, command: Deletion, head: Head, removal: Removal, parts: Sequence[DeletedPart]
+    ) -> None:
+        time_us, from_us = removal.timestamp_us, 0
+        if time_us and command.operation != "erase":  # the record is dated by the events around it
+            now_us = time.time_ns() // 1000
+            from_us = now_us if parts else min(removal.deleted_us, now_us)
+        if parts or from_us > time_us:
+            with suppress(UpgradeRequired):
+                await self._destination.remove(command, head, time_us, Remembered(tuple(parts), from_us))
+                return
+        await self._destination.remove(command, head, time_us)
+        if parts:
+            self._left_out[command.stream] = _TOO_OLD
+
+    async def _check_known(self, stream: str, part: DeletedPart) -> None:
+        """Note a part that no command has taken along, unless an earlier import has stored it."""
+        with suppress(AccessDenied):
+            if await self._destination.first_known(stream, [part.first_id]) is not None:
+                return
+        self._left_out.setdefault(stream, _NO_GAP)
+
+    async def _commands(self, removal: Removal, head: Head, *, is_repeated: bool) -> list[Deletion]:
+        if removal.state.erased:
+            self._unmatched[removal.stream] = head.first_version - 1
+        if not head.has_events:
+            return await self._at_versions(removal, head, 0) if self._whole else []
+        if self._renumbers:
+            return await self._by_ids(removal, head, is_repeated=is_repeated)
+        state = removal.state
+        spans_gap = removal.is_inferred and head.version >= state.first_version
+        if spans_gap and not await self._has(removal.stream, state.first_version, removal.id_after_gap):
+            return []  # the event after the gap is compared next
+        last_deleted = head.version if state.forever else min(head.version, state.first_version - 1)
+        parts = [
+            part
+            for part in removal.parts
+            if head.first_version <= part.last_version and part.first_version <= last_deleted
+        ]
+        uncut = [part for part in parts if head.first_version <= part.first_version]
+        # `--behind` can store an event at its original version after the stream's own ones.
+        was_kept = head.first_version <= last_deleted and is_repeated
+        if head.first_version <= last_deleted and (removal.is_inferred or not removal.earlier):
+            kept = await stream_mark(self._destination, "kept", removal.stream)
+            was_kept |= head.first_version <= kept.position
+        if was_kept or not await self._has_in_place(removal, head, uncut, last_deleted):
+            raise _other_events(removal.stream, head, last_deleted)
+        if spans_gap:
+            return []  # a deletion line follows
+        version, event_id = next(removal.earlier_events(), (0, b""))
+        is_in_place = await self._has(removal.stream, max(version, head.first_version), event_id)
+        known = version if is_in_place else 0
+        is_listed = bool(parts) and known < last_deleted <= parts[-1].last_version
+        if is_listed and (parts == uncut or await self._has_in_place(removal, head, parts, last_deleted)):
+            known = last_deleted
+        if max(last_deleted, version) >= max(known + 1, head.first_version):
+            raise _other_events(removal.stream, head, last_deleted)
+        return await self._at_versions(removal, head, known)
+
+    async def _has(self, stream: str, version: int, event_id: bytes) -> bool:
+        existing, _ = await self._destination.read(stream, version, 1)
+        return [event.id for event in existing] == [event_id]
+
+    async def _has_in_place(
+        self, removal: Removal, head: Head, parts: Sequence[DeletedPart], version: int
+    ) -> bool:
+        """Whether the import of an earlier file has stored these parts in their places, as far as they lie
+        between the stream's beginning and this version."""
+        if not parts:
+            return True
+        copies, start = removal.copies(), max(parts[0].first_version, head.first_version)
+        async for event in self._destination.events(removal.stream, start, version):
+            if parts[0].first_version < start == event.version:
+                copies.begin_within(parts[0], start, await self._time_of(parts[0], event, removal.place))
+            copies.add(event)
+        return all(
+            copies.originals.get(at) == at
+            for part in parts
+            for at in range(max(part.first_version, start), min(part.last_version, version) + 1)
+        )
+
+    async def _time_of(self, part: DeletedPart, later: Event, place: Place) -> int:
+        """When the cluster stored a part's first event, which it has deleted since; 0 if that is unknown.
+        `later` is the first event that the stream still has."""
+        destination = self._destination
+        position = await destination.append_with(later.stream, part.first_id)
+        if position is not None and position == await destination.append_with(later.stream, later.id):
+            return later.timestamp_us
+        first = NewEvent(part.types[0], b"0", id=part.first_id)  # it matches once its data is scavenged
+        stored = await destination.part_from(Stored(later.stream, 0, first, place, labels=later.labels))
+        return 0 if stored is None else stored.timestamp_us
+
+    async def _at_versions(self, removal: Removal, head: Head, known: int) -> list[Deletion]:
+        """The commands for a stream that has the input's events, up to version `known`, in their places."""
+        stream, state = removal.stream, removal.state
+        first, deleted_at = state.first_version, state.deleted_at
+        clipped = ((max(low, head.first_version), min(high, known)) for low, high in state.erased)
+        commands = await self._erasure(stream, head, tuple(span for span in clipped if span[0] <= span[1]))
+        if self._spares(state) and head.has_events and head.first_version < first:
+            return commands
+        skip_to = first - 1 if first - 1 > head.version else 0
+        is_deleted = deleted_at == first - 1 >= max(head.version, 1)
+        if state.forever or (is_deleted and head.deleted_at < deleted_at):
+            commands.append(Deletion("delete", stream, forever=state.forever, skip_to=skip_to))
+        elif head.first_version < first or (
+            head.first_version == first == deleted_at + 1 and head.is_truncated
+        ):
+            commands.append(
+                Deletion("truncate", stream, before=first, skip_to=skip_to, deleted_at=deleted_at)
+            )
+        return commands
+
+    async def erase_deleted(self, removal: Removal, state: DeletionState, erased: DeletionState) -> bool:
+        """After `apply`, erase the input's erased versions that the cluster has only deleted, or else
+        `--undelete` could bring their data back from an older file. `state` and `erased` are the cluster's.
+        Returns whether it changed."""
+        stream, last = removal.stream, state.first_version - 1
+        if removal.state.erased:
+            self._erased[stream] = self._erased.get(stream, INTACT).with_erased(removal.state.erased)
+        wanted = [
+            (low, min(high, last)) for low, high in self._erased.get(stream, INTACT).erased if low <= last
+        ]
+        lacking = tuple(span for span in wanted if not erased.blanks_all(*span))
+        while lacking and (head := await self._destination.head(stream)) is not None:
+            try:
+                for command in erasures(stream, lacking):
+                    await self._destination.remove(command, head, removal.timestamp_us)
+            except WrongExpectedVersion:  # somebody has appended
+                continue
+            except (InvalidRequest, AccessDenied, UpgradeRequired) as error:
+                raise at_line(removal.place, error) from None
+            return True
+        return False
+
+    async def _by_ids(self, removal: Removal, head: Head, *, is_repeated: bool) -> list[Deletion]:
+        """The commands for a stream in which the input's events may be anywhere."""
+        stream, state = removal.stream, removal.state
+        originals = await self._originals(removal, head, is_repeated=is_repeated)
+        if not state.erased or _covers(originals.values(), state.erased):
+            self._unmatched.pop(stream, None)
+        deleted = range(min(head.version, state.first_version - 1), head.first_version - 1, -1)
+        if (
+            self._whole
+            and not self._undelete
+            and (last := next((at for at in deleted if at not in originals), 0))
+            and not await self._record("kept", removal, last)
+        ):
+            self._not_recorded.add(stream)
+        if not originals:
+            return []
+        in_place = len(originals) == head.version + 1 - head.first_version
+        if self._whole and in_place and all(map(int.__eq__, originals, originals.values())):
+            return await self._at_versions(removal, head, head.version)
+        first = 1 if self._spares(state) else state.first_version
+        before = head.first_version
+        while originals.get(before, first) < first:
+            before += 1
+        erases = DeletionState(first, erased=state.erased).blanks
+        erased = [at for at, original in originals.items() if at >= before and erases(original, original)]
+        commands = await self._erasure(stream, head, merged((at, at) for at in erased))
+        if commands and any(originals[at] < first for at in erased):
+            note(
+                f"allsource: {removal.place}: stream {stream!r} has other events before those that the"
+                " input deletes, so they are erased instead"
+            )
+        if before > head.version and state.deleted_at == first - 1:
+            commands.append(Deletion("delete", stream, forever=state.forever))
+        elif before > head.first_version:
+            is_reopened = state.deleted_at == first - 1
+            commands.append(
+                Deletion("truncate", stream, before=before, deleted_at=before - 1 if is_reopened else 0)
+            )
+        return commands
+
+    async def _originals(self, removal: Removal, head: Head, *, is_repeated: bool) -> dict[int, int]:
+        """For the stream's events that the input has or deletes, their versions in the source. Raises
+        `StreamMismatch` if the input does not decide that."""
+        if not (removal.earlier or removal.state.erased) and removal.since >= removal.state.first_version:
+            return {}
+        copies = removal.copies()
+        async for event in self._destination.events(removal.stream, head.first_version, head.version):
+            copies.add(event)
+        deletes = not self._spares(removal.state)
+        if deletes and copies.doubt is not None:
+            raise StreamMismatch(_IN_DOUBT.format(stream=removal.stream, **copies.doubt._asdict()))
+        if deletes:  # this removal erases or deletes all that the previous one has erased
+            self._may_keep_erased.discard(removal.stream)
+        if deletes and copies.may_keep_deleted and not is_repeated:
+            self._may_remain.add(removal.stream)
+        if copies.may_keep_erased and not is_repeated:
+            self._may_keep_erased.add(removal.stream)
+        return copies.originals
+
+    async def record_spared(self, streams: Iterable[str]) -> None:
+        """Record that the imported timers of these streams follow their `spared` deletions. An older file
+        can have such a deletion without the timers."""
+        for stream in self.spared.keys() & streams:
+            await self._record("spared", self.spared[stream], self.spared[stream].state.deleted_at)
+
+    async def record_unmatched(self, removal: Removal) -> None:
+        """After `apply`, record if the input's erasures may concern events that the cluster has deleted."""
+        last = self._unmatched.pop(removal.stream, 0)
+        if last and not await self._record("erased", removal, last):
+            note(f"allsource: {removal.place}: {_ERASURE_NOT_RECORDED}")
+
+    async def _record(self, kind: _MarkKind, removal: Removal, version: int) -> bool:
+        """Advance the `stream_mark` to this version. Returns False if the cluster rejects that."""
+        mark, destination = await stream_mark(self._destination, kind, removal.stream), self._destination
+        if mark.position < version:
+            partition = partition_of(removal.stream, destination.partitions)
+            moved = Mark(mark.name, version, mark.generation + 1)
+            try:
+                await destination.move_marks(partition, (moved,), keep_times=bool(removal.timestamp_us))
+            except (AccessDenied, InvalidRequest):
+                return False
+        return True
+
+    def _spares(self, state: DeletionState) -> bool:
+        return self._undelete and not state.forever
+
+    async def _erasure(self, stream: str, head: Head, versions: Ranges) -> list[Deletion]:
+        """The commands to erase these versions, unless they are erased. An event that was imported without
+        data needs them too: snapshots and notices go by the record."""
+        commands = list(erasures(stream, versions))
+        if head.erased < sum(high - low + 1 for low, high in versions):
+            return commands
+        for low, high in versions:
+            async for event in self._destination.events(stream, low, high):
+                if not event.erased:
+                    return commands
+        return []
+
+
+def _covers(versions: Iterable[int], ranges: Ranges) -> bool:
+    covered = INTACT.with_erased(merged((at, at) for at in versions))
+    return all(covered.blanks_all(*span) for span in ranges)
+
+
+def _other_events(stream: str, head: Head, last_deleted: int) -> StreamMismatch:
+    """The advice is a truncation, because deleting the stream would cancel its timers."""
+    message = _OTHER_EVENTS.format(stream)
+    if head.first_version <= last_deleted:
+        command = to_type("truncate", stream, "--before", str(last_deleted + 1))
+        message += f". To delete them, run `{command}`, and repeat the import"
+    return StreamMismatch(message)
+
+
+def _portions(parts: Sequence[DeletedPart]) -> list[list[DeletedPart]]:
+    """The parts for each request. There is at least one request."""
+    portions: list[list[DeletedPart]] = [[]]
+    size = 0
+    for part in parts:
+        if portions[-1] and (len(portions[-1]) == PARTS_MAX or size + part.size > _PARTS_BYTES):
+            portions.append([])
+            size = 0
+        portions[-1].append(part)
+        size += part.size
+    return portions

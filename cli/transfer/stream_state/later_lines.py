@@ -1,0 +1,111 @@
+"""Lets the later lines of an import's input affect the earlier ones.
+
+A continued export has an event's data before the line that erases it. If the import stored that data first,
+subscribers would get it. And a timer that is listed after a deletion must survive that deletion, which an
+earlier import may have left out. For `--undelete`, the erasure of an event's copy also covers that event.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right, insort
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+
+from allsource.cli.records import Place, Record
+from allsource.cli.transfer.export_format.lines import Stored, deletion_in_line, event_key_in, header_in
+from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
+from allsource.cli.transfer.stream_state.deletions import Removal, copy_key
+from allsource.cli.transfer.stream_state.timers import timer_in
+from allsource.storage.model.deletions import INTACT, DeletionState
+from allsource.storage.model.errors import InvalidRequest
+
+_KEY_WITHIN = 128
+"""The key of a line that is no event is among its first bytes, also if `jq` has indented it."""
+
+
+class LaterLines:
+    """Sees the input in one or more passes. A line affects only its own export, because versions mean
+    nothing in another one."""
+
+    def __init__(self, *, notes_events: bool) -> None:
+        self._notes_events = notes_events
+        self._last_versions: dict[tuple[int, str], int] = {}
+        self._copies: dict[tuple[int, str], dict[bytes, set[tuple[int, bytes]]]] = {}
+        """By export, stream and `copy_key`: the version and id of each undeleted copy."""
+        self._headers: list[Place] = []
+        self._erased: dict[tuple[int, str], tuple[Place, DeletionState]] = {}
+        """By export and stream: the last deletion line, and what all of them erase."""
+        self._timers: dict[tuple[int, str], dict[bytes, Place]] = {}
+        """For the same streams, the last line of each timer, by the id of its event."""
+
+    def noting(self, records: Iterable[Record]) -> Iterator[Record]:
+        """Yield the records. Their reader reports the invalid ones."""
+        for record in records:
+            if not record.text.startswith(b'{"id":'):
+                with suppress(InvalidRequest):
+                    self._note(record)
+            elif self._notes_events and (event := event_key_in(record.text)):
+                self._note_event(record.place, *event)
+            yield record
+
+    def _note_event(self, place: Place, stream: str, version: int, event_id: bytes) -> None:
+        key = self._key(stream, place)
+        self._last_versions[key] = max(version, self._last_versions.get(key, 0))
+        if event_id[6] >> 4 == 8 and int.from_bytes(event_id[COPY_KEY_BYTES:]) <= version:
+            self._copies.setdefault(key, {}).setdefault(event_id[:COPY_KEY_BYTES], set()).add(
+                (version, event_id)
+            )
+
+    def has_erased_copy(self, item: Stored, erased: DeletionState) -> bool:
+        """Whether the export has a later copy of this event's data at one of these erased versions."""
+        copies = self._copies.get(self._key(item.stream, item.place))
+        pending = {(item.version, item.event.id)}
+        while copies and pending:
+            pending.remove(first := min(pending))
+            for key in (copy_key(item.stream, first[1]), first[1][:COPY_KEY_BYTES]):
+                pending.update(each for each in copies.get(key, ()) if each[0] > first[0])
+            if any(erased.blanks(version, version) for version, _ in pending):
+                return True
+        return False
+
+    def last_version(self, item: Stored) -> int:
+        """The last version of the event's stream that its export is known to have."""
+        return self._last_versions.get(self._key(item.stream, item.place), item.version)
+
+    def note_all(self, batch: Iterable[Record]) -> None:
+        """Take records that nothing else reads in this pass."""
+        for _ in self.noting(batch):
+            pass
+
+    def _note(self, record: Record) -> None:
+        text, place = record
+        start = text[:_KEY_WITHIN]
+        if b'"allsource_export"' in start and place not in self._headers and header_in(text):
+            insort(self._headers, place)
+        elif b'"deletion":' in start:
+            line = deletion_in_line(text)
+            key = self._key(line.stream, place)
+            last, state = self._erased.get(key, (place, INTACT))
+            self._erased[key] = max(last, place), state.with_erased(line.erased)
+        elif b'"timer":' in start and self._erased:
+            timer = timer_in(record)
+            if (key := self._key(timer.stream, place)) in self._erased:
+                places = self._timers.setdefault(key, {})
+                places[timer.event.id] = max(place, places.get(timer.event.id, place))
+
+    def _key(self, stream: str, place: Place) -> tuple[int, str]:
+        return bisect_right(self._headers, place), stream
+
+    def applied(self, items: list[Stored | Removal]) -> list[Stored | Removal]:
+        """The items as they are to be stored."""
+        return list(map(self._applied, items)) if self._erased else items
+
+    def _applied(self, item: Stored | Removal) -> Stored | Removal:
+        key = self._key(item.stream, item.place)
+        if isinstance(item, Removal):
+            timers = self._timers.get(key, {})
+            return item._replace(later_timers=frozenset(id_ for id_ in timers if timers[id_] > item.place))
+        last, state = self._erased.get(key, (item.place, INTACT))
+        if item.version and item.place < last and state.blanks(item.version, item.version):
+            return item.erased()
+        return item.erased() if self.has_erased_copy(item, state) else item
