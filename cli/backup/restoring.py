@@ -18,8 +18,8 @@ from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.restore_deletions import LaterDeletions
 from allsource.storage.model.restore_point import MARGIN_US, RestorePoint
-from allsource.storage.model.restore_timers import ErasedTimers, ScavengedTimers
 from allsource.storage.model.retention import Policies, StoredPolicies, policy_for
+from allsource.storage.model.timer_state.restore_timers import ErasedTimers, ScavengedTimers
 from allsource.storage.model.times import rfc3339
 from allsource.storage.rocksdb.restoring import Restore
 

@@ -43,7 +43,7 @@ from allsource.storage.model.errors import Rejected, UpgradeRequired
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.expected import EXISTS, NEVER_MET
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.timer_records import may_be_timer_id
+from allsource.storage.model.timer_state.timer_records import may_be_timer_id
 
 CALL_S = 30.0
 """The client's timeout. A slow disk needs several seconds for 32 concurrent large appends."""

@@ -45,7 +45,7 @@ from allsource.storage.model.pages import of_types as of_types
 from allsource.storage.model.pages import read_from as read_from
 from allsource.storage.model.pages import until_of as until_of
 from allsource.storage.model.prefixes import Prefixes
-from allsource.storage.model.timer_records import StoredTimer, listed
+from allsource.storage.model.timer_state.timer_records import StoredTimer, listed
 from allsource.storage.model.timers import Edition, FormerKeys, NameKeys, PendingTimer, Reaches, SettingKeys
 
 Run = ChunkSlice

@@ -41,7 +41,7 @@ from allsource.storage.model.errors import (
     Unavailable,
 )
 from allsource.storage.model.history import Lineage, unstamped
-from allsource.storage.model.timer_scan import TimerScan
+from allsource.storage.model.timer_state.timer_scan import TimerScan
 from allsource.storage.reading.continuation import Continuation
 
 Reply = Callable[[Result | AllsourceError], None]

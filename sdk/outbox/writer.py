@@ -18,8 +18,8 @@ from allsource.storage.model.errors import Rejected
 from allsource.storage.model.events import Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.queries import append_request
-from allsource.storage.model.timer_changes import asked_in
-from allsource.storage.model.timer_records import StreamTimers
+from allsource.storage.model.timer_rules.timer_changes import asked_in
+from allsource.storage.model.timer_state.timer_records import StreamTimers
 from allsource.storage.model.timers import Timer
 
 _DEFAULTS = WireLimits()

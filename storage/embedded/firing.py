@@ -1,6 +1,6 @@
 """The background task that fires the timers of a repository while it is open.
 
-A backend supplies the streams that are due. Their firings are ordinary appends (`model.timed_append`), so
+A backend supplies the streams that are due. Their firings are ordinary appends (`timed_append`), so
 any number of processes can run this task on one database.
 """
 

@@ -37,7 +37,6 @@ from allsource.storage.embedded.scavenging import (
 from allsource.storage.embedded.stream_repository import EventStreamRepository, ValidAppend
 from allsource.storage.interface import Storage
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model import timer_records
 from allsource.storage.model.answers import (
     AppendResult,
     PartitionStats,
@@ -101,8 +100,9 @@ from allsource.storage.model.partition import (
 )
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.subscriptions import EventSource
-from allsource.storage.model.timed_append import Decision, with_timers
-from allsource.storage.model.timer_scan import TimerScan
+from allsource.storage.model.timer_rules.timed_append import Decision, with_timers
+from allsource.storage.model.timer_state import timer_records
+from allsource.storage.model.timer_state.timer_scan import TimerScan
 from allsource.storage.model.timers import Firing, PendingTimer
 from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.entries import RecentEntries

@@ -15,7 +15,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.entry import Entry, with_timestamp
 from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.model.partition import deletions_stream
-from allsource.storage.model.timer_records import STREAM_MARKS
+from allsource.storage.model.timer_state.timer_records import STREAM_MARKS
 
 _CHECKED = "undated_checked"
 """By partition, the version up to which its deletion stream was checked."""

@@ -18,9 +18,8 @@ Modules
     conditions     an append's expectations about events that it does not write
     finding        the request and the pages of `find`, and their merge across partitions
     timers         events that are appended when they are due
-    timer_records  how a partition stores timers
-    timer_causes   which changes of timers a handler has made before; timer_stamps orders them
-    timed_append   what an append does to timers
+    timer_state/   how a partition stores timers, and what it remembers of past ones
+    timer_rules/   what an append, a handler or an import does to timers
     append         the request to append, and the checks that it is well formed
     decision       decides whether an append is accepted, and with which versions
     append_results the result of an append or of its retry

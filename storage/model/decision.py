@@ -94,7 +94,7 @@ from allsource.storage.model.partition import (
     tag_of,
 )
 from allsource.storage.model.receipts import SLOTS, Receipt, ReceiptKey, key_reused
-from allsource.storage.model.timer_records import COUNT_MARK, TimerLog
+from allsource.storage.model.timer_state.timer_records import COUNT_MARK, TimerLog
 
 _PART_OVERHEAD = 64
 """Approximate size of a part's header or of a mark, without its names."""

@@ -19,7 +19,7 @@ from allsource.storage.model.entry import Append, Entry, Mark, NewAppend
 from allsource.storage.model.forced import committed_append
 from allsource.storage.model.groups import deleted_mark, mark_of_group, owner_of_mark, sets_position
 from allsource.storage.model.log import PartitionState, PartitionWrite
-from allsource.storage.model.timer_records import COUNT_MARK, timers_in
+from allsource.storage.model.timer_state.timer_records import COUNT_MARK, timers_in
 
 MARGIN_US = 2_000_000
 """Allowed for each of: the difference between the nodes' clocks, the lag of a follower, and the time

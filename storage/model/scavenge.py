@@ -75,7 +75,7 @@ from allsource.storage.model.partition import (
     deletions_stream,
 )
 from allsource.storage.model.retention_sizes import RetentionLog
-from allsource.storage.model.timer_records import (
+from allsource.storage.model.timer_state.timer_records import (
     COUNT_MARK,
     STREAM_MARKS,
     may_be_timer_id,

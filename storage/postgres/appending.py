@@ -40,8 +40,8 @@ from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.pages import ReadTag
 from allsource.storage.model.partition import ARCHIVE_MARKS, DELETIONS, tag_of
-from allsource.storage.model.timed_append import timed_streams, with_timers
-from allsource.storage.model.timer_records import COUNT_MARK, NOWHERE, StreamTimers
+from allsource.storage.model.timer_rules.timed_append import timed_streams, with_timers
+from allsource.storage.model.timer_state.timer_records import COUNT_MARK, NOWHERE, StreamTimers
 from allsource.storage.model.times import time_of_append
 from allsource.storage.postgres import deleting, timers
 from allsource.storage.postgres.failures import driver

@@ -57,7 +57,7 @@ from allsource.storage.model.partition import (
 )
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.subscriptions import EventSource
-from allsource.storage.model.timer_records import listed
+from allsource.storage.model.timer_state.timer_records import listed
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres import deleting, timers

@@ -1,7 +1,7 @@
 """The timers of a repository in PostgreSQL: each stream's newest timer record is a row of `timers`.
 
 A row changes in the transaction of its append, under the partition's lock. The table's index takes the
-place of the marks with which a log finds its records (`model.timer_records`).
+place of the marks with which a log finds its records (`model.timer_state.timer_records`).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.entry import Place, TimerRecord
-from allsource.storage.model.timer_records import StreamTimers, timers_in
+from allsource.storage.model.timer_state.timer_records import StreamTimers, timers_in
 from allsource.storage.postgres.log_tables import HAS_LABELS, RAISE_FORMAT_FOR_LABELS
 from allsource.storage.reading.timers import DueStreams, QueuePage
 

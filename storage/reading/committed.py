@@ -17,7 +17,7 @@ from allsource.storage.model.kept_ids import keeps_ids
 from allsource.storage.model.log import StreamHead, StreamSlice, TagSlice
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import deletions_stream
-from allsource.storage.model.timer_scan import Pausing
+from allsource.storage.model.timer_state.timer_scan import Pausing
 from allsource.storage.reading.runs import EventSequence, StreamSequence
 
 _SEARCH_WORK = 64 << 10

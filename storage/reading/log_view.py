@@ -22,9 +22,9 @@ from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import DELETION_MARKS, tag_of
 from allsource.storage.model.recent import Recent
-from allsource.storage.model.timer_history import NOWHERE
-from allsource.storage.model.timer_records import StreamTimers, may_hold, stream_mark, timers_in
-from allsource.storage.model.timer_scan import Pausing, finished
+from allsource.storage.model.timer_state.timer_history import NOWHERE
+from allsource.storage.model.timer_state.timer_records import StreamTimers, may_hold, stream_mark, timers_in
+from allsource.storage.model.timer_state.timer_scan import Pausing, finished
 from allsource.storage.reading.committed import was_deleted_by
 from allsource.storage.reading.conditions import ConditionSearch
 from allsource.storage.reading.timers import DecodedRecords, record_at

@@ -1,4 +1,4 @@
-"""Finds timers in a partition's log, by the marks that `model.timer_records` describes.
+"""Finds timers in a partition's log, by the marks that `model.timer_state.timer_records` describes.
 
 Nothing is loaded at a start or after a failover. The index of marks already sorts the streams by the time
 at which they are due, and a `TimerQueue` only remembers how far that order has gone stale.
@@ -17,8 +17,8 @@ from allsource.storage.model.log import MarkAt
 from allsource.storage.model.lookups import Lookups
 from allsource.storage.model.recent import Recent
 from allsource.storage.model.scavenge import progress_of
-from allsource.storage.model.timed_append import DueStream
-from allsource.storage.model.timer_records import (
+from allsource.storage.model.timer_rules.timed_append import DueStream
+from allsource.storage.model.timer_state.timer_records import (
     COUNT_MARK,
     FROM_MARK,
     NOWHERE,

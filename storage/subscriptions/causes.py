@@ -1,4 +1,4 @@
-"""The `Cause` that a handler's changes of timers carry (`storage.model.timer_causes`)."""
+"""The `Cause` that a handler's changes of timers carry (`storage.model.timer_state.timer_causes`)."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.errors import InvalidRequest, NotFound, UpgradeRequired
 from allsource.storage.model.events import Event
-from allsource.storage.model.timer_causes import ALL_PARTITIONS, consumer_of
-from allsource.storage.model.timer_changes import BATCH_OVERLAPS
+from allsource.storage.model.timer_rules.timer_changes import BATCH_OVERLAPS
+from allsource.storage.model.timer_state.timer_causes import ALL_PARTITIONS, consumer_of
 from allsource.storage.model.timers import Cause, point_of
 
 Send = Callable[[AppendRequest], Awaitable[AppendResult]]

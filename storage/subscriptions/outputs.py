@@ -32,7 +32,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.expected import ANY, NEVER_MET
 from allsource.storage.model.partition import tag_of
-from allsource.storage.model.timed_append import TIMERS_UNCHANGED
+from allsource.storage.model.timer_rules.timed_append import TIMERS_UNCHANGED
 from allsource.storage.subscriptions.causes import (
     Send,
     has_cause,

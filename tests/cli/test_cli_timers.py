@@ -16,7 +16,7 @@ from allsource import NewEvent, Timer, TimerFired
 from allsource.cli.transfer.exporter import export
 from allsource.config.load import load_settings
 from allsource.storage.model.events import BINARY
-from allsource.storage.model.timer_records import REQUESTS_MAX
+from allsource.storage.model.timer_state.timer_records import REQUESTS_MAX
 from allsource.storage.model.timers import HISTORY_MAX, TIMERS_MAX
 from allsource.storage.model.times import rfc3339
 from allsource.storage.subscriptions.outputs import batch_handler

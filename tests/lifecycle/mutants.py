@@ -112,7 +112,7 @@ MUTANTS = {
         "before its cause",
     ),
     "deletion-keeps-timers": Mutant(
-        "storage.model.timer_records.after_deletion",
+        "storage.model.timer_state.timer_records.after_deletion",
         lambda timers, command: timers,
         "append('log-1', 1); set_timer('log-1', 0.5); delete('log-1', False)",
         "the timer of log-1 is pending",
@@ -130,13 +130,13 @@ MUTANTS = {
         "is cancelled after it has fired",
     ),
     "older-export-revives-timers": Mutant(
-        "storage.model.timer_imports.rejection",
+        "storage.model.timer_rules.timer_imports.rejection",
         lambda timers, new, imported: None,
         "append('log-1', 1); set_timer('log-1', 0.5); export(); cancel_timer('log-1'); migrate()",
         "the timer of log-1 is pending",
     ),
     "import-forgets-cancellations": Mutant(
-        "storage.model.timer_causes.with_imported",
+        "storage.model.timer_state.timer_causes.with_imported",
         lambda rows, reaches: rows,
         "set_timer('log-1', 0.5); schedule('log-1', 'cancel', 1, False); set_timer('log-1', 0.5);"
         " migrate(); schedule('order-1', 'set', 5, False)",

@@ -16,7 +16,7 @@ from allsource.storage.model.entry import EVENTS, Entry, Mark
 from allsource.storage.model.events import JSON
 from allsource.storage.model.expected import ANY, is_met
 from allsource.storage.model.partition import DELETIONS
-from allsource.storage.model.timer_records import QUEUE_MARKS, queued_at, stream_mark_of
+from allsource.storage.model.timer_state.timer_records import QUEUE_MARKS, queued_at, stream_mark_of
 
 Key = tuple[str, int]
 """An event, by its stream and version."""

@@ -20,8 +20,10 @@ from allsource.client import NewEvent, OutcomeUnknown, Overloaded, Timer, TimerF
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
 from allsource.node.replica import timers as node_timers
-from allsource.storage.model import timed_append, timer_records, timers
+from allsource.storage.model import timers
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.timer_rules import timed_append
+from allsource.storage.model.timer_state import timer_records
 from allsource.storage.reading import timers as reading
 from allsource.storage.reading.log_view import LogView
 from tests.simulation.calls import operation_of

@@ -12,7 +12,7 @@ import pytest
 from allsource import open_repository
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.queries import append_request
-from allsource.storage.model.timed_append import DueStream
+from allsource.storage.model.timer_rules.timed_append import DueStream
 from tests.node.members import Cluster, streams_in, until
 from tests.storage.timer_contract import NOW, after_firing, timer
 

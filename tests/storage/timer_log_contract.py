@@ -10,7 +10,7 @@ import pytest
 from allsource.config.schema import Limits
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model import deletions, timer_scan
+from allsource.storage.model import deletions
 from allsource.storage.model.append import AppendRequest, append_part, check_append, deletion_request
 from allsource.storage.model.conditions import Unfinished
 from allsource.storage.model.decision import DuplicateIds, decide
@@ -20,8 +20,9 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.partition import TIMER_MARKS, partition_of
 from allsource.storage.model.scavenge import Scavenge
-from allsource.storage.model.timed_append import with_timers
-from allsource.storage.model.timer_records import stream_mark, timers_in
+from allsource.storage.model.timer_rules.timed_append import with_timers
+from allsource.storage.model.timer_state import timer_scan
+from allsource.storage.model.timer_state.timer_records import stream_mark, timers_in
 from allsource.storage.model.timers import Firing, Timer, cancellations_of, timers_of
 from allsource.storage.model.times import as_datetime
 from allsource.storage.reading import log_view

@@ -21,7 +21,7 @@ from allsource.storage.model.append import deletion_request
 from allsource.storage.model.deletions import timer_barrier
 from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound, UpgradeRequired
 from allsource.storage.model.events import new_event_id
-from allsource.storage.model.timer_records import key_of
+from allsource.storage.model.timer_state.timer_records import key_of
 
 _NO_BARRIER = (
     "allsource: the source may have erased timers, but `scavenge --wait` and `backup prune` will not report"

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from allsource.cli.transfer.records import read_timer_record
 from allsource.client import Client, NewEvent, NotFound, PendingTimer, StreamDeleted, Timer, TimerFired
 from allsource.storage.model.errors import UpgradeRequired
-from allsource.storage.model.timer_records import (
+from allsource.storage.model.timer_state.timer_records import (
     StoredTimer,
     fingerprint_of,
     has_event_of,

@@ -1,6 +1,6 @@
 """Tells the new cluster up to which event each consumer group has cancelled or replaced a timer.
 
-A stream's record knows that event by its time and position (`storage.model.timer_causes`), and an import
+A stream's record knows that event by its time and position (`timer_state.timer_causes`), and an import
 changes both. So the export names the event, and the import looks it up. A group gets the events of a
 partition in order, so an event that was deleted or is not selected can be replaced by the one before it.
 
@@ -24,7 +24,12 @@ from allsource.client import AccessDenied, Client, Event
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.subscriptions import Selection
-from allsource.storage.model.timer_causes import ALL_PARTITIONS, Reach, packed_reaches, reaches_in
+from allsource.storage.model.timer_state.timer_causes import (
+    ALL_PARTITIONS,
+    Reach,
+    packed_reaches,
+    reaches_in,
+)
 from allsource.storage.model.timers import point_of
 from allsource.storage.model.times import as_datetime
 

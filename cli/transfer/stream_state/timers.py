@@ -70,8 +70,8 @@ from allsource.storage.model.labels import labels_of
 from allsource.storage.model.partition import check_name, check_stream_id, tag_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Cursor, EventSource, Selection
-from allsource.storage.model.timer_imports import OLDER_EXPORT
-from allsource.storage.model.timer_records import REQUESTS_MAX, key_of, may_be_timer_id
+from allsource.storage.model.timer_rules.timer_imports import OLDER_EXPORT
+from allsource.storage.model.timer_state.timer_records import REQUESTS_MAX, key_of, may_be_timer_id
 from allsource.storage.model.timers import (
     FIRED_MAX,
     KEY_BYTES,

@@ -37,8 +37,8 @@ from allsource.cluster.protocol.requests import (
 from allsource.config.schema import Limits
 from allsource.storage.interface import Storage
 from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.timer_causes import exported
-from allsource.storage.model.timer_records import ended_in, may_have_forgotten, remembers_timers
+from allsource.storage.model.timer_state.timer_causes import exported
+from allsource.storage.model.timer_state.timer_records import ended_in, may_have_forgotten, remembers_timers
 from allsource.storage.model.timers import Edition
 from allsource.storage.reading.backlog import Backlog
 from allsource.storage.reading.continuation import Continuation

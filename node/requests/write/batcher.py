@@ -53,8 +53,8 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.lookups import STEP_WORK, LimitReached
 from allsource.storage.model.partition import DELETIONS, DOT_SEGMENTS, dot_segment_refused
-from allsource.storage.model.timed_append import Decision, with_timers
-from allsource.storage.model.timer_scan import TimerScan
+from allsource.storage.model.timer_rules.timed_append import Decision, with_timers
+from allsource.storage.model.timer_state.timer_scan import TimerScan
 from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.log_view import LogView

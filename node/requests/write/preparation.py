@@ -22,8 +22,8 @@ from allsource.storage.model.decision import decide, skipped_versions
 from allsource.storage.model.deletions import DeletionState
 from allsource.storage.model.entry import NewAppend, Place
 from allsource.storage.model.errors import Corrupt, Unavailable
-from allsource.storage.model.timed_append import Decision, Draft, dated, drafting
-from allsource.storage.model.timer_scan import Pausing, TimerScan
+from allsource.storage.model.timer_rules.timed_append import Decision, Draft, dated, drafting
+from allsource.storage.model.timer_state.timer_scan import Pausing, TimerScan
 from allsource.storage.reading.log_view import LogView
 
 

@@ -16,7 +16,7 @@ from allsource.storage.model.entry import Append, Mark, NewAppend, append_with
 from allsource.storage.model.errors import AccessDenied
 from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX, SYSTEM_PREFIX, tag_of
-from allsource.storage.model.timer_records import StreamTimers, stream_mark_of, timers_in
+from allsource.storage.model.timer_state.timer_records import StreamTimers, stream_mark_of, timers_in
 
 LIMIT = "tag_bytes"
 _HANDLER_FACTOR = 2

@@ -85,7 +85,7 @@ from allsource.storage.model.finding import FindEvents, FoundPage, Scope
 from allsource.storage.model.identity import Identity
 from allsource.storage.model.labels import Match
 from allsource.storage.model.receipts import ReceiptKey
-from allsource.storage.model.timer_records import StoredTimer
+from allsource.storage.model.timer_state.timer_records import StoredTimer
 from allsource.storage.model.timers import (
     CancelTimer,
     Cause,

@@ -16,7 +16,7 @@ from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import AccessDenied, DiskFull, InvalidRequest
 from allsource.storage.model.priority import Priority
 from allsource.storage.model.queries import append_request
-from allsource.storage.model.timer_records import FROM_MARK
+from allsource.storage.model.timer_state.timer_records import FROM_MARK
 from allsource.storage.model.timers import Firing
 from allsource.storage.model.times import as_datetime
 from allsource.storage.reading import timers as reading

@@ -10,7 +10,6 @@ import pytest
 
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.requests.write.batcher import RUN_US
-from allsource.storage.model import timer_scan
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import (
     ConditionFailed,
@@ -22,6 +21,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.queries import append_request
+from allsource.storage.model.timer_state import timer_scan
 from allsource.storage.model.timers import TIMERS_MAX
 from allsource.storage.model.times import as_datetime
 from allsource.storage.reading.timers import timers_at

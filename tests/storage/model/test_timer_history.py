@@ -1,7 +1,15 @@
 """The packed history of a stream's timers."""
 
 from allsource.storage.model.entry import Place
-from allsource.storage.model.timer_history import HERE, Life, life_in, lives_in, packed, placed, with_lives
+from allsource.storage.model.timer_state.timer_history import (
+    HERE,
+    Life,
+    life_in,
+    lives_in,
+    packed,
+    placed,
+    with_lives,
+)
 from allsource.storage.model.timers import HISTORY_MAX
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator, Iterable
 from typing import Any, TypeVar
 
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.timer_records import TimerLog, stream_mark
+from allsource.storage.model.timer_state.timer_records import TimerLog, stream_mark
 
 STEP_BYTES = 512 << 10
 """A step ends after it has read this much of the records."""

@@ -19,7 +19,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from allsource.storage.model import timer_records
 from allsource.storage.model.append import AppendLimits, AppendPart, AppendRequest, deletion_in
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.conditions import Unfinished
@@ -29,16 +28,17 @@ from allsource.storage.model.entry import Append, NewAppend, Place
 from allsource.storage.model.errors import EventIdConflict, MarkRefused, NotFound, Rejected, StreamDeleted
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.part_labels import label_bytes
-from allsource.storage.model.timer_changes import Asked, asked_in
-from allsource.storage.model.timer_records import (
+from allsource.storage.model.timer_rules.timer_changes import Asked, asked_in
+from allsource.storage.model.timer_state import timer_records
+from allsource.storage.model.timer_state.timer_records import (
     Change,
     StreamTimers,
     Undated,
     key_of,
     newest,
 )
-from allsource.storage.model.timer_scan import Pausing, StepEnds, TimerScan, finished
-from allsource.storage.model.timer_stamps import stamp_of
+from allsource.storage.model.timer_state.timer_scan import Pausing, StepEnds, TimerScan, finished
+from allsource.storage.model.timer_state.timer_stamps import stamp_of
 from allsource.storage.model.timers import (
     TIMER_BYTES_MAX,
     Firing,

@@ -7,14 +7,21 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from allsource.storage.model import timer_causes, timer_imports, timer_records
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.entry import Place
 from allsource.storage.model.errors import InvalidRequest, Rejected
-from allsource.storage.model.timer_history import Life, life_in
-from allsource.storage.model.timer_plan import Plan
-from allsource.storage.model.timer_records import NOWHERE, StoredTimer, StreamTimers, TimerLog, key_of
+from allsource.storage.model.timer_rules import timer_imports
+from allsource.storage.model.timer_rules.timer_plan import Plan
+from allsource.storage.model.timer_state import timer_causes, timer_records
+from allsource.storage.model.timer_state.timer_history import Life, life_in
+from allsource.storage.model.timer_state.timer_records import (
+    NOWHERE,
+    StoredTimer,
+    StreamTimers,
+    TimerLog,
+    key_of,
+)
 from allsource.storage.model.timers import Cause, FiredTimers, SetTimer
 
 BATCH_OVERLAPS = "batch_overlaps"

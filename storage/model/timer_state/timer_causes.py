@@ -32,7 +32,7 @@ import msgspec
 
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.packing import pack
-from allsource.storage.model.timer_stamps import NEVER, Stamp
+from allsource.storage.model.timer_state.timer_stamps import NEVER, Stamp
 from allsource.storage.model.timers import GROUP_KEY_BYTES, HISTORY_MAX, KEY_BYTES, POINT_BYTES, point_of
 
 Rows = dict[bytes, bytes]

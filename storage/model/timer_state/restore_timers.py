@@ -16,10 +16,10 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from allsource.storage.model import timer_causes, timer_records
 from allsource.storage.model.entry import Entry, NewAppend, Place
-from allsource.storage.model.timer_history import Life, lives_in, packed
-from allsource.storage.model.timer_records import (
+from allsource.storage.model.timer_state import timer_causes, timer_records
+from allsource.storage.model.timer_state.timer_history import Life, lives_in, packed
+from allsource.storage.model.timer_state.timer_records import (
     NOWHERE,
     Salvaged,
     StreamTimers,

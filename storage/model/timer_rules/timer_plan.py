@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from allsource.storage.model.timer_causes import (
+from allsource.storage.model.timer_state.timer_causes import (
     Action,
     Current,
     Row,
@@ -12,8 +12,8 @@ from allsource.storage.model.timer_causes import (
     row_in,
     setting_by_others,
 )
-from allsource.storage.model.timer_history import Life
-from allsource.storage.model.timer_records import (
+from allsource.storage.model.timer_state.timer_history import Life
+from allsource.storage.model.timer_state.timer_records import (
     StreamTimers,
     digest_of,
     identity_of,
@@ -22,7 +22,7 @@ from allsource.storage.model.timer_records import (
     life_of,
     may_have_forgotten,
 )
-from allsource.storage.model.timer_stamps import stamp_of
+from allsource.storage.model.timer_state.timer_stamps import stamp_of
 from allsource.storage.model.timers import Cause, SetTimer
 
 

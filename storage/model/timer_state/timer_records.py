@@ -35,7 +35,6 @@ from typing import NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from allsource.storage.model import timer_causes, timer_history
 from allsource.storage.model.chunks import PackedEvent, unpack_chunks
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.entry import Append, Mark, NewAppend, Place, TimedAppend, TimerRecord
@@ -44,8 +43,9 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import Natural, new_tuple, pack
 from allsource.storage.model.partition import TIMER_MARKS
-from allsource.storage.model.timer_history import HERE, Life, life_in, setting_of, settings_in
-from allsource.storage.model.timer_history import NOWHERE as NOWHERE
+from allsource.storage.model.timer_state import timer_causes, timer_history
+from allsource.storage.model.timer_state.timer_history import HERE, Life, life_in, setting_of, settings_in
+from allsource.storage.model.timer_state.timer_history import NOWHERE as NOWHERE
 from allsource.storage.model.timers import (
     FIRED_MAX,
     HISTORY_MAX,

@@ -16,10 +16,10 @@ from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
-from allsource.storage.model import timer_causes
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.timer_history import (
+from allsource.storage.model.timer_state import timer_causes
+from allsource.storage.model.timer_state.timer_history import (
     HERE,
     NOWHERE,
     Life,
@@ -28,7 +28,7 @@ from allsource.storage.model.timer_history import (
     setting_of,
     settings_in,
 )
-from allsource.storage.model.timer_records import (
+from allsource.storage.model.timer_state.timer_records import (
     INHERITED,
     Imported,
     StreamTimers,
