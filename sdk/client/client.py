@@ -106,6 +106,7 @@ from allsource.storage.model.timers import PendingTimer, Timer
 from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.ordered import subscription_of
 from allsource.storage.subscriptions.outputs import append_output, is_output
+from allsource.storage.subscriptions.reused_events import append_timers
 from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 
@@ -281,6 +282,7 @@ class Client:
         if expected is not compat.UNSET:
             expected_version = arguments.deprecated_expected(expected, expected_version)
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
+        given: list[Timer] = []
         if labels == () and timers == () and cancel_timers == () and fail_if is None:  # the common case
             part = append_part(stream, events, expected_version, compress=self._compress)
             request = queries.append_of((part,), expected_tag, marks)
@@ -289,11 +291,20 @@ class Client:
                 stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers
             )
             request = queries.append_request(
-                "events", [append], expected_tag, marks, fail_if, compress=self._compress
+                "events",
+                [append],
+                expected_tag,
+                marks,
+                fail_if,
+                compress=self._compress,
+                given_timers=given,
             )
         del events  # already packed; the garbage collector need not scan them while the call waits
         dispatcher = self._open_dispatcher()
         partition = partition_of(stream, dispatcher.map.partitions)
+        if given:
+            send = partial(self._append, dispatcher, partition=partition, wait_s=wait_s)
+            return await append_timers(request, given, send)
         return await self._append(dispatcher, request, partition, wait_s)
 
     async def append_many(
@@ -315,12 +326,16 @@ class Client:
         between the partition's newest timestamp and now.
         """
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
+        given: list[Timer] = []
         request = queries.append_request(
-            "parts", parts, expected_tag, marks, fail_if, compress=self._compress
+            "parts", parts, expected_tag, marks, fail_if, compress=self._compress, given_timers=given
         )
         request = queries.with_timestamp(request, timestamp)
         dispatcher = self._open_dispatcher()
         partition = partition_of_append(request, dispatcher.map.partitions)
+        if given:
+            send = partial(self._append, dispatcher, partition=partition, wait_s=wait_s)
+            return await append_timers(request, given, send)
         return await self._append(dispatcher, request, partition, wait_s)
 
     def observe(self, event: Event | AppendResult) -> None:

@@ -110,6 +110,7 @@ from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.ordered import Read, merged_events, subscription_of
 from allsource.storage.subscriptions.outputs import append_output, is_output
 from allsource.storage.subscriptions.repository_feed import AppendNotifier, RepositoryFeed, Sources
+from allsource.storage.subscriptions.reused_events import append_timers
 from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import (
     Feed,
@@ -391,6 +392,7 @@ class EventStreamRepository(ABC):
         if expected_tag == ANY and compat.tolerates("any_tag"):
             expected_tag = None
         rows: list[Sequence[PackedEvent]] = []
+        given: list[Timer] = []
         request = queries.append_request(
             argument,
             parts,
@@ -399,8 +401,12 @@ class EventStreamRepository(ABC):
             fail_if,
             compress=self._compresses and not self._compresses_later,
             part_of=partial(append_part, rows=rows, packed_max=self._packed_max),
+            given_timers=given,
         )
-        return await self._append_checked(queries.with_timestamp(request, timestamp), rows)
+        request = queries.with_timestamp(request, timestamp)
+        if given:
+            return await append_timers(request, given, partial(self._append_checked, events=rows))
+        return await self._append_checked(request, rows)
 
     async def move_marks(
         self, partition: int, marks: Iterable[tuple[str, int, int]], *, timeout_s: float | None = None

@@ -40,7 +40,7 @@ from allsource.storage.model.pages import ReadPartition, ReadStream, ReadTag, un
 from allsource.storage.model.partition import check_beginning, check_stream_id, check_tag
 from allsource.storage.model.prefixes import prefix_fields, prefix_of
 from allsource.storage.model.subscriptions import Types, types_of
-from allsource.storage.model.timers import CancelTimer, SetTimer, cancellations_of, timers_of
+from allsource.storage.model.timers import CancelTimer, SetTimer, Timer, cancellations_of, timers_of
 from allsource.storage.model.times import as_microseconds
 
 Consistency: TypeAlias = Literal["linearizable", "local"]
@@ -87,9 +87,11 @@ def append_request(
     *,
     compress: bool,
     part_of: Callable[..., AppendPart] = append_part,
+    given_timers: list[Timer] | None = None,
 ) -> AppendRequest:
     """Build an append from a `StreamAppend`, or its three fields, for each stream. `argument` is the
-    caller's name for `appends`. The HTTP API, which validates events itself, has its own `part_of`."""
+    caller's name for `appends`. The HTTP API, which validates events itself, has its own `part_of`.
+    `given_timers` receives the caller's object for each of the request's timers."""
     if type(appends) not in (list, tuple) and (
         isinstance(appends, str | bytes) or not isinstance(appends, Iterable)
     ):
@@ -114,7 +116,7 @@ def append_request(
             check_stream_id(stream)
             own_labels = labels_of("labels", append.labels)
             if append.timers != () or append.cancel_timers != ():
-                timers += timers_of(stream, append.timers)
+                timers += timers_of(stream, append.timers, given_timers)
                 cancelled += cancellations_of(stream, append.cancel_timers)
         if has_events(events):
             parts.append(part_of(stream, events, expected_version, compress=compress))

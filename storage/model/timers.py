@@ -171,13 +171,17 @@ class Firing(NamedTuple):
     queue_from_us: Natural = 0
 
 
-def timers_of(stream: str, timers: object) -> list[SetTimer]:
-    """The timers that a caller sets on a stream. Raises `InvalidRequest`."""
+def timers_of(stream: str, timers: object, given: list[Timer] | None = None) -> list[SetTimer]:
+    """The timers that a caller sets on a stream. The caller's objects are added to `given`. Raises
+    `InvalidRequest`."""
     if isinstance(timers, Timer):
         timers = [timers]
     if isinstance(timers, str | bytes) or not isinstance(timers, Iterable):
         raise InvalidRequest(f"timers must be a list of Timer, not {describe_value(timers)}")
-    return [_set_timer(stream, timer, f"timers[{number}]") for number, timer in enumerate(timers)]
+    every = list(timers)
+    if given is not None:
+        given += every
+    return [_set_timer(stream, timer, f"timers[{number}]") for number, timer in enumerate(every)]
 
 
 def _set_timer(stream: str, timer: object, where: str) -> SetTimer:

@@ -155,6 +155,37 @@ class TimerContract:
         await api.append(order, event(), timers=timers[:1])  # a new append may use the same `Timer`
         assert len(await after_firing(api, order)) == count + 3
 
+    @pytest.mark.parametrize("meanwhile", ["pending", "cancelled", "replaced", "deleted"])
+    async def test_a_new_timer_with_a_used_event_is_set(self, api: Any, order: str, meanwhile: str) -> None:
+        expired = event("Expired")
+        for _ in range(3):
+            idle = Timer("idle", NEVER, expired)
+            result = await api.append(order, [], timers=[idle])
+            (pending,) = await api.timers(order)
+            assert (result.duplicate, pending.event.type) == (False, "Expired")
+            if meanwhile == "cancelled":
+                await api.append(order, [], cancel_timers=["idle"])
+            elif meanwhile == "replaced":
+                await api.append(order, [], timers=[timer("idle")])
+            elif meanwhile == "deleted":
+                await api.delete(order)
+            before = await api.timers(order)
+            assert (await api.append(order, [], timers=[idle])).duplicate
+            assert await api.timers(order) == before
+
+    async def test_a_new_timer_with_a_fired_event_fires_again(self, api: Any, order: str) -> None:
+        tick, streams = event("Tick"), [order, f"{order}-2"]
+        for count in (1, 2, 3):
+            await api.append_many([StreamAppend(s, [], timers=[Timer("t", NOW, tick)]) for s in streams])
+            assert [len(await after_firing(api, stream)) for stream in streams] == [count, count]
+
+    async def test_a_new_timer_with_a_chosen_id_is_a_retry(self, api: Any, order: str) -> None:
+        due = NewEvent.json("Due", id=uuid4())
+        await api.append(order, [], timers=[Timer("t", NOW, due)])
+        before = await after_firing(api, order)
+        assert (await api.append(order, [], timers=[Timer("t", NOW, due)])).duplicate
+        assert await after_firing(api, order) == before
+
     @pytest.mark.parametrize(
         "start", [timedelta(0), datetime(2300, 1, 1, tzinfo=UTC)], ids=["delay", "time"]
     )
