@@ -107,7 +107,15 @@ from allsource.storage.model.timers import Firing, PendingTimer
 from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.reader import LogReader
-from allsource.storage.reading.timers import NEVER, QueuePage, TimerQueue, TimersAsOf, timer_page, timers_at
+from allsource.storage.reading.timers import (
+    NEVER,
+    QueuePage,
+    RecordsAhead,
+    TimerQueue,
+    TimersAsOf,
+    timer_page,
+    timers_at,
+)
 
 LARGE_APPEND_BYTES = 128 << 10
 """From this size, an append is prepared in steps."""
@@ -457,10 +465,10 @@ class LogRepository(EventStreamRepository):
         storage = self._storage
         self._writer.flush()
         for partition in range(storage.partition_count):
-            after = None
+            after, ahead = None, RecordsAhead()
             while after != "":
                 streams, after = timer_page(
-                    self._still(storage), partition, TimersAsOf(NUMBER_MAX), after or ""
+                    self._still(storage), partition, TimersAsOf(NUMBER_MAX), after or "", ahead=ahead
                 )
                 await self._durable_end(partition)
                 for timers, _, _ in streams:

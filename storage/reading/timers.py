@@ -7,7 +7,7 @@ at which they are due, and a `TimerQueue` only remembers how far that order has 
 from __future__ import annotations
 
 from bisect import bisect_right
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from allsource.storage.interface import INDEX_MAX, Storage
@@ -45,14 +45,67 @@ _RECORD_OVERHEAD = 512
 """What a record costs besides its bytes, in memory and to decode its marks."""
 _UNDECODED_RATIO = 8
 """Reading an entry costs about this many times less than decoding as many bytes of its timer records."""
+_AHEAD_BYTES = 16 << 20
+"""The memory of a `RecordsAhead`."""
+
+
+class RecordsAhead:
+    """The records that scans of all streams have read and not reached yet, kept from page to page.
+
+    A scan goes by the digests of the streams, so it meets the thousand records of one entry at a thousand
+    different times. Without this cache, it would decode the entry each time. If the records do not fit, the
+    cache keeps those that come next, so an entry is decoded once for each filling.
+
+    It is only for entries that are never truncated. Scavenging removes records, but changes none.
+    """
+
+    def __init__(self) -> None:
+        self._records: dict[tuple[str, int, int, int], tuple[bytes, int]] = {}
+        """By mark, partition, log index and ordinal."""
+        self._bytes = 0
+
+    def get(self, partition: int, mark: MarkAt, name: str) -> tuple[bytes, int] | None:
+        """Like `DecodedRecords.at`, or None."""
+        return self._records.get((name, partition, mark.index, mark.ordinal))
+
+    def keep(self, entry: Entry, reached: str) -> None:
+        """Keep the entry's records whose marks follow the one that a scan has `reached`."""
+        for ordinal, append in enumerate(entry.appends):
+            for name, content in append.timers:
+                key = name, entry.partition, entry.index, ordinal
+                if name > reached and key not in self._records:
+                    self._records[key] = found = content, entry.timestamp_us
+                    self._bytes += _memory_of(found)
+        if self._bytes > _AHEAD_BYTES:
+            following = [key for key in self._records if key[0] > reached]
+            self._retain(sorted(following, key=itemgetter(0)), _AHEAD_BYTES * 3 // 4)
+
+    def release(self, partition: int) -> None:
+        """Forget the records of a partition whose scan has ended."""
+        self._retain([key for key in self._records if key[1] != partition], _AHEAD_BYTES)
+
+    def _retain(self, keys: list[tuple[str, int, int, int]], bytes_max: int) -> None:
+        """Keep as many of the first `keys` as fit."""
+        before, self._records, self._bytes = self._records, {}, 0
+        for key in keys:
+            if (size := self._bytes + _memory_of(before[key])) > bytes_max:
+                break
+            self._records[key], self._bytes = before[key], size
 
 
 class DecodedRecords:
     """The timer records of the entries that were read last. One entry can hold those of a thousand streams,
     and must not be decoded for each. An instance is valid until the log is truncated."""
 
-    def __init__(self, log: Storage, partition: int, lookups: Lookups | None = None) -> None:
+    def __init__(
+        self,
+        log: Storage,
+        partition: int,
+        lookups: Lookups | None = None,
+        ahead: RecordsAhead | None = None,
+    ) -> None:
         self._lookups, self._partition = lookups or Lookups(log, partition), partition
+        self._ahead = ahead
         self._records: dict[tuple[int, int, str], tuple[bytes, int]] = {}
         """By log index, ordinal and mark."""
         self._used: Recent[tuple[int, int, str], tuple[bytes, int]] = Recent(_DECODED_BYTES, _memory_of)
@@ -74,8 +127,12 @@ class DecodedRecords:
         key = mark.index, mark.ordinal, name
         if (found := self._used[key]) is not None:
             return found
+        if self._ahead is not None and (found := self._ahead.get(self._partition, mark, name)) is not None:
+            return found
         if key not in self._records:
-            self._read(mark.index)
+            entry = self._read(mark.index)
+            if self._ahead is not None:
+                self._ahead.keep(entry, name)
         if (found := self._records.get(key)) is None:
             raise Corrupt(
                 f"log record {self._partition}/{mark.index} lacks the timer record of the mark {name}",
@@ -84,7 +141,7 @@ class DecodedRecords:
         self._used.put(key, found)
         return found
 
-    def _read(self, index: int) -> None:
+    def _read(self, index: int) -> Entry:
         if self._bytes > _DECODED_BYTES:
             self._records.clear()
             self._bytes = 0
@@ -97,6 +154,7 @@ class DecodedRecords:
                 self._cost += _RECORD_OVERHEAD
         self._entries_read += 1
         self._cost += self._bytes - before + len(entry.record) // _UNDECODED_RATIO
+        return entry
 
     def clear(self) -> None:
         """Forget all records."""
@@ -178,26 +236,35 @@ def timer_page(
     stream: str = "",
     by_time: bool = False,
     changed_after: int | None = None,
+    ahead: RecordsAhead | None = None,
 ) -> tuple[list[tuple[StreamTimers, int, int]], str]:
     """Some streams, or the one `stream`, that have pending timers at this point or a record after the log
     index `changed_after`, each with the timestamp and the index of its record. Also returns the `after` of
     the next page, which is empty at the end. Raises `Corrupt`.
 
     A stream keeps its place in the order of the pages, unless that is `by_time`, the order of the queue.
+    A caller that reads all pages passes the same `ahead` for each.
     """
     if not log.has_format_4:
         return [], ""
     prefix = QUEUE_MARKS if by_time else STREAM_MARKS
     start = max(_queue_start(log, partition, point.bound) if by_time else prefix, prefix + after)
     names = [stream_mark(stream)] if stream else log.mark_names(partition, prefix, start, _PAGE_MARKS)
-    streams, size, records = [], 0, _Records(log, partition, point)
+    if stream or by_time:
+        ahead = None
+    decoded = DecodedRecords(log, partition, ahead=ahead)
+    streams, size, records = [], 0, _Records(log, partition, point, decoded)
     for name in names:
         if (found := records.pending(name, None if by_time else changed_after)) is not None:
             streams.append((timers_in(found[0]), *found[1:]))
             size += len(found[0])
             if (size >= _PAGE_BYTES or records.decoded.has_read_much) and not stream:
                 return streams, name.removeprefix(prefix)
-    return streams, names[-1].removeprefix(prefix) if len(names) == _PAGE_MARKS else ""
+    if len(names) == _PAGE_MARKS:
+        return streams, names[-1].removeprefix(prefix)
+    if ahead is not None:
+        ahead.release(partition)
+    return streams, ""
 
 
 def _queue_start(log: Storage, partition: int, bound: int) -> str:

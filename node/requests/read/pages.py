@@ -46,7 +46,7 @@ from allsource.storage.reading.deleted import DeletedScan, DeletedSoFar
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.ids import IdLookup
 from allsource.storage.reading.reader import LogReader
-from allsource.storage.reading.timers import TimersAsOf, as_of_position, timer_page
+from allsource.storage.reading.timers import RecordsAhead, TimersAsOf, as_of_position, timer_page
 
 Found = (
     StreamPage
@@ -78,6 +78,7 @@ class Pages(LogReader):
     ) -> None:
         super().__init__(log, entries, limits)
         self._window_start_us = window_start_us
+        self._timers_ahead = RecordsAhead()
 
     def answer(
         self, request: LogRead, partition: int, bound: int, so_far: Continuation | None = None
@@ -168,6 +169,7 @@ class Pages(LogReader):
             stream=request.stream,
             by_time=request.by_time,
             changed_after=request.fired_after,
+            ahead=self._timers_ahead,
         )
         pending = tuple([(each.stream, each.pending) for each, _, _ in streams if each.pending])
         if (after := request.fired_after) is None:
