@@ -312,7 +312,9 @@ class PageBuilder:
         part, position, at = located.part, located.first_position, located.at
         count = part.count
         if self.has_holes:
-            if self._pauses_after_progress():
+            # A subscriber finds the place of the deleted events in a filtered read by lowering its limit,
+            # so such a page must not count those that follow its last event.
+            if (self.events_left <= 0 and not self.matches_all) or self._pauses_after_progress():
                 return 0
             if low < (dead := min(self._deleted_in(part), high + 1)):
                 self.deleted += dead - low

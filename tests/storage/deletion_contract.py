@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -542,6 +543,32 @@ class DeletionContract:
             with pytest.raises(EventsDeleted):
                 await catch_up(events.subscribe(**selection, on_deleted="raise"))
         assert await catch_up(events.subscribe(stream=B)) == ([], 3)
+
+    @pytest.mark.parametrize(
+        "selection", [{"tag": "t"}, {"partition": PARTITION}], ids=["tag", "partition"]
+    )
+    async def test_a_filtered_subscriber_is_told_of_a_deletion_once(
+        self, store: Store, selection: dict[str, Any]
+    ) -> None:
+        events = store.events
+        for _ in range(4):
+            await events.append(A, NewEvent.json("Other"))
+            await events.append_many([(each, NewEvent.json("Wanted"), "any") for each in (A, B)])
+        await events.delete(B)
+        await store.settle()
+        after, seen = "", []
+        while seen.count("event") < 4:
+            subscription = events.subscribe(**selection, types=["Wanted"], on_deleted="raise", after=after)
+            try:
+                async with asyncio.timeout(PATIENCE_S), subscription:
+                    async for _ in subscription:
+                        seen.append("event")
+                        if seen.count("event") == 4:
+                            break
+            except EventsDeleted as error:
+                after = error.details["cursor"]
+                seen += ["deleted"] * error.details["count"]
+        assert seen == ["event", "deleted"] * 3 + ["event"]
 
     async def test_the_end_does_not_move_back(self, store: Store) -> None:
         events = store.events
