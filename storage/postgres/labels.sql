@@ -58,7 +58,7 @@ CREATE TABLE timers (
 ALTER TABLE timers ALTER COLUMN record SET STATISTICS 0;
 CREATE INDEX timers_by_time ON timers (queued_us, stream_id) WHERE queued_us IS NOT NULL;
 COMMENT ON TABLE timers IS
-    'In a repository: the timers of each stream (storage/model/timer_records.py). queued_us is NULL if none is pending.';
+    'In a repository: the timers of each stream (storage/model/timer_state/timer_records.py). queued_us is NULL if none is pending.';
 
 CREATE TABLE log_labels (
     partition_id integer NOT NULL,
