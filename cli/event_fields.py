@@ -120,6 +120,8 @@ def event_of(fields: Fields, id_: bytes, *, was_stored: bool = False) -> NewEven
 
 
 def _encoding(fields: Fields, key: str, known: tuple[str, ...]) -> str:
+    if key not in fields:
+        return "json"
     encoding = string_in(fields, key, "json")
     if encoding not in known:
         raise InvalidRequest(f"{key} must be one of {', '.join(known)}, not {encoding[:40]!r}")

@@ -23,7 +23,7 @@ GAP = re.compile(rb"(?:[ \t\r\n]++|\xef\xbb\xbf)*+")
 UNTIL_BRACKET = re.compile(rb'(?:[^"\[\]{}]++|"(?:[^"\\\n]++|\\.)*+")*+')
 _BLANKS = re.compile(rb"[ \t]*+")
 _AFTER_OBJECT = b"\r\n{[\xef"
-_DEPTH_MAX = 100_000
+DEPTH_MAX = 100_000
 """Deeper than any parser accepts."""
 _EMPTY_ARRAYS_MAX = 200_000
 """The limit for consecutive empty arrays. The size limit alone would take a minute to end endless ones."""
@@ -177,7 +177,7 @@ class Splitter:
         while (stop := end_of(UNTIL_BRACKET, text, at)) < len(text):
             if text[stop] in b"[{":
                 before = text[at - 1 : stop].rstrip()
-                if before[-1] not in b"[,:" or depth > _DEPTH_MAX:
+                if before[-1] not in b"[,:" or depth > DEPTH_MAX:
                     is_next_record = b"\n" in text[at - 1 + len(before) : stop]
                     return at - 1 + len(before) if is_next_record else _end_of_line(text, stop)
                 depth += 1

@@ -160,6 +160,13 @@ def test_no_package_has_an_import_cycle() -> None:
     assert {folder: found for folder in folders() if (found := cycles(folder))} == {}
 
 
+def test_the_import_uses_its_precautions_through_their_interface() -> None:
+    package = "allsource.cli.transfer.precautions"
+    outside = [module for module in modules() if not within(module.name, package)]
+    used = {target for module in outside for target, _, _ in imports_of(module) if within(target, package)}
+    assert used == {f"{package}.interface"}
+
+
 def test_cycles_are_detected() -> None:
     chain = {("a", "b"), ("b", "c"), ("c", "d")}
     assert cycles_in(chain) == []

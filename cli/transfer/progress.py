@@ -49,6 +49,10 @@ class ProgressLine:
         sys.stderr.flush()
         self._shown = len(line)
 
+    def restart(self) -> None:
+        """Measure the rate from now on."""
+        self._begun = time.monotonic()
+
     def end(self) -> None:
         """Erase the line. The command prints its own summary."""
         if self._shown:

@@ -13,7 +13,7 @@ from allsource.node.admission.grants import Grant
 from allsource.node.admission.users import User
 from allsource.storage.model.append import append_part
 from allsource.testing.node import MemoryNode
-from tests.support.imports import Commands, cli, event, lines
+from tests.support.imports import Commands, cli, event, joining, lines
 
 pytestmark = pytest.mark.long
 
@@ -131,7 +131,7 @@ def test_a_row_before_a_stored_one_of_the_same_time_is_late(cli):
 def test_a_sorted_file_can_grow_after_its_late_row_was_imported(cli):
     assert cli.load(rows(1, 5), *BY_FIELDS, "--sort")[0] == 0
     assert cli.load(rows(3), *BY_FIELDS, "--new-times")[0] == 0
-    assert cli.load(rows(1, 5, 6, 7), *BY_FIELDS, "--sort", "--new-times") == (
+    assert joining(cli.load(rows(1, 5, 6, 7), *BY_FIELDS, "--sort", "--new-times")) == (
         0,
         "2 events imported, 2 were there already\n",
     )

@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 
 from allsource.storage.model.partition import partition_of
-from tests.support.imports import Commands, event, lines, refused, remove
+from tests.support.imports import Commands, event, joining, lines, refused, remove
 from tests.support.samples import slow_after
 from tests.support.transfers import Node, starting
 
@@ -90,7 +90,7 @@ def test_an_old_deletion_stops_a_file_without_a_mark(cli, rows):
 def test_the_next_file_follows_a_truncation(cli):
     assert cli.load(dated(1, 2), "--sort")[0] == 0
     forget(cli, "truncate", 2)
-    assert cli.load(dated(3), "--new-times") == (0, "1 event imported\n")
+    assert joining(cli.load(dated(3), "--new-times")) == (0, "1 event imported\n")
     status, printed = cli.load(undated(4))
     assert (status, "line 1" in printed, cli.data()) == (0, True, [2, 3, 4])
 

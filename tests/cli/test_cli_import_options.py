@@ -5,10 +5,11 @@ from uuid import UUID
 
 import pytest
 
-from allsource.cli.transfer.importer import checking, piped
+from allsource.cli.transfer.importer import piped
+from allsource.cli.transfer.precautions import resembling
 from allsource.cli.transfer.precautions.input_mark import InputMark
 from tests.node.users import grant
-from tests.support.imports import NAMED, cli, lines, refused, remove
+from tests.support.imports import NAMED, cli, joining, lines, refused, remove
 from tests.support.transfers import starting
 from tests.waiting import DEADLINE_S
 
@@ -61,9 +62,10 @@ def test_a_format_that_sorts_another_row_first_is_refused(cli):
 def test_monthly_files_may_have_equal_data(cli, more):
     for month in (1, 2, 3):
         days = [f"0{day}.0{month}.2024" for day in (1, 2, 3)]
-        assert cli.load(rows(*days[:2]), *read_as(DAY_FIRST, *more)) == (0, "2 events imported\n")
+        result = cli.load(rows(*days[:2]), *read_as(DAY_FIRST, *more))
+        assert (result if month == 1 else joining(result)) == (0, "2 events imported\n")
         assert cli.load(rows(*days), *read_as(DAY_FIRST, *more))[0] == 0
-    assert cli.load(rows("04.01.2024"), *read_as(MONTH_FIRST, *more)) == (0, "1 event imported\n")
+    assert joining(cli.load(rows("04.01.2024"), *read_as(MONTH_FIRST, *more))) == (0, "1 event imported\n")
     assert len(cli.events()) == 10
 
 
@@ -80,7 +82,7 @@ def test_the_advice_works(cli):
     first, second = read_as(DAY_FIRST, "--new-times"), read_as(MONTH_FIRST, "--new-times")
     assert cli.load(rows("02.01.2024"), *first)[0] == 0
     assert "file of their own" in refused(cli, rows("02.01.2024", "01.13.2024"), *second)
-    assert cli.load(rows("01.13.2024"), *second) == (0, "1 event imported\n")
+    assert joining(cli.load(rows("01.13.2024"), *second)) == (0, "1 event imported\n")
     remove(cli, "delete")
     for text in (rows("02.01.2024"), rows("05.05.2024"), rows("02.01.2024", "02.02.2024")):
         assert cli.load(text, *second)[0] == 0
@@ -105,7 +107,7 @@ def test_the_advice_works_for_another_stream_with_an_erased_event(cli):
 
 
 def test_every_stream_counts(cli, monkeypatch):
-    monkeypatch.setattr(checking, "_SAMPLES", 1)
+    monkeypatch.setattr(resembling, "_SAMPLES", 1)
     text = lines(*[{"who": who, "what": "T", "state": "U"} for who in ("s", "other")])
     assert cli.load(text, *NAMED)[0] == 0
     remove(cli, "delete")

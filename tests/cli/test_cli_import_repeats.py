@@ -8,7 +8,7 @@ import pytest
 
 from allsource.cli.transfer.importer import piped
 from allsource.cli.transfer.inputs.source import ReadAhead
-from tests.support.imports import NAMED, cli, lines, refused, remove
+from tests.support.imports import NAMED, cli, joining, lines, refused, remove
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.long
@@ -120,7 +120,7 @@ def test_other_options_are_refused_until_the_stream_is_deleted(cli, row, one, ot
 def test_a_row_without_a_time_may_recur_in_another_file(cli):
     one, two = ({"who": "s", "what": what} for what in "AB")
     assert cli.load(lines(one, two), *NAMED)[0] == 0
-    assert cli.load(lines(two, one), *NAMED) == (0, "2 events imported\n")
+    assert joining(cli.load(lines(two, one), *NAMED)) == (0, "2 events imported\n")
 
 
 def test_the_rows_of_a_file_can_be_stored_in_the_streams_of_two_fields(cli):
@@ -192,8 +192,8 @@ def test_a_changed_file_without_times_is_refused_and_the_advice_works(cli, rows,
     for changed in ("abXcd", "abcXd", "abd", "aXcd", "Xabcd", "Xbcd", "bcde", "abcX", "aY"):
         assert "only the new events" in refused(cli, rows(changed), *options), changed
     assert cli.load(rows("abc"), *options) == (0, "0 events imported, 3 were there already\n")
-    assert cli.load(rows("aY", **mark), *options) == (0, "2 events imported\n")
-    assert cli.load(rows("abcdY"), *options) == (0, "1 event imported, 4 were there already\n")
+    assert joining(cli.load(rows("aY", **mark), *options)) == (0, "2 events imported\n")
+    assert joining(cli.load(rows("abcdY"), *options)) == (0, "1 event imported, 4 were there already\n")
 
 
 def test_files_without_times_cannot_be_joined_after_their_import(cli):
@@ -301,7 +301,7 @@ def test_edited_rows_are_refused(cli, first):
     ):
         for options in ((), ("--new-times",), SORTED):
             assert "--new-events" in refused(cli, text, *WRAPPED, *options)
-    assert cli.load(orders(3), *WRAPPED, *first) == (0, "1 event imported\n")
+    assert joining(cli.load(orders(3), *WRAPPED, *first)) == (0, "1 event imported\n")
 
 
 def test_different_events_may_share_their_type_and_time(cli):

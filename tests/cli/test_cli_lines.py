@@ -8,6 +8,8 @@ from itertools import accumulate
 from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from allsource.cli.event_fields import fields_of
 from allsource.cli.records import Place, Record, Splitter
@@ -22,7 +24,7 @@ from allsource.cli.transfer.export_format.lines import (
     section_end_in,
 )
 from allsource.cli.transfer.export_format.sections import sink_for, what_is_in
-from allsource.cli.transfer.inputs.events import EventReader
+from allsource.cli.transfer.inputs.events import EventReader, comparable
 from allsource.client import Event, InvalidRequest, NewEvent, StoredBatch
 from allsource.storage.model.events import BINARY, JSON, new_event_id
 
@@ -200,3 +202,9 @@ def test_lines_that_are_read_together_mean_the_same_as_alone(old, new, is_plain,
     if is_plain:
         records = Splitter(1 << 20).feed(text)
         assert together == [reader.read(one, fields_of(one), in_export=True) for one in records]
+
+
+@given(st.dictionaries(st.text(), st.text()), st.booleans())
+def test_an_object_of_texts_has_the_canonical_form_on_which_stored_ids_depend(row, is_ascii):
+    canonical = json.dumps(row, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
+    assert comparable(json.dumps(row, ensure_ascii=is_ascii).encode()) == canonical

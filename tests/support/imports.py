@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -65,6 +66,14 @@ def event(data, stream="s", **more):
 def remove(cli, operation, *arguments):
     with cli.node.blocking_client() as client:
         getattr(client, operation)("s", *arguments)
+
+
+def joining(result):
+    """The result of an import without its warning about rows of another input, which it must have."""
+    status, printed = result
+    rest, found = re.subn(r"allsource: .* joined streams that have rows of another input.*\n", "", printed)
+    assert found == 1, printed
+    return status, rest
 
 
 def refused(cli, text, *options):

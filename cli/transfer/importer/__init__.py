@@ -9,6 +9,8 @@ The run
 
 Before the first write
     checking       checks the whole input
+    checked_rows   keeps the parsed rows for storing
+    stored_rows    compares their ids with those in their streams
     piped          holds the beginning of a pipe for that
     sorting        sorts the input by time
     reused_ids     finds the ids that an input has twice

@@ -36,6 +36,8 @@ class CausalOrder:
     def __init__(self, sources: int, partitions: int) -> None:
         self.times = 0
         """About how many distinct times the waiting items have."""
+        self.events = 0
+        """How many events wait."""
         self.reused = ReusedIds(partitions)
         self._sources = max(sources, 1)
         self._partitions = partitions
@@ -47,7 +49,8 @@ class CausalOrder:
 
     def add(self, items: Step) -> None:
         """Take items that have their original times. They lose these times."""
-        self.reused.add([item for item in items if isinstance(item, Stored)])
+        self.reused.add(events := [item for item in items if isinstance(item, Stored)])
+        self.events += len(events)
         with explaining_disk_errors():
             for time_us, run in groupby(items, self._time_of):
                 self._database.execute("INSERT INTO runs VALUES (?, ?)", (time_us, _packed(run)))
@@ -74,7 +77,7 @@ class CausalOrder:
             if runs:
                 yield steps_of(runs, self._sources, self._partitions)
             self._database.execute("DELETE FROM runs")
-            self.times = 0
+            self.times = self.events = 0
 
     def close(self) -> None:
         self._database.close()

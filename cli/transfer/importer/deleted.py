@@ -11,28 +11,24 @@ the end of its stream, with an id that is derived from the original one.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
-from contextlib import suppress
 from itertools import compress
 from operator import not_
 from typing import NamedTuple
 
 from allsource.cli.output import note
 from allsource.cli.records import Place
-from allsource.cli.schema_versions import KEY
 from allsource.cli.transfer.destination import Destination, Head, StoredPart, StreamMismatch, at_line
 from allsource.cli.transfer.export_format.lines import Stored
-from allsource.cli.transfer.inputs.events import comparable
-from allsource.cli.transfer.precautions.forgotten import Forgotten, Verdict
-from allsource.cli.transfer.precautions.repeats import is_derived
+from allsource.cli.transfer.inputs.events import content_digest, is_derived
+from allsource.cli.transfer.precautions.interface import Forgotten, Verdict
 from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
-from allsource.cli.transfer.stream_state.deletions import Removal, copy_key, stream_mark
+from allsource.cli.transfer.stream_state.deletions import Removal, copy_key
+from allsource.cli.transfer.stream_state.erasures import Erasures
 from allsource.cli.transfer.stream_state.later_lines import LaterLines
 from allsource.client import AccessDenied, Event, NewEvent
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.deletions import INTACT, LABEL_ERASURE_MARK, DeletionState
-from allsource.storage.model.partition import partition_of
+from allsource.storage.model.deletions import INTACT, DeletionState
 from allsource.storage.model.recent import Recent
 
 IDS_MAX = 1_000_000
@@ -130,8 +126,7 @@ class DeletedEvents:
         """By stream, the lowest erased version whose event can have another version in the input."""
         self._erased_late: dict[str, int] = {}
         """By stream, the highest version that was erased after its deletion. It may have held a copy."""
-        self._imported_erasures: dict[str, bool] = {}
-        self._missed: dict[int, dict[str, int]] = {}
+        self._erasures = Erasures(destination)
         self._unverified = unverified
         self._destination = destination
         self.by_version = by_version
@@ -210,6 +205,15 @@ class DeletedEvents:
             del self.missing[removal.stream]
         if self._undelete and removal.earlier:  # they stay, so the versions after a gap cannot be kept
             self._renumbered.add(removal.stream)
+
+    def is_absent(self, incoming: Stored) -> bool:
+        """Whether `without_stored` is known to return this event as it is."""
+        if (stream := incoming.stream) in self._states:
+            return False
+        if not (self.sorts_all or stream in self._renumbered):
+            return True
+        content = self._contents[stream] if stream in self.ends and stream not in self._outdated else None
+        return content is not None and not (incoming.event.id in content.ids or content.has_copy(incoming))
 
     async def without_stored(self, events: Sequence[Stored]) -> Sequence[Stored]:
         """The events without those that such a stream has or had. For `--undelete`, copies replace the
@@ -375,29 +379,12 @@ class DeletedEvents:
             return incoming
         is_unsure = self._maybe_erased.get(incoming.stream, NUMBER_MAX) < state.first_version
         is_unsure |= self._erased_late.get(incoming.stream, 0) > self.later.last_version(incoming)
-        if is_unsure or await self._has_imported_erasure(incoming.stream):
+        if is_unsure or await self._erasures.is_imported(incoming.stream):
             raise at_line(incoming.place, _may_be_erased(incoming.stream))
         lowest_version = incoming.version if self.by_version else 1
-        if incoming.labels and lowest_version <= await self._missed_by_label(incoming.stream):
+        if incoming.labels and lowest_version <= await self._erasures.missed_by_label(incoming.stream):
             raise at_line(incoming.place, StreamMismatch(_MISSED_BY_LABEL))
         return incoming
-
-    async def _has_imported_erasure(self, stream: str) -> bool:
-        if stream not in self._imported_erasures:
-            mark = await stream_mark(self._destination, "erased", stream)
-            self._imported_erasures[stream] = bool(mark.position)
-        return self._imported_erasures[stream]
-
-    async def _missed_by_label(self, stream: str) -> int:
-        """At most how many events the stream had lost at the last erasure by label."""
-        destination = self._destination
-        if (partition := partition_of(stream, destination.partitions)) not in self._missed:
-            self._missed[partition] = {}
-            with suppress(AccessDenied):  # the report warns of undeleted labels
-                if erased_us := (await destination.mark(0, LABEL_ERASURE_MARK)).position:
-                    until_us = max(erased_us, await destination.window_start_us())
-                    self._missed[partition] = await destination.lost_until(partition, until_us)
-        return self._missed[partition].get(stream, 0)
 
     def _is_erased(self, incoming: Stored, state: DeletionState) -> bool:
         """Whether the cluster has erased this deleted event's version, or all that it has deleted."""
@@ -429,13 +416,7 @@ def is_copy(event: Event, incoming: Stored) -> bool:
 
 def _digest(event: Event | NewEvent, labels: Sequence[str]) -> int | None:
     """None if the event may be erased, so that its content cannot be compared."""
-    if not event.data:
-        return None
-    metadata: object = event.metadata
-    with suppress(ValueError, RecursionError):
-        if event.metadata and isinstance(metadata := json.loads(comparable(event.metadata)), dict):
-            metadata.pop(KEY, None)  # a repeated import may add the schema version
-    return hash((event.type, comparable(event.data), repr(metadata or None), frozenset(labels)))
+    return content_digest(event, labels) if event.data else None
 
 
 def _may_be_erased(stream: str) -> StreamMismatch:

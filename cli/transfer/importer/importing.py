@@ -22,9 +22,10 @@ An export that gets new times waits in a `CausalOrder` until it has ended, so it
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
 import stat
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Set
 from contextlib import suppress
 from io import BufferedReader
 from itertools import chain
@@ -46,13 +47,14 @@ from allsource.cli.transfer.export_format.lines import (
     section_end_in,
 )
 from allsource.cli.transfer.importer.causes import CausalOrder
+from allsource.cli.transfer.importer.checked_rows import CheckedRows
 from allsource.cli.transfer.importer.checking import (
     OUT_OF_ORDER,
     InputCheck,
+    Newest,
     TimeDecreases,
     advice,
-    is_unused,
-    newest_times,
+    newest_of,
 )
 from allsource.cli.transfer.importer.export_mark import ExportMark, Section
 from allsource.cli.transfer.importer.input_part import InputPart
@@ -62,8 +64,7 @@ from allsource.cli.transfer.importer.sorting import SortedInput
 from allsource.cli.transfer.importer.storing import Index, Storing
 from allsource.cli.transfer.inputs.reading import Reading
 from allsource.cli.transfer.inputs.source import ReadAhead
-from allsource.cli.transfer.precautions.forgotten import NO_ASSUMPTIONS, Assumptions, Forgotten
-from allsource.cli.transfer.precautions.input_mark import InputMark
+from allsource.cli.transfer.precautions.interface import NO_ASSUMPTIONS, Assumptions, Batches, Precautions
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.stream_state.deletions import InputStreams, Removal
 from allsource.cli.transfer.stream_state.later_lines import LaterLines
@@ -84,10 +85,6 @@ _EVENTS_ONLY = (
     "--undelete brings back no timers. To set one again, run `allsource append STREAM --no-event --timer"
     " JSON`, with the object under `timer` in its line of the input, but without `stream` and the event's"
     " `id`. If it is overdue, first check that it has not fired"
-)
-_PIPE_UNCHECKED = (
-    "the rest of this pipe is not checked for events that an earlier import has stored under other ids. If"
-    " the input or the options have changed since one, stop this import, and import a file"
 )
 
 
@@ -120,10 +117,12 @@ class Import:
         **storing: Unpack[_StoringOptions],
     ) -> None:
         self.progress = ProgressLine("imported")
+        self._waiting = ProgressLine("read", "records")
+        """For the input that is sorted or put in causal order before it is stored."""
+        self._expected = 0
+        """How many events the import will have handled at its end; 0 if that is unknown."""
         self._storing_options = storing
-        self._is_unchecked = self._is_past_check = False
         self._again = again
-        self._new_events = assumptions.new_events
         self._partial = partial
         self._undelete = undelete
         self._skip_deleted = skip_deleted
@@ -136,12 +135,11 @@ class Import:
             warn, keep_times=keep_times, new_times=new_times, dates_exports=self._orders
         )
         self._keep_times = keep_times
-        self._input_mark = InputMark(self._reading, warn, keep_times=keep_times)
-        self._new_forgotten: Callable[[], Forgotten] = lambda: Forgotten(
-            assumptions, warn, undelete=undelete
+        self._new_times = new_times
+        self._precautions = Precautions(
+            self._reading, assumptions, warn, keep_times=keep_times, undelete=undelete
         )
-        self._forgotten = self._new_forgotten()
-        """For the rows before the first export, and then for the current export."""
+        self._rows = CheckedRows(keep_times=keep_times)
         self._check: InputCheck | None = None
         self._sorted = SortedInput(self._reader, partial=partial) if sort else None
         self._uses_marks = not (partial or keep_times or sort or undelete)
@@ -151,10 +149,14 @@ class Import:
         self._later = LaterLines(notes_events=undelete)
         self._part: InputPart | None = None
         self._storings: list[Storing] = []
-        self.report = ImportReport(self._storings, self._reader, undelete=undelete)
+        self.report = ImportReport(
+            self._storings, self._reader, undelete=undelete, new_events=assumptions.new_events
+        )
         self._last_line = 0
         self._skipped_text: list[str] = []
         """The warnings of the passes that check a file."""
+        self._shared: Set[str] = frozenset()
+        """See `StoredRows.shared`."""
 
     @property
     def has_begun(self) -> bool:
@@ -162,7 +164,9 @@ class Import:
         return bool(self.progress.events or any(storing.removed_from for storing in self._storings))
 
     def close(self) -> None:
+        self._waiting.end()
         self.progress.end()
+        self._rows.discard()
         if self._check is not None:
             self._check.close()
         if self._sorted is not None:
@@ -185,48 +189,64 @@ class Import:
     async def _can_sort(self, client: Client) -> bool:
         if self._check is not None:
             return self._check.can_sort
-        return not any(await newest_times(await _destination(client)))
+        return not any((await newest_of(await _destination(client))).times_us)
 
-    async def _check_first(self, client: Client, batches: Callable[[], Iterable[Iterable[Record]]]) -> None:
-        """Read the whole input without storing it."""
-        destination = await _destination(client)
-        is_sorted = self._sorted is not None
-        self._check = InputCheck(
-            lambda: self._reading.reader(keep_times=self._keep_times or is_sorted),
-            await newest_times(destination) if self._keep_times else [],
-            (await limits_of(client)).event_bytes_max,
-            self._input_mark,
-            self._forgotten,
-            partitions=destination.partitions,
-            is_unused=await is_unused(destination),
-            is_partial=self._partial,
-            is_sorted=is_sorted,
-            new_events=self._new_events,
+    async def _check_first(self, client: Client, batches: Batches, share: Callable[[int], float]) -> bool:
+        """Read the whole input without storing it. `share` says how much of it a number of records is.
+        Returns whether the check has kept all of it in `_rows`."""
+        destination, warnings = await _destination(client), list[str]()
+        newest, is_sorted = await newest_of(destination), self._sorted is not None
+        new_reader = functools.partial(
+            self._reading.reader, keep_times=self._keep_times or is_sorted, new_times=self._new_times
         )
+        reader = new_reader(warnings.append)
+        reader.beginning = self._reader.beginning
+        self._check = check = InputCheck(
+            reader,
+            newest if self._keep_times else newest._replace(times_us=[]),
+            (await limits_of(client)).event_bytes_max,
+            self._precautions.resembling_rows(new_reader, is_unused=newest.is_unused, is_sorted=is_sorted),
+            partitions=destination.partitions,
+            is_partial=self._partial,
+            rows=self._rows,
+        )
+        await self._check_all(check, batches, share)
+        check.check_version_field()
+        for warning in await check.end(destination, batches):
+            warn(warning)
+        self._shared, self._expected = check.stored.shared, 0 if check.is_done else check.events
+        if check.is_done and not self._orders:  # the export is stored while it is read
+            self._expected = await self._look_ahead(batches())
+        if self._rows.first is not None:
+            self._reader.repeated = reader.repeated
+            for warning in dict.fromkeys(self._skipped_text + warnings):
+                warn(warning)
+        return self._rows.first is not None
+
+    async def _check_all(self, check: InputCheck, batches: Batches, share: Callable[[int], float]) -> None:
         progress = ProgressLine("checked", "records")
         try:
             for batch in batches():
-                progress.passed(self._check.add(self._later.noting(batch)), None)
-                if self._check.is_done:
+                progress.passed(check.add(self._later.noting(batch)), share(check.records))
+                if check.is_done:
                     break
                 await asyncio.sleep(0)  # for signals and the client's connections
         except InvalidRequest:
-            if not self._check.records:  # the first event may lack what was skipped
+            if not check.records:  # the first event may lack what was skipped
                 for warning in self._skipped_text:
                     warn(warning)
             raise
         finally:
             progress.end()
-        self._check.check_version_field()
-        await self._check.end(destination, batches)
-        if self._check.is_done and not self._orders:  # the export is stored while it is read
-            await self._look_ahead(batches())
 
-    async def _look_ahead(self, batches: Iterable[Iterable[Record]]) -> None:
+    async def _look_ahead(self, batches: Iterable[Iterable[Record]]) -> int:
+        """Returns the number of records."""
+        count = 0
         with suppress(InvalidRequest):  # the import stops when it reaches that line
             for batch in batches:
-                self._later.note_all(batch)
+                count += sum(1 for _ in self._later.noting(batch))
                 await asyncio.sleep(0)  # for signals and the client's connections
+        return count
 
     def _batches(self, file: BufferedReader, start: int, bytes_max: int) -> Iterator[Iterable[Record]]:
         file.seek(start)
@@ -239,42 +259,78 @@ class Import:
         yield splitter.feed(b"", last=True)
 
     async def _import(self, client: Client, file: BufferedReader) -> None:
+        bytes_max = text_bytes_max(await limits_of(client))
+        is_checked = is_blank = False
+        if self._sorted is None and _is_regular(file):
+            start = file.tell()
+            batches = functools.partial(self._batches, file, start, bytes_max)
+            self._reader.beginning = lambda: chain.from_iterable(batches())
+            is_checked = await self._check_first(client, batches, lambda _: _share_of(file) or 0)
+            file.seek(start)
+        if not is_checked:
+            is_blank = await self._read_all(client, file, bytes_max)
+        if (ordered := self._sorted) is not None:
+            self._waiting.end()
+            is_checked = await self._check_first(
+                client, ordered.batches, lambda n: n / max(1, ordered.count)
+            )
+            for records in () if is_checked else ordered.batches():
+                await self._take(client, records)
+        if is_checked:
+            await self._store_checked(client)
+        if complaint := self._reader.schema_versions.complaint:  # a file was checked for that
+            warn(complaint)
+        if not self._partial:
+            self._check_end(is_blank=is_blank)
+        await self._store_rest()
+        await self._store_in_order()
+        if timers := self._sorted or self._part:
+            await self._set_timers(client, timers.timers, self._completeness.events, self._is_own)
+
+    async def _store_checked(self, client: Client) -> None:
+        assert self._rows.first is not None
+        self._part = part = await self._begin(client, self._rows.first)
+        if self._rows.has_own_ids:
+            part.storing.expect_own_ids()
+        if self._precautions.is_due:
+            await self._record_options(client, part)
+        self._completeness.event(self._rows.count)
+        for items in self._rows.batches():
+            for item in items:
+                part.add(item)
+            await self._store()
+
+    async def _read_all(self, client: Client, file: BufferedReader, bytes_max: int) -> bool:
+        """Pass the input to `_receive` while it arrives. Returns whether it has only white space."""
         readable, loop = asyncio.Event(), asyncio.get_running_loop()
 
         def notify() -> None:
             with suppress(RuntimeError):  # the loop has ended before the file
                 loop.call_soon_threadsafe(readable.set)
 
-        status = os.fstat(file.fileno())
-        size = status.st_size
-        bytes_max = text_bytes_max(await limits_of(client))
-        if self._sorted is None and stat.S_ISREG(status.st_mode):
-            start = file.tell()
-            await self._check_first(client, lambda: self._batches(file, start, bytes_max))
-            file.seek(start)
         splitter = Splitter(bytes_max)
         source = ReadAhead(self._reading.texts(file, bytes_max, warn), notify)
-        if self._sorted is None and not stat.S_ISREG(status.st_mode):
+        self._reader.beginning = lambda: Splitter(bytes_max).feed(source.first_text)
+        if self._sorted is None and not _is_regular(file):
             await self._begin_pipe(client, HeldPipe(source, readable, bytes_max), splitter)
         while (text := _taken(source, splitter)) is not None:
             if text:
+                share = _share_of(file)  # the source reads on while this text is handled
                 await self._receive(client, self._records(splitter, text))
-                self.progress.passed(0, os.lseek(file.fileno(), 0, os.SEEK_CUR) / size if size else None)
+                self._show_waiting(share)
             else:
                 await self._wait_for(readable)
         await self._receive(client, splitter.feed(b"", last=True))
-        if self._sorted is not None:
-            await self._check_first(client, self._sorted.batches)
-            for records in self._sorted.batches():
-                await self._take(client, records)
-        if complaint := self._reader.schema_versions.complaint:  # a file was checked for that
-            warn(complaint)
-        if not self._partial:
-            self._check_end(is_blank=splitter.is_blank)
-        await self._store_rest()
-        await self._store_in_order()
-        if timers := self._sorted or self._part:
-            await self._set_timers(client, timers.timers, self._completeness.events, self._is_own)
+        return splitter.is_blank
+
+    def _show_waiting(self, share: float | None) -> None:
+        if self._sorted is not None or (self._part is not None and self._part.order is not None):
+            self._waiting.events = self._sorted.count if self._sorted else self._completeness.events
+            self._waiting.passed(0, share)
+
+    def _show_stored(self) -> None:
+        self.progress.events = sum(each.new + each.known + each.undeleted_count for each in self._storings)
+        self.progress.passed(0, self.report.handled / self._expected if self._expected else None)
 
     async def _begin_pipe(self, client: Client, held: HeldPipe, splitter: Splitter) -> None:
         """Check and store the beginning of a pipe. That text has left the pipe, so the first signal ends
@@ -294,29 +350,27 @@ class Import:
 
     async def _store_held(self, client: Client, held: HeldPipe, splitter: Splitter) -> None:
         destination = await _destination(client)
-        is_used = not await is_unused(destination)
+        is_used = not (await newest_of(destination)).is_unused
         if self._orders and not is_used:
             return
         check = InputCheck(
-            self._reading.reader,
-            [],
+            self._reading.reader(),
+            Newest([], is_unused=False),
             (await limits_of(client)).event_bytes_max,
-            self._input_mark,
-            self._forgotten,
+            self._precautions.resembling_rows(self._reading.reader, is_unused=False, is_sorted=False),
             partitions=destination.partitions,
-            is_unused=False,
             is_partial=True,
-            is_sorted=False,
-            new_events=self._new_events,
         )
         await held.fill(holds_rows=is_used, holds_export=not self._orders)
         if is_used:
-            await held.check(check, destination)
+            for warning in await held.check(check, destination):
+                warn(warning)
+            self._shared = check.stored.shared
         await self._look_ahead(held.batches())
         for text in held.texts:
             await self._receive(client, self._records(splitter, text))
-            self.progress.passed(0, None)
-        self._is_unchecked = self._is_past_check = is_used and not held.has_ended
+        if is_used and not held.has_ended:
+            self._precautions.end_of_checked_text()
 
     async def _wait_for(self, readable: asyncio.Event) -> None:
         if self._part is not None and self._part.is_finished:
@@ -372,11 +426,9 @@ class Import:
         part = self._part
         if part is None or part.header is None or part.imported is not None or not splitter.can_skip(lines):
             return False
-        if not (part.storing.deleted.by_version or self._input_mark.has_rows):
-            return False
         if self._undelete or (events := self._reader.read_exported(lines, splitter.line)) is None:
             return False
-        if (streams := self._forgotten.streams) and any(each.stream in streams for each in events):
+        if self._precautions.must_note(events):
             return False
         splitter.skip(len(events))
         self._completeness.event(len(events))
@@ -412,7 +464,7 @@ class Import:
                         await self._set_timers(client, ended.timers, events, was_own)
                 if "allsource_export" not in fields:
                     self._read(record, fields, self._part)
-                    if self._input_mark.is_due:
+                    if self._precautions.is_due:
                         await self._record_options(client, self._part)
                 elif self._part.header is None:
                     raise InvalidRequest(f"{record.place}: the export's first line cannot be read")
@@ -423,12 +475,11 @@ class Import:
 
     async def _record_options(self, client: Client, part: InputPart) -> None:
         try:
-            rows = await self._input_mark.record(await _destination(client))
+            is_resumed = bool(part.storing.deleted.imported_lines)
+            await self._precautions.record(await _destination(client), is_resumed=is_resumed)
         except InvalidRequest:
             part.items = []  # the first row may be stored under another id too
             raise
-        if not part.storing.deleted.imported_lines:  # the export's own mark is exact
-            self._forgotten.imported_rows = rows
 
     async def _begin(self, client: Client, record: Record) -> InputPart:
         try:
@@ -453,11 +504,13 @@ class Import:
         self._storings.append(storing)
         if header is not None:
             storing.expect_own_ids()
-            self._forgotten = self._new_forgotten()
-            self._input_mark = InputMark(Reading(), warn, keep_times=self._keep_times)
-            if not storing.deleted.by_version:
-                await self._forgotten.load(Destination(client, partitions), range(partitions))
-        storing.deleted.forgotten, storing.deleted.later = self._forgotten, self._later
+            await self._precautions.begin_export(
+                Destination(client, partitions), by_version=storing.deleted.by_version
+            )
+        else:
+            storing.shared = self._shared
+        storing.on_progress = self._show_stored
+        storing.deleted.forgotten, storing.deleted.later = self._precautions.forgotten, self._later
         storing.deleted.by_field = header is None and self._reading.id_field is not None
         if self._check is not None:
             storing.unindexed |= self._check.unindexed
@@ -507,25 +560,7 @@ class Import:
             part.add(event)
             if self._reader.derivation is None:
                 part.storing.expect_own_ids()
-            if not part.storing.deleted.by_version:
-                self._note_row(record, event.stream)
-            self._note_forgotten(event, record, fields, in_export=part.header is not None)
-
-    def _note_forgotten(self, event: Stored, record: Record, fields: Fields, *, in_export: bool) -> None:
-        """Note an event that no check has seen, if its stream has lost events."""
-        if event.stream in self._forgotten.streams and (in_export or self._is_past_check):
-            time_us = 0
-            with suppress(InvalidRequest):  # with new times, it needs none
-                time_us = self._reader.time_of(record, fields, in_export=in_export)
-            is_derived = self._reader.derivation is not None
-            self._forgotten.add(event, self._completeness.events, time_us, is_derived=is_derived)
-
-    def _note_row(self, record: Record, stream: str) -> None:
-        """Note a row, and warn at the first with a computed id after the checked part of a pipe."""
-        self._input_mark.note(record, stream, self._reader.derivation)
-        if self._is_unchecked and self._reader.has_computed_id:
-            self._is_unchecked = False
-            warn(f"{record.place}: {_PIPE_UNCHECKED}")
+            self._precautions.note(event, self._completeness.events, self._reader, record, fields)
 
     def _pass_over(self, record: Record, part: InputPart, imported: Section) -> None:
         """Skip a line that was imported earlier, unless its stream has lost events."""
@@ -587,22 +622,24 @@ class Import:
                 f"storing up to {part.order.times:,} appends one after the other, to keep causes before"
                 " their effects. If no reader needs that order, --unordered is much faster"
             )
+        self._waiting.end()
+        self._expected = self.report.handled + part.order.events
         part.storing.unindexed |= part.order.reused.take()
         for steps in part.order.batches():
             # An earlier run that has stored the last event has stored its causes too.
             is_repeated = len(steps) > 1 and await part.storing.has(steps[-1][-1])
             for step in [list(chain.from_iterable(steps))] if is_repeated else steps:
                 await self._store_step(part.storing, step)
-                self.progress.passed(0, None)
         ended, part.ended = part.ended, None
         await self._move_mark(part, ended)
 
     async def _store_step(self, storing: Storing, items: list[Stored | Removal]) -> None:
-        before = _handled(storing)
+        if not self.progress.events:
+            self.progress.restart()
         try:
             await storing.store(self._later.applied(items))
         finally:
-            self.progress.events += _handled(storing) - before
+            self._show_stored()
 
     async def _move_mark(self, part: InputPart, ended: Section | None) -> None:
         if part.mark and ended and (self._skip_deleted or not part.storing.deleted.missing):
@@ -613,8 +650,14 @@ async def _destination(client: Client) -> Destination:
     return Destination(client, len((await client.cluster())["partitions"]))
 
 
-def _handled(storing: Storing) -> int:
-    return storing.new + storing.known + storing.undeleted_count
+def _is_regular(file: BufferedReader) -> bool:
+    return stat.S_ISREG(os.fstat(file.fileno()).st_mode)
+
+
+def _share_of(file: BufferedReader) -> float | None:
+    """How much of the file was read; None for a pipe."""
+    size = os.fstat(file.fileno()).st_size
+    return os.lseek(file.fileno(), 0, os.SEEK_CUR) / size if size and _is_regular(file) else None
 
 
 def _taken(source: ReadAhead, splitter: Splitter) -> bytes | None:

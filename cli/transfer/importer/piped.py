@@ -57,15 +57,15 @@ class HeldPipe:
                 if not text:
                     await asyncio.wait_for(self._readable.wait(), PAUSE_S if ends else None)
 
-    async def check(self, check: InputCheck, destination: Destination) -> None:
-        """Raise `InvalidRequest` if the cluster has a held event under another id."""
+    async def check(self, check: InputCheck, destination: Destination) -> list[str]:
+        """Raise `InvalidRequest` if the cluster has a held event under another id. Returns warnings."""
         with suppress(InvalidRequest):
             for batch in self.batches():
                 check.add(batch)
                 if check.is_done:
                     break
                 await asyncio.sleep(0)  # for signals and the client's connections
-        await check.end(
+        return await check.end(
             destination,
             lambda: [islice(chain.from_iterable(self.batches()), check.records)],
             is_whole=self.has_ended,

@@ -12,12 +12,23 @@ from allsource.storage.model.printable import pluralize
 class ImportReport:
     """Adds up the counts of an import, which appends one of the `storings` for each export."""
 
-    def __init__(self, storings: list[Storing], reader: EventReader, *, undelete: bool) -> None:
+    def __init__(
+        self, storings: list[Storing], reader: EventReader, *, undelete: bool, new_events: bool
+    ) -> None:
+        self._new_events = new_events
         self._storings, self._reader, self._undelete = storings, reader, undelete
         self.timers: list[InputTimers] = []
         self.skipped_timers = 0
         self.passed = 0
         """How many events were not checked, because they were imported earlier."""
+
+    @property
+    def handled(self) -> int:
+        """How many events of the input are stored or skipped."""
+        counts = (
+            each.new + each.known + each.undeleted_count + each.deleted.skipped for each in self._storings
+        )
+        return sum(counts) + self.passed + self._reader.repeated
 
     def summary(self) -> str:
         """What was done."""
@@ -66,6 +77,7 @@ class ImportReport:
             for warning in storing.removing.warnings():
                 warn(warning)
         self._warn_of_ids()
+        self._warn_of_overlap()
         if edited := [place for each in self._storings for place in each.edited | each.deleted.edited]:
             warn(
                 f"{min(edited)}: the cluster has this event's id with other content, and keeps that"
@@ -76,6 +88,22 @@ class ImportReport:
                 f"{min(places)}: the cluster has this event with another schema version or none, and keeps"
                 f" that ({pluralize(len(places), 'such event')}). A stored event cannot change: to correct"
                 " the versions, import into another cluster"
+            )
+
+    def _warn_of_overlap(self) -> None:
+        """Nothing shows whether rows without a known id repeat those of another input."""
+        for storing in () if self._new_events else self._storings:
+            if storing.joined_without_id:
+                count, why = storing.joined_without_id, "without an id"
+            elif storing.joined and not (storing.known or storing.undeleted or storing.deleted.skipped):
+                count, why = storing.joined, "whose ids were all new"
+            else:
+                continue
+            warn(
+                f"{pluralize(count, 'row')} {why} joined streams that have rows of another input. If the"
+                " inputs overlap, the common rows are now stored twice: overlapping inputs need the same"
+                " --id, with values that are written the same way. If they do not overlap, --new-events"
+                " silences this warning"
             )
 
     def _warn_of_ids(self) -> None:

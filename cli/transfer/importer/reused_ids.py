@@ -15,6 +15,7 @@ from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.temporary import explaining_disk_errors
 from allsource.storage.model.partition import partition_of
 
+_BATCH = 1000
 _REUSED = """
 SELECT id, follows, line, item FROM ids
 WHERE id IN (SELECT id FROM ids GROUP BY id HAVING count(*) > 1) ORDER BY rowid"""
@@ -28,21 +29,27 @@ class ReusedIds:
         self._partitions = partitions
         self._database = sqlite3.connect("")  # deleted when it is closed, or the process ends
         self._database.execute("CREATE TABLE ids (id, follows, line, item)")
+        self._rows: list[tuple[bytes, bool, int, int]] = []
         self._previous: tuple[str, int] = ("", 0)
 
     def add(self, events: Iterable[Stored]) -> None:
         """Take the next events of one export or other input, with their original times."""
-        rows = []
         for each in events:
             key = each.event.id + partition_of(each.stream, self._partitions).to_bytes(2)
-            rows.append((key, self._previous == (each.stream, each.timestamp_us), *each.place))
+            self._rows.append((key, self._previous == (each.stream, each.timestamp_us), *each.place))
             self._previous = each.stream, each.timestamp_us
+        if len(self._rows) >= _BATCH:
+            self._write()
+
+    def _write(self) -> None:
         with explaining_disk_errors():
-            self._database.executemany("INSERT INTO ids VALUES (?, ?, ?, ?)", rows)
+            self._database.executemany("INSERT INTO ids VALUES (?, ?, ?, ?)", self._rows)
+        self._rows.clear()
 
     def take(self) -> set[Place]:
         """Forget the events, and return those that must not begin a part. Of the events with one id, that
         leaves the last that has surely begun a part in the source."""
+        self._write()
         reused: set[Place] = set()
         indexed: dict[bytes, Place] = {}
         with explaining_disk_errors():

@@ -29,6 +29,8 @@ class SortedInput:
     """Collects all records with `add`, and then returns them in `batches`. Both raise `InvalidRequest`."""
 
     def __init__(self, reader: EventReader, *, partial: bool) -> None:
+        self.count = 0
+        """How many records are sorted."""
         self._reader = reader
         self._partial = partial
         self._completeness = Completeness()
@@ -51,6 +53,7 @@ class SortedInput:
                 if key is not None:
                     row = (key, *record.place, record.text)
                     self._database.execute("INSERT INTO records VALUES (?, ?, ?, ?)", row)
+                    self.count += 1
 
     def _key_of(self, record: Record, fields: Fields) -> int | None:
         """The sort key; None for an export's header, section ends and timers."""

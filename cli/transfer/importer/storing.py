@@ -1,6 +1,8 @@
 """Appends imported events to their streams in order, exactly once, and at their original versions.
 
-Each partition's appends are sequential; partitions run concurrently.
+Each partition's appends are sequential; partitions run concurrently. History needs an append for each time,
+so it is sent in *chains*: each append expects a version that only the one before it can create. No other
+writer can create it, because that write would give the partition a later time than the history has.
 
 An append has an expected version, so nothing is stored twice, however an earlier run batched the events.
 On a version conflict the stream is read, and events that already exist are skipped. If the stream has other
@@ -25,21 +27,22 @@ An event whose id another one has too may stay in the part before it (`reused_id
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, OrderedDict
-from collections.abc import Collection, Container, Iterable, Iterator, Sequence
+import time
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import groupby, pairwise, product, starmap
+from itertools import groupby, islice, pairwise
 from operator import attrgetter
 from typing import Literal, NamedTuple
 
 from allsource.cli.output import note
 from allsource.cli.records import Place
-from allsource.cli.schema_versions import before_version
+from allsource.cli.schema_versions import version_in
 from allsource.cli.transfer.destination import CALL_S, Destination, StreamMismatch, at_line
 from allsource.cli.transfer.export_format.lines import Stored
-from allsource.cli.transfer.importer.checking import time_decreases
+from allsource.cli.transfer.importer.checking import CLOCK_TOLERANCE_US, time_decreases
 from allsource.cli.transfer.importer.deleted import DeletedEvents, is_copy
-from allsource.cli.transfer.inputs.events import is_same_value
+from allsource.cli.transfer.inputs.events import content_digest, is_derived
 from allsource.cli.transfer.stream_state.deletions import Removal, Removing
 from allsource.client import (
     AccessDenied,
@@ -54,6 +57,7 @@ from allsource.client import (
     StreamDeleted,
     WrongExpectedVersion,
 )
+from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.errors import Rejected
 from allsource.storage.model.events import BINARY, Events
 from allsource.storage.model.expected import Expectation
@@ -65,6 +69,8 @@ from allsource.storage.model.queries import append_request
 APPEND_EVENTS_MAX = 1000
 """Each event may be for a different stream, and an append names at most 1,024 streams."""
 APPEND_BYTES_MAX = 1 << 20
+CHAIN_MAX = 256
+"""How many appends of a partition can be in flight."""
 PLACES_MAX = 100_000
 """How many streams' versions are cached. An evicted stream is read again."""
 PASSED_MAX = 1_000_000
@@ -109,6 +115,18 @@ class Undeleted(NamedTuple):
     events: int
 
 
+_Part = tuple[str, Events, Expectation]
+
+
+class _Link(NamedTuple):
+    """An append of a chain, the number of its parts, and the versions at which it leaves its streams."""
+
+    events: list[Stored]
+    request: AppendRequest
+    parts: int
+    ends: dict[str, int]
+
+
 class _Existing(NamedTuple):
     """A stream already has the first `there` of some events; the next belongs after version `place`."""
 
@@ -145,6 +163,11 @@ class Storing:
         self.not_kept = 0
         """How many ids were to be kept, but could not be indexed."""
         self.keep_ids = keep_ids
+        self.shared: Container[str] = ()
+        """The streams that have rows of another input."""
+        self.joined = self.joined_without_id = 0
+        """How many new events went to those, and how many of these have a derived id."""
+        self.on_progress: Callable[[], None] = lambda: None
         self.removed_from: set[str] = set()
         """The streams that the input's deletions have changed."""
         self.unindexed: set[Place] = set()
@@ -267,28 +290,96 @@ class Storing:
         await self.deleted.refresh(partition, [stream])
 
     async def _store_events(self, events: Sequence[Stored]) -> None:
-        for some in appends_of(events, whole=self._whole, unindexed=self.unindexed):
-            left = await self.deleted.without_stored(some)
+        appends = deque(appends_of(events, whole=self._whole, unindexed=self.unindexed))
+        heads: dict[str, int] = {}
+        """The versions at which this call has left streams."""
+        length = 2
+        while appends:
+            if heads and len(links := self._chain(islice(appends, length), heads)) > 1:
+                for _ in range(stored := await self._append_chain(links, heads)):
+                    appends.popleft()
+                self.on_progress()
+                if stored == len(links):
+                    length = min(2 * length, CHAIN_MAX)
+                    continue
+                heads, length = {}, 2
+            left = await self.deleted.without_stored(appends.popleft())
             # A reserved stream refuses an append that expects version 0.
             if any(is_reserved(incoming.stream) or self._was_passed(incoming) for incoming in left):
                 left = await self._not_there(left)
-            await self._append(left)
+            if (done := await self._append(left)) and not done.duplicate and left[0].timestamp_us:
+                heads |= {stream: last_version for stream, _, last_version in done.streams}
+            else:
+                heads = {}
+            self.on_progress()
 
-    async def _append(self, events: Sequence[Stored]) -> None:
-        """Append the missing events, in one request if the size limit allows."""
-        are_distinct = len({incoming.event.id for incoming in events}) == len(events)
-        keeps_ids = self._destination.keeps_ids
-        index: Index = "first" if not are_distinct else "all" if keeps_ids else self._index
+    def _chain(self, appends: Iterable[list[Stored]], heads: dict[str, int]) -> list[_Link]:
+        """The first of these appends, as far as each can succeed only if the one before it has."""
+        links: list[_Link] = []
+        versions, size = dict(heads), 0
+        until_us = time.time_ns() // 1000 - CLOCK_TOLERANCE_US
+        for events in appends:
+            firsts = {each.stream: each for each in reversed(events)}
+            size += sum(map(weight_of, events))
+            if size > APPEND_BYTES_MAX or not 0 < events[0].timestamp_us < until_us:
+                break
+            if not all(map(self._is_plainly_new, events)) or any(
+                self._keeps_versions(stream)
+                and first.version != versions.get(stream, first.version - 1) + 1
+                for stream, first in firsts.items()
+            ):
+                break
+            is_confirmed = versions.keys() >= firsts.keys()
+            parts = self._parts(events, self._index_for(events), places=versions)
+            count = len(parts)
+            if links and (previous := links[-1].events[0].stream) not in firsts:
+                parts.append((previous, [], versions[previous]))
+            ends = {stream: versions[stream] for stream in firsts}
+            links.append(_Link(events, self._request(parts, events), count, ends))
+            if not is_confirmed:  # that stream may have the version without this append
+                break
+        return links
+
+    def _is_plainly_new(self, incoming: Stored) -> bool:
+        return self.deleted.is_absent(incoming) and not (
+            is_reserved(incoming.stream) or self._was_passed(incoming)
+        )
+
+    async def _append_chain(self, links: Sequence[_Link], heads: dict[str, int]) -> int:
+        """Send the appends at once. Returns how many of the first are stored."""
+        sent = (self._destination.append(link.request) for link in links)
+        for number, done in enumerate(await asyncio.gather(*sent, return_exceptions=True)):
+            if isinstance(done, Rejected):
+                return number  # `_append` gets the error again, if it lasts
+            if isinstance(done, BaseException):
+                raise done
+            events, _, parts, ends = links[number]
+            if {stream: last_version for stream, _, last_version in done.streams} != ends:
+                return number
+            self._count(events, done, parts)
+            heads |= ends
+        return len(links)
+
+    def _request(self, parts: Sequence[_Part], events: Sequence[Stored]) -> AppendRequest:
+        request = append_request("parts", parts, None, (), None, compress=self._client._compress)
+        return request._replace(timestamp_us=events[0].timestamp_us or None)
+
+    def _index_for(self, events: Sequence[Stored]) -> Index:
+        if len({incoming.event.id for incoming in events}) < len(events):
+            return "first"
+        return "all" if self._destination.keeps_ids else self._index
+
+    async def _append(self, events: Sequence[Stored]) -> AppendResult | None:
+        """Append the missing events, in one request if the size limit allows. Returns the result of the
+        last request, unless that has failed."""
+        keeps_ids, index = self._destination.keeps_ids, self._index_for(events)
         may_merge = not keeps_ids or any(incoming.version for incoming in events)
         conflicts = 0
         while events:
             is_contended = conflicts >= _CONFLICTS_MAX and not any(each.copy_id for each in events)
             parts = self._parts(events, index, is_contended)
             try:
-                request = append_request("parts", parts, None, (), None, compress=self._client._compress)
-                done = await self._destination.append(
-                    request._replace(timestamp_us=events[0].timestamp_us or None)
-                )
+                done = await self._destination.append(self._request(parts, events))
             except (InvalidRequest, AccessDenied, StreamDeleted) as error:
                 events = await self._append_first_half(events, error)
             except (WrongExpectedVersion, EventIdConflict) as error:
@@ -319,11 +410,11 @@ class Storing:
                 searched = (
                     {each.stream: self._before(each) for each in events[::-1]} if is_contended else {}
                 )
-                self._count(events, done)
-                self.not_kept += len(events) - len(parts) if keeps_ids else 0
+                self._count(events, done, len(parts))
                 if is_contended:
                     await self._search_between(events, searched, done)
-                return
+                return done
+        return None
 
     async def _halve_copies(self, events: Sequence[Stored], conflicts: int) -> Sequence[Stored]:
         """Append about half of a contended append with copies, and return the missing events. A stream's
@@ -367,8 +458,9 @@ class Storing:
         await self.deleted.refresh(partition, [incoming.stream for incoming in events])
         return await self.deleted.without_stored(events)
 
-    def _count(self, events: Sequence[Stored], done: AppendResult) -> None:
-        """Account for a successful append."""
+    def _count(self, events: Sequence[Stored], done: AppendResult, parts: int) -> None:
+        """Account for a successful append of this many parts."""
+        self.not_kept += len(events) - parts if self._destination.keeps_ids else 0
         ends = self.deleted.ends
         for stream, _, last_version in done.streams:
             self._remember(stream, last_version)
@@ -383,6 +475,9 @@ class Storing:
             if not incoming.copy_id:
                 self.new += 1
                 self.renumbered += incoming.version not in (0, version)
+                if incoming.stream in self.shared:
+                    self.joined += 1
+                    self.joined_without_id += not self.deleted.by_field and is_derived(incoming.event.id)
                 continue
             self.undeleted_with_labels += bool(incoming.labels)
             runs = self.undeleted.setdefault(incoming.stream, [])
@@ -405,11 +500,16 @@ class Storing:
         return events[half:]
 
     def _parts(
-        self, events: Sequence[Stored], index: Index, is_contended: bool
-    ) -> list[tuple[str, Events, Expectation]]:
-        """Build a multi-stream append that keeps the event order, so a stream may appear several times."""
-        parts: list[tuple[str, Events, Expectation]] = []
-        places: dict[str, int] = {}
+        self,
+        events: Sequence[Stored],
+        index: Index,
+        is_contended: bool = False,
+        places: dict[str, int] | None = None,
+    ) -> list[_Part]:
+        """Build a multi-stream append that keeps the event order, so a stream may appear several times.
+        `places` has the versions that streams will have before it, and gets those after it."""
+        parts: list[_Part] = []
+        places = {} if places is None else places
         for own in _runs(events, index, self.unindexed):
             stream, labels = own[0].stream, own[0].labels
             before = places[stream] if stream in places else self._before(own[0])
@@ -514,12 +614,17 @@ class Storing:
         new = incoming.event
         if event.erased or (not new.data and new.encoding != BINARY):  # that is erased too
             return
-        is_same = (new.type, set(incoming.labels)) == (event.type, set(event.labels))
-        if not (is_same and is_same_value(new.data, event.data)):
+        if (new.type, new.data, new.metadata, incoming.labels) == (
+            event.type,
+            event.data,
+            event.metadata,
+            event.labels,
+        ):
+            return
+        if content_digest(new, incoming.labels) != content_digest(event, event.labels):
             self.edited.add(incoming.place)
-        elif not is_same_value(new.metadata, event.metadata):
-            pairs = product(before_version(new.metadata), before_version(event.metadata))
-            (self.other_schema if any(starmap(is_same_value, pairs)) else self.edited).add(incoming.place)
+        elif version_in(new.metadata) != version_in(event.metadata):
+            self.other_schema.add(incoming.place)
 
     def _pass(self, event: Event) -> None:
         if (self._behind or not self._whole) and len(self._passed) < PASSED_MAX:

@@ -201,7 +201,7 @@ class _Lines:
         self.row_bytes += len(line)
         self._check_size(self.row_bytes)
         try:
-            return line.decode("utf-8-sig")
+            return line.decode().removeprefix("\ufeff")  # "utf-8-sig" is three times as slow
         except UnicodeDecodeError as error:
             raise InvalidRequest(
                 f"the text is not UTF-8 (it has the byte 0x{line[error.start]:02X}). Name its encoding,"
@@ -245,9 +245,12 @@ def _objects(lines: _Lines, header: _Header, wanted: Collection[str], index: _In
 
 def _object_of(cells: list[str], names: list[str], wanted: Collection[str], index: _Index) -> bytes:
     """The row as a JSON object; nothing for an empty row, or the header of a concatenated file."""
-    stripped = [cell.strip() for cell in cells]
+    stripped = list(map(str.strip, cells))
     if not any(stripped) or stripped == names:
         return b""
+    if len(cells) == len(names) and all(names) and "data" not in names:  # as in most tables
+        plain = dict(zip(names, cells, strict=True))
+        return _encode(plain | {name: plain[name].strip() for name in wanted if name in plain})
     row = index.values(stripped)
     if not row and not any(stripped[len(index.names) :]):
         return b""

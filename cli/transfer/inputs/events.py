@@ -11,7 +11,7 @@ error stops each stream at a different line: a corrected file must keep the ids 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from hashlib import blake2b
 from itertools import count, repeat
@@ -28,21 +28,23 @@ from allsource.cli.event_fields import (
     string_in,
 )
 from allsource.cli.records import Place, Record
+from allsource.cli.schema_versions import KEY as SCHEMA_VERSION
 from allsource.cli.transfer.export_format.lines import (
     Stored,
     deleted_events_in,
     deletion_in_line,
     event_lines_in,
+    section_end_in,
 )
 from allsource.cli.transfer.inputs.foreign import KEYS, FieldMissing, FieldNames, time_in
 from allsource.cli.transfer.inputs.id_field import field_id
 from allsource.cli.transfer.inputs.row_versions import RowVersions
 from allsource.cli.transfer.inputs.seen_rows import SeenRows
-from allsource.cli.transfer.inputs.suggestions import suggest_options
+from allsource.cli.transfer.inputs.suggestions import Rows, suggest_options
 from allsource.cli.transfer.stream_state.deletions import DeletedLine, Removal
 from allsource.node.http.cloudevents.incoming import Mode, cloud_events
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.events import NewEvent
+from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.labels import labels_of
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import check_stream_id
@@ -52,6 +54,9 @@ _STREAMS_MAX = 100_000
 NO_ID = bytes(16)
 """What precedes the first derived id of a stream."""
 
+_OTHER_LINES = frozenset(
+    ("allsource_export", "cursor", "timer", "ended_timers", "deletion", "deleted_events")
+)
 _REQUIRED = ("stream", "type", "data")
 _NOT_STORED = {
     "timestamp": "events get the time of the import without --keep-times",
@@ -96,7 +101,7 @@ class Derivation(NamedTuple):
 def text_for_id(fields: Fields) -> bytes:
     """What an event contributes to its derived id."""
     keys = ("stream", "type", "data", "metadata", "version", "timestamp")
-    text = b"".join([_canonical(fields.get(key, b"null")) + b"\n" for key in keys])
+    text = b"\n".join([_canonical(fields[key]) if key in fields else b"null" for key in keys]) + b"\n"
     if "labels" in fields and (labels := _labels(fields)):
         text += json.dumps(sorted(labels)).encode()
     return text
@@ -107,6 +112,11 @@ def derived_id(previous: bytes, text: bytes) -> bytes:
     raw = bytearray(blake2b(previous + text, digest_size=16).digest())
     raw[6], raw[8] = raw[6] & 0x0F | 0x80, raw[8] & 0x3F | 0x80
     return bytes(raw)
+
+
+def is_derived(event_id: bytes) -> bool:
+    """Whether the id may depend on the earlier events of its stream in an input."""
+    return event_id[6] >> 4 == 8
 
 
 class EventReader:
@@ -130,6 +140,8 @@ class EventReader:
         id_field: str | None = None,
     ) -> None:
         self.id_field = id_field
+        self.beginning: Rows = tuple
+        """Yields the first objects of the input once more, to suggest a field for `--id`."""
         self.repeated = 0
         self.derivation: Derivation | None = None
         """That of the event that was read last; None if it has its own id, or one from `id_field`."""
@@ -154,6 +166,11 @@ class EventReader:
     @property
     def has_time_format(self) -> bool:
         return self._names is not None and self._names.time_format is not None
+
+    @property
+    def is_undated(self) -> bool:
+        """Whether no row can have a time."""
+        return self._names is not None and "timestamp" not in self._names.paths
 
     @property
     def wraps(self) -> bool:
@@ -188,7 +205,7 @@ class EventReader:
                 raise
             # Without a stream or a type, the other keys are not the problem.
             missing = [f"{key!r} is missing" for key in ("stream", "type") if key not in fields]
-            options = suggest_options(fields, {}, record.text, self._under)
+            options = self._suggestion(fields, {}, record.text)
             raise InvalidRequest(f"{[*missing, error.message][0]}. {options}") from None
         self._has_read = True
         stream = string_in(fields, "stream")
@@ -235,7 +252,7 @@ class EventReader:
         if self._names is not None and not in_export:
             return time_in(self._renamed(self._names, record, fields), "timestamp")
         if not (in_export or self._has_dated or {"specversion", "timestamp", "stream"} & fields.keys()):
-            options = suggest_options(fields, {}, record.text, self._under)
+            options = self._suggestion(fields, {}, record.text)
             raise InvalidRequest(f"'stream' is missing. {options}")
         self._has_dated = True
         return time_in(fields, "time" if "specversion" in fields else "timestamp")
@@ -246,8 +263,12 @@ class EventReader:
         except FieldMissing as error:
             is_document = not error.present.keys() & {"type", "timestamp"}
             given = names.given if is_document else error.present
-            options = suggest_options(fields, given, record.text if is_document else b"", self._under)
+            options = self._suggestion(fields, given, record.text if is_document else b"")
             raise InvalidRequest(f"{error.message}. {options}") from None
+
+    def _suggestion(self, fields: Fields, given: Mapping[str, str], document: bytes) -> str:
+        given = given if self.id_field is None else {**given, "id": self.id_field}
+        return suggest_options(fields, given, document, self._under, self.beginning)
 
     def read_exported(self, text: bytes, first_line: int) -> list[Stored] | None:
         """What `read` returns for each of these lines of an export, parsed and validated by columns. None
@@ -286,6 +307,17 @@ class EventReader:
             return DeletedLine(*deleted_events_in(record.text))
         deleted, time_us = deletion_in_line(record.text), self._time_in(fields, "timestamp")
         return Removal(deleted.stream, deleted, record.place, time_us, deleted_us=time_us)
+
+    def is_event(self, fields: Fields, record: Record, *, in_export: bool) -> bool:
+        """Whether an object is none of the other lines of an export."""
+        if _OTHER_LINES.isdisjoint(fields):
+            return True
+        return not (
+            "allsource_export" in fields
+            or ("cursor" in fields and section_end_in(record.text))
+            or self.is_timer(fields, in_export=in_export)
+            or self.is_deletion(fields, in_export=in_export)
+        )
 
     def is_deletion(self, fields: Fields, *, in_export: bool) -> bool:
         """Whether an object is a deletion line, or a line of deleted events."""
@@ -375,9 +407,13 @@ def _version(fields: Fields) -> int:
     return int(raw)
 
 
-def is_same_value(one: bytes, other: bytes) -> bool:
-    """Whether they are equal, or are two ways to write one JSON value."""
-    return one == other or comparable(one) == comparable(other)
+def content_digest(event: Event | NewEvent, labels: Iterable[str]) -> int:
+    """A hash of what an edit can change. It ignores the schema version, which a repeated import may add."""
+    metadata: object = event.metadata
+    with suppress(ValueError, RecursionError):
+        if event.metadata and isinstance(metadata := json.loads(comparable(event.metadata)), dict):
+            metadata.pop(SCHEMA_VERSION, None)
+    return hash((event.type, comparable(event.data), repr(metadata or None), frozenset(labels)))
 
 
 def comparable(raw: bytes) -> bytes:
@@ -390,14 +426,21 @@ def comparable(raw: bytes) -> bytes:
 
 def _canonical(raw: bytes) -> bytes:
     """A text that does not depend on white space, key order or escapes. Numbers count as written."""
-    if raw[:1] not in b"[{" and raw.isascii() and b"\\" not in raw:
-        return raw
+    if b"\\" not in raw:
+        if raw[:1] not in b"[{" and raw.isascii():
+            return raw
+        try:
+            return _encode_texts(_decode_texts(raw))  # a row of a CSV file, several times as fast
+        except ValueError:
+            pass
     try:
         return _encode_sorted(_decode_keeping_digits(raw.decode())).encode(errors="surrogatepass")
     except RecursionError:
         return raw
 
 
+_decode_texts = msgspec.json.Decoder(dict[str, str]).decode
+_encode_texts = msgspec.json.Encoder(order="sorted").encode
 _decode_keeping_digits = json.JSONDecoder(parse_int="#".__add__, parse_float="#".__add__).decode
 _encode_sorted = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode
 

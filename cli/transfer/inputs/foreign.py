@@ -117,6 +117,8 @@ class FieldNames:
             named.pop("date", None)
         if named["stream"].isdigit():  # a numeric id
             named["stream"] = json.dumps(named["stream"].decode()).encode()
+        if self._wraps:
+            return {"data": record.text, **named}
         others = {key: value for key, value in fields.items() if key not in self.paths.values()}
         if self._wraps is None:
             self._wraps = not _is_event(others)
@@ -125,9 +127,9 @@ class FieldNames:
 
 def value_at(fields: Fields, path: str) -> bytes:
     """The value of a field; empty if it is missing."""
-    key, _, rest = path.partition(".")
     if path in fields:
         return fields[path]
+    key, _, rest = path.partition(".")
     if rest and fields.get(key, b"")[:1] == b"{":
         return value_at(rawjson.members(fields[key]), rest)
     return b""

@@ -118,5 +118,6 @@ class Reading(NamedTuple):
 
     def explained(self, error: RecordTooLarge) -> InvalidRequest:
         """The error, with the options that read an array in the object."""
-        options = suggest_array(error.beginning, self.names.given if self.names else {}, self.under)
+        given = (self.names.given if self.names else {}) | ({"id": self.id_field} if self.id_field else {})
+        options = suggest_array(error.beginning, given, self.under)
         return InvalidRequest(f"{error.message}. {options}") if options else error

@@ -11,6 +11,8 @@ from allsource.cli.transfer.inputs.foreign import value_at
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import NewEvent
 
+_PLACES = frozenset((KEY, "metadata", f"metadata.{KEY}"))
+"""The keys under which an object can have a version without an option."""
 _AS_DATA = (
     "the field {path!r} is stored as data, so the event has no schema version. To give new events"
     " that version, pass --schema-version {path}"
@@ -40,6 +42,8 @@ class RowVersions:
         """The event with the version of its object. `is_wrapped`: the whole object is the event's data.
         Raises `InvalidRequest`."""
         self._has_read = True
+        if self.field is None and self._default is None and _PLACES.isdisjoint(given):
+            return event
         found = self._in_data(given, place) if is_wrapped else {KEY: given_version(given)}
         if self.field is not None and (raw := value_at(given, self.field)):
             self._has_field = True

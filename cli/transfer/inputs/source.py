@@ -111,6 +111,8 @@ class ReadAhead:
     """Reads blocks in a daemon thread, which calls `notify` whenever there is something to take."""
 
     def __init__(self, source: Iterator[bytes], notify: Callable[[], None]) -> None:
+        self.first_text = b""
+        """What `take` has returned first."""
         self._source = source
         self._notify = notify
         self._blocks: list[bytes] = []
@@ -128,7 +130,9 @@ class ReadAhead:
             self._blocks, self._held = [], 0
             self._change.notify()
         if blocks or not ended:
-            return b"".join(blocks)
+            text = b"".join(blocks)
+            self.first_text = self.first_text or text[:_BLOCK]
+            return text
         if self._error is not None:
             raise self._error
         return None

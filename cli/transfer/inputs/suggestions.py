@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 
-from allsource.cli.event_fields import Fields, string_in
+from allsource.cli.event_fields import Fields, fields_of, string_in
+from allsource.cli.records import Record, Splitter
 from allsource.cli.transfer.inputs.foreign import (
     CLOCK,
     KEYS,
@@ -22,7 +23,8 @@ from allsource.cli.transfer.inputs.foreign import (
     time_in,
     value_at,
 )
-from allsource.cli.transfer.inputs.wrapped import first_items
+from allsource.cli.transfer.inputs.id_field import field_id
+from allsource.cli.transfer.inputs.wrapped import arrays_under, first_items
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import check_event_type
 from allsource.storage.model.partition import check_stream_id
@@ -37,9 +39,10 @@ _USUAL_NAMES = {
     ),
     "type": (
         "event(type|name)",
-        "type|event|activity(name|type)?|conceptname|action|kind",
+        "type(name)?|event|activity(name|type)?|conceptname|action|kind",
         "topic|name|status|state|operation|.+type",
     ),
+    "id": ("id|(event|message)(id|no|number)|uuid|guid", ".+(id|no|nr|num|number)|no|number|reference"),
     "timestamp": (
         "timestamp|time|ts|at|event(time|timestamp|date)",
         "(created|occurred|recorded)(at|on)?",
@@ -55,23 +58,33 @@ _DATES = ("%d.%m.%Y", "%Y/%m/%d", "%d/%m/%Y", "%m/%d/%Y", "%d-%m-%Y", "%m-%d-%Y"
 _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p")
 _LISTED_MAX = 20
 _CONSIDERED_MAX = 1000
+_COMPARED_ROWS = 20_000
+_ID_IS_UNIQUE = (
+    ". With --id, later files can overlap this one. Its values are unique in the first rows, but leave it"
+    " out if another event can have the same value, as when each file counts from 1"
+)
+_NO_ID = ". If a field identifies each event, name it with --id, so that later files can overlap this one"
+
+Rows = Callable[[], Iterable[Record]]
 
 
-def suggest_options(fields: Fields, given: Mapping[str, str], document: bytes, under: str | None) -> str:
+def suggest_options(
+    fields: Fields, given: Mapping[str, str], document: bytes, under: str | None, rows: Rows = tuple
+) -> str:
     """Say which options would read this object. `given` are the user's paths. `document` is the object's
-    text, and `under` the value of `--events`."""
+    text, and `under` the value of `--events`. `rows` yields the input's first objects."""
     flat = _flat(fields, given)
     is_event = all(given.get(key) == "" or _candidates(flat, key, given) for key in _MEANINGS)
     arrays = _event_arrays(document, under, may_be_empty=not is_event)
     if arrays and (not is_event or any(_EVENT_ARRAYS.fullmatch(_plain(path)) for path in arrays)):
-        return _for_arrays(arrays, given)
-    return _for_object(flat, given, "To read another program's data", [])
+        return _for_arrays(arrays, given, document, under)
+    return _for_object(flat, given, "To read another program's data", [], rows)
 
 
 def suggest_array(beginning: bytes, given: Mapping[str, str], under: str | None) -> str:
     """Say how to read the events in an object that is too large; empty if it begins no array."""
     arrays = _event_arrays(beginning, under)
-    return _for_arrays(arrays, given) if arrays else ""
+    return _for_arrays(arrays, given, beginning, under) if arrays else ""
 
 
 def _flat(fields: Fields, given: Mapping[str, str]) -> Fields:
@@ -93,21 +106,34 @@ def _event_arrays(document: bytes, under: str | None, *, may_be_empty: bool = Fa
         for path, item in arrays.items()
     }
     best = max(ranks.values(), default=None)
-    return {path: item for path, item in arrays.items() if ranks[path] == best}
+    found = [path for path in arrays if ranks[path] == best]
+    # An array inside the items of another one may be a field of the events, unless its name says otherwise.
+    inner = [path for path in found if not ranks[path][0]]
+    outer = [path for path in arrays if any(each.startswith(f"{path}.") for each in inner)]
+    return {path: arrays[path] for path in [*outer, *found]}
 
 
-def _for_arrays(arrays: Mapping[str, Fields], given: Mapping[str, str]) -> str:
+def _for_arrays(
+    arrays: Mapping[str, Fields], given: Mapping[str, str], document: bytes, under: str | None
+) -> str:
     if len(arrays) > 1:
         return f"To read the events in one of its arrays, pass {_either('--events', list(arrays))}"
     ((path, item),) = arrays.items()
     purpose, option = f"To read the events in the array {path!r}", _either("--events", [path])
     is_own = {"stream", "type", "data"} <= item.keys() <= KEYS.keys()
-    if not item or (not given and (is_own or "specversion" in item)):
+    if not item or (not given.keys() - {"id"} and (is_own or "specversion" in item)):
         return f"{purpose}, pass {option}"
-    return _for_object(_flat(item, given), given, purpose, [option])
+
+    def rows() -> Iterator[Record]:
+        key, splitter = path.removeprefix(f"{under}." if under else ""), Splitter(len(document))
+        return chain.from_iterable(map(splitter.feed, arrays_under(key, iter([document]), lambda _: None)))
+
+    return _for_object(_flat(item, given), given, purpose, [option], rows)
 
 
-def _for_object(fields: Fields, given: Mapping[str, str], purpose: str, options: Sequence[str]) -> str:
+def _for_object(
+    fields: Fields, given: Mapping[str, str], purpose: str, options: Sequence[str], rows: Rows
+) -> str:
     certain, choices, taken = list(options), [], dict(given)
     for key, meaning in _MEANINGS.items():
         if given.get(key) == "":  # an option gives the value itself
@@ -121,6 +147,10 @@ def _for_object(fields: Fields, given: Mapping[str, str], purpose: str, options:
         else:
             one_stream = ", or one stream for all events (--stream-name)" * (key == "stream")
             choices.append(f"name the field that has {meaning} (--{key}){one_stream}")
+    ids = [] if "id" in given else _unique_fields(fields, taken, rows)
+    certain += [_either("--id", ids)] if len(ids) == 1 else []
+    choices += [f"choose the id with {_either('--id', ids)}"] if len(ids) > 1 else []
+    about_ids = "" if "id" in given else _ID_IS_UNIQUE if ids else _NO_ID
     steps = [f"pass {' '.join(certain)}"] * bool(certain) + choices
     times = " or ".join(_time_options(fields, taken))
     keeps_times = f" (and {times} to keep the times)" if times else ""
@@ -128,8 +158,22 @@ def _for_object(fields: Fields, given: Mapping[str, str], purpose: str, options:
     rest = " and others" * (len(names) > _LISTED_MAX)
     return printable(
         f"{purpose}, {' and '.join(steps)}{keeps_times}. The fields are"
-        f" {', '.join(names[:_LISTED_MAX]) or 'missing'}{rest}"
+        f" {', '.join(names[:_LISTED_MAX]) or 'missing'}{rest}{about_ids}"
     )
+
+
+def _unique_fields(fields: Fields, given: Mapping[str, str], rows: Rows) -> list[str]:
+    """The fields that are most like an id by their names, and have another value in each of the rows."""
+    free = _free_paths(fields, given)
+    values = {path: set[bytes]() for path in free if _likeliest("id", [path])}
+    count = 0
+    with suppress(InvalidRequest):  # the text may be cut off, and the import reports an invalid row
+        for row in map(fields_of, islice(rows(), _COMPARED_ROWS if values else 0)):
+            count += 1
+            for path, seen in values.items():
+                with suppress(InvalidRequest):
+                    seen.add(field_id("", "", row, path))
+    return _likeliest("id", [path for path, seen in values.items() if len(seen) == count > 1])
 
 
 def _either(option: str, values: Sequence[str]) -> str:

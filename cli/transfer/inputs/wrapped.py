@@ -13,7 +13,7 @@ from contextlib import suppress
 from itertools import islice
 
 from allsource.cli.event_fields import Fields
-from allsource.cli.records import GAP, UNTIL_BRACKET, end_of
+from allsource.cli.records import DEPTH_MAX, GAP, UNTIL_BRACKET, end_of
 from allsource.node.http import rawjson
 from allsource.storage.model.errors import InvalidRequest
 
@@ -88,6 +88,9 @@ class _Text:
                 raise InvalidRequest("the JSON is not valid: a string lacks its closing quotation mark")
             else:
                 depth += 1 if byte in b"[{" else -1
+                if depth > 2 * DEPTH_MAX:  # the splitter reports an event's own depth first
+                    yield self._pass(at)
+                    raise InvalidRequest("the JSON value is nested too deeply")
             at += 1
         yield self._pass(at)
 

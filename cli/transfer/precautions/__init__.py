@@ -4,7 +4,11 @@ Whether two equal rows without an id are one event cannot be decided. These chec
 effort. They stay because released programs rely on their rejections. **They get no new rules**: a row that
 they miss, or reject in error, is no fault. The remedy is `--id`.
 
+The import uses them only through `interface`.
+
 Modules
+    interface      `Precautions`
+    resembling     rejects an input whose rows resemble stored events
     repeats        compares rows and events for that (pure)
     input_mark     records the options that have read an input
     id_changes     detects a change of `--id`

@@ -55,7 +55,7 @@ class Assumptions(NamedTuple):
     deleted: Sequence[str] = ()
     new: Sequence[str] = ()
     new_events: bool = False
-    """Whether events that only resemble stored ones are new (`checking`)."""
+    """Whether events that only resemble stored ones are new (`resembling`)."""
 
     def of(self, stream: str) -> Verdict:
         """The stream's own name takes precedence, and then the longest prefix."""

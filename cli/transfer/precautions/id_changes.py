@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import shlex
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from contextlib import aclosing, suppress
 from functools import partial
 
@@ -20,16 +20,14 @@ from allsource.cli.event_fields import Fields, id_in
 from allsource.cli.records import Place
 from allsource.cli.transfer.destination import Destination, at_line
 from allsource.cli.transfer.export_format.lines import Stored
-from allsource.cli.transfer.inputs.events import NO_ID, comparable
+from allsource.cli.transfer.inputs.events import NO_ID, comparable, is_derived
 from allsource.cli.transfer.inputs.id_field import field_id, field_mark, is_from_field, possible_ids
 from allsource.cli.transfer.precautions.forgotten import ZONE_US
-from allsource.cli.transfer.precautions.repeats import is_derived
 from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
-from allsource.cli.transfer.stream_state.deletions import copy_key, stream_mark
+from allsource.cli.transfer.stream_state.deletions import copy_key
+from allsource.cli.transfer.stream_state.erasures import Erasures
 from allsource.client import AccessDenied, Event, InvalidRequest, NewEvent
 from allsource.storage.concurrency.tasks import for_each
-from allsource.storage.model.deletions import LABEL_ERASURE_MARK
-from allsource.storage.model.partition import partition_of
 
 _SAMPLES = 100
 """The first and last rows of this many streams are looked up, and up to as many evenly spaced rows."""
@@ -66,8 +64,6 @@ class IdChanges:
         self._candidates: dict[str, bytearray] = {}
         self._field_numbers: dict[str, int] = {}
         """The empty name stands for a row's other form."""
-        self._erased: dict[int, set[str]] = {}
-        """By partition, the streams that have had an erasure."""
         self._rows: dict[str, bytearray] = {}
         self._first: dict[str, tuple[Stored, Fields]] = {}
         self._last: dict[str | None, tuple[Stored, Fields]] = {}
@@ -137,24 +133,26 @@ class IdChanges:
                 _CANDIDATE.pack(other, id_, number, *place)
             )
 
-    async def check(self, destination: Destination) -> None:
-        """Raises `InvalidRequest`."""
+    async def check(self, destination: Destination, complete: Set[str]) -> None:
+        """Raises `InvalidRequest`. The `complete` streams have all their rows under the present ids."""
         destination = Destination(destination.client, destination.partitions)
-        destination.finds_kept_ids = True
-        await for_each(list(self._candidates), partial(self._check_candidates, destination))
+        destination.finds_kept_ids, erasures = True, Erasures(destination)
+        await for_each(
+            [each for each in self._candidates if each not in complete],
+            partial(self._check_candidates, destination, erasures),
+        )
         if self._field is not None:
-            await for_each(self._rows, partial(self._check_stream, destination, self._field))
+            streams = [each for each in self._rows if each not in complete]
+            await for_each(streams, partial(self._check_stream, destination, erasures, self._field))
 
-    async def _check_candidates(self, destination: Destination, stream: str) -> None:
+    async def _check_candidates(self, destination: Destination, erasures: Erasures, stream: str) -> None:
         """Reject a row that the stream has or had only under another id."""
         rows = list(_CANDIDATE.iter_unpack(self._candidates.pop(stream, b"")))
         others = await _known(destination, stream, (row[0] for row in rows))
         rows = [row for row in rows if row[0] in others]
         if rows and (stored := await _read(destination, stream, self._field or "")) is not None:
             rows = [row for row in rows if not stored.has(row[1])]
-            if self._undelete and (
-                self._new_events or not await self._may_have_erased(destination, stream)
-            ):
+            if self._undelete and (self._new_events or not await erasures.may_concern(stream)):
                 rows = [row for row in rows if stored.has(row[0])]
         current = await _known(destination, stream, (row[1] for row in rows))
         for _, id_, number, *place in rows:
@@ -165,22 +163,9 @@ class IdChanges:
                     Place(*place), InvalidRequest(why.format(stream=stream, field=shlex.quote(field)))
                 )
 
-    async def _may_have_erased(self, destination: Destination, stream: str) -> bool:
-        """Whether an erasure can concern the stream's deleted events."""
-        with suppress(AccessDenied):
-            if (partition := partition_of(stream, destination.partitions)) not in self._erased:
-                records = (await destination.records(partition)).records
-                self._erased[partition] = {
-                    each.stream for each in records if each.state.erased or each.erased_deleted
-                }
-            return bool(
-                stream in self._erased[partition]
-                or (await destination.mark(0, LABEL_ERASURE_MARK)).position
-                or (await stream_mark(destination, "erased", stream)).position
-            )
-        return True
-
-    async def _check_stream(self, destination: Destination, field: str, stream: str) -> None:
+    async def _check_stream(
+        self, destination: Destination, erasures: Erasures, field: str, stream: str
+    ) -> None:
         if (stored := await _read(destination, stream, field)) is None:
             return
         rows = self._rows[stream]
@@ -195,7 +180,7 @@ class IdChanges:
                 raise at_line(Place(*place), InvalidRequest(message))
             if stored.has_lost and any(other) and not stored.has(id_):
                 self._add_candidate(stream, other, id_, "", Place(*place))
-        await self._check_candidates(destination, stream)
+        await self._check_candidates(destination, erasures, stream)
 
 
 async def _read(destination: Destination, stream: str, field: str) -> _StoredEvents | None:

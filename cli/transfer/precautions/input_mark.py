@@ -22,10 +22,9 @@ from allsource.cli.event_fields import Fields, event_of, id_in
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.export_format.lines import Stored
-from allsource.cli.transfer.inputs.events import NO_ID, Derivation
+from allsource.cli.transfer.inputs.events import NO_ID, Derivation, is_derived
 from allsource.cli.transfer.inputs.id_field import field_mark
 from allsource.cli.transfer.inputs.reading import Reading
-from allsource.cli.transfer.precautions.repeats import is_derived
 from allsource.cli.transfer.precautions.text_encodings import (
     END_BYTES,
     SPACE_BYTES,

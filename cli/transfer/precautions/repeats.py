@@ -19,7 +19,14 @@ from allsource.cli.event_fields import Fields, id_in
 from allsource.cli.records import Record
 from allsource.cli.schema_versions import before_version, version_in
 from allsource.cli.transfer.export_format.lines import Stored
-from allsource.cli.transfer.inputs.events import NO_ID, Derivation, comparable, derived_id, text_for_id
+from allsource.cli.transfer.inputs.events import (
+    NO_ID,
+    Derivation,
+    comparable,
+    derived_id,
+    is_derived,
+    text_for_id,
+)
 from allsource.cli.transfer.inputs.foreign import CLOCK, KEYS, joined_time, scalars, text_of_value
 from allsource.cli.transfer.precautions.loose_times import possible_times
 from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
@@ -35,11 +42,6 @@ _RUN = 3
 """So many different rows without a time, in the order of stored events, are taken for those events."""
 _NOT_NAMED = KEYS.keys() - {"stream", "type", "timestamp"}
 _Item = TypeVar("_Item")
-
-
-def is_derived(event_id: bytes) -> bool:
-    """Whether the id may depend on the earlier events of its stream in an input."""
-    return event_id[6] >> 4 == 8
 
 
 def content_of(event: Event | NewEvent) -> int:

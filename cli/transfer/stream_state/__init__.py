@@ -4,6 +4,7 @@ Deletions
     deletions      applies the input's deletions
     deleted_copies finds the copies of the events that the input deletes (pure)
     later_lines    blanks the events that a later line erases, and finds the timers that follow a deletion
+    erasures       what the cluster knows of erasures that may concern deleted events
 
 Timers
     timers         exports and imports pending timers

@@ -72,11 +72,6 @@ class LaterLines:
         """The last version of the event's stream that its export is known to have."""
         return self._last_versions.get(self._key(item.stream, item.place), item.version)
 
-    def note_all(self, batch: Iterable[Record]) -> None:
-        """Take records that nothing else reads in this pass."""
-        for _ in self.noting(batch):
-            pass
-
     def _note(self, record: Record) -> None:
         text, place = record
         start = text[:_KEY_WITHIN]

@@ -1,0 +1,83 @@
+"""Keeps the rows that the check has parsed, so that the import reads each row only once."""
+
+from __future__ import annotations
+
+import marshal
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import IO, Any
+
+from allsource.cli.records import Place, Record
+from allsource.cli.transfer.export_format.lines import Stored
+from allsource.storage.model.events import NewEvent
+from allsource.storage.model.packing import new_tuple
+
+BATCH_BYTES = 4 << 20
+_ROW_BYTES = 64
+"""What a row counts beside its text."""
+
+
+class CheckedRows:
+    """The last batch is in memory, and earlier ones are in a temporary file. If that fails, or the input
+    has other lines than rows, the import reads the input again."""
+
+    def __init__(self, *, keep_times: bool) -> None:
+        self.first: Record | None = None
+        """The first row; None if the rows are not available."""
+        self.count = 0
+        self.has_own_ids = False
+        """Whether the id of a row is not derived."""
+        self._keep_times = keep_times
+        self._is_discarded = False
+        self._batch: list[tuple[Any, ...]] = []
+        self._bytes = 0
+        self._file: IO[bytes] | None = None
+        self._sizes: list[int] = []
+
+    def add(self, item: Stored, record: Record, *, is_derived: bool) -> None:
+        if self._is_discarded:
+            return
+        self.first = self.first or record
+        self.count += 1
+        self.has_own_ids |= not is_derived
+        stream, version, event, place, time_us, _, labels = item
+        self._batch.append(
+            (stream, version, tuple(event), tuple(place), time_us * self._keep_times, labels)
+        )
+        self._bytes += len(record.text) + _ROW_BYTES
+        if self._bytes >= BATCH_BYTES:
+            try:
+                self._write_batch()
+            except OSError:
+                self.discard()
+
+    def _write_batch(self) -> None:
+        self._file = self._file or tempfile.TemporaryFile()  # noqa: SIM115
+        self._sizes.append(self._file.write(marshal.dumps(self._batch)))
+        self._file.flush()
+        self._batch, self._bytes = [], 0
+
+    def batches(self) -> Iterator[list[Stored]]:
+        if self._file is not None:
+            self._file.seek(0)
+            for size in self._sizes:
+                yield _unpacked(marshal.loads(self._file.read(size)))
+        yield _unpacked(self._batch)
+
+    def discard(self) -> None:
+        """Forget the rows, and remove the temporary file."""
+        self._is_discarded, self.first, self._batch = True, None, []
+        if self._file is not None:
+            with suppress(OSError):  # a full disk fails the buffered rest again
+                self._file.close()
+
+
+def _unpacked(rows: list[tuple[Any, ...]]) -> list[Stored]:
+    return [
+        new_tuple(
+            Stored,
+            (stream, version, new_tuple(NewEvent, event), new_tuple(Place, place), time_us, b"", labels),
+        )
+        for stream, version, event, place, time_us, labels in rows
+    ]

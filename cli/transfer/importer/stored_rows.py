@@ -1,0 +1,109 @@
+"""Compares the ids of an input's rows with those in their streams, before the first write."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import NamedTuple
+
+from allsource.cli.records import Place
+from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.export_format.lines import Stored
+from allsource.cli.transfer.inputs.events import is_derived
+from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
+from allsource.cli.transfer.stream_state.deletions import copy_key
+from allsource.client import AccessDenied
+from allsource.storage.concurrency.tasks import for_each
+from allsource.storage.model.partition import partition_of
+
+_ID_BYTES = 16
+_PASSED = struct.Struct("<16s3q")
+"""An id, a time and a place."""
+
+
+class LateRow(NamedTuple):
+    """A stream's first missing row whose time its partition has reached."""
+
+    place: Place
+    time_us: int
+    partition: int
+    earliest_us: int
+    """The earliest time of all such rows of the stream."""
+    has_lost: bool
+    """Whether the stream's first events are deleted."""
+    may_be_lost: bool
+    """Whether the row may be one of those."""
+
+
+class StoredRows:
+    """Takes the rows with `add`. `read` then fills in the attributes. A stream is in none of them if it is
+    deleted forever, or the user may not read it: the cluster decides later."""
+
+    def __init__(self) -> None:
+        self.complete: set[str] = set()
+        """The streams that have all their rows."""
+        self.shared: set[str] = set()
+        """The streams that lack a row, and have a row of another input. That is an event with a computed id
+        which this input lacks. It has one of the input's types, because a timer's event has such an id too.
+        """
+        self.late: list[LateRow] = []
+        self._ids: dict[str, bytearray] = {}
+        self._passed: dict[str, bytearray] = {}
+        self._types: set[str] = set()
+
+    def add(self, item: Stored, *, is_passed: bool) -> None:
+        """`is_passed`: the row keeps its time, and its partition has reached that time."""
+        self._ids.setdefault(item.stream, bytearray()).extend(item.event.id)
+        self._types.add(item.event.type)
+        if is_passed:
+            packed = _PASSED.pack(item.event.id, item.timestamp_us, *item.place)
+            self._passed.setdefault(item.stream, bytearray()).extend(packed)
+
+    async def read(self, destination: Destination) -> None:
+        await for_each(list(self._ids), partial(self._read_stream, destination))
+
+    async def _read_stream(self, destination: Destination, stream: str) -> None:
+        ids, passed = set(_split(self._ids.pop(stream))), self._passed.pop(stream, b"")
+        found, copied, is_shared = set[bytes](), set[bytes](), False
+        with suppress(AccessDenied):
+            if (head := await destination.head(stream)) is None:
+                return
+            has_lost = head.first_version > 1
+            copies = {copy_key(stream, each): each for each in ids} if has_lost else {}
+            async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
+                async for event in events:
+                    if event.id in ids:
+                        found.add(event.id)
+                    elif original := copies.get(event.id[:COPY_KEY_BYTES]):
+                        copied.add(original)
+                    elif is_derived(event.id) and event.type in self._types:
+                        is_shared = True
+                    if len(found) == len(ids) or (is_shared and not passed):
+                        break
+            if len(found) == len(ids):
+                self.complete.add(stream)
+            elif is_shared:
+                self.shared.add(stream)
+            partition = partition_of(stream, destination.partitions)
+            self.late += _late_row(passed, found | copied, partition, has_lost=has_lost)
+
+
+def _split(ids: bytearray) -> Iterator[bytes]:
+    packed = bytes(ids)
+    return (packed[at : at + _ID_BYTES] for at in range(0, len(packed), _ID_BYTES))
+
+
+def _late_row(
+    passed: bytes | bytearray, found: set[bytes], partition: int, *, has_lost: bool
+) -> list[LateRow]:
+    """If the stream has lost events, the rows before a stored one count as those."""
+    rows = list(_PASSED.iter_unpack(passed))
+    present = [at for at, row in enumerate(rows) if row[0] in found]
+    start = max(present, default=0) if has_lost else 0
+    if not (missing := [row for row in rows[start:] if row[0] not in found]):
+        return []
+    _, time_us, *place = missing[0]
+    earliest_us = min(row[1] for row in missing)
+    return [LateRow(Place(*place), time_us, partition, earliest_us, has_lost, has_lost and not present)]
