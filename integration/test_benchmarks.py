@@ -159,6 +159,13 @@ def test_the_relay_of_an_outbox_is_measured(scratch):
 
 
 @pytest.mark.slow
+def test_imports_are_measured(scratch):
+    table = run(sys.executable, ROOT / "scripts/bench.py", "importing", "--rows", "100", "--history", "20")
+    assert len(re.findall(r"^\w.* [1-9][\d,]* +-?\d+ *$", table, re.MULTILINE)) == 5
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+@pytest.mark.slow
 def test_two_processes_are_compared_with_one(scratch):
     options = ("--only", "gain", "--rounds", "1", "--batch", "10", "--partitions", "4")
     table = run(sys.executable, ROOT / "scripts/bench.py", "processes", "--seconds", WINDOW_S, *options)

@@ -23,6 +23,7 @@ NAMES = (
     "conditions",
     "timers",
     "outbox",
+    "importing",
     "tls",
     "fairness",
     "processes",

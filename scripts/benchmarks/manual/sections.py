@@ -156,6 +156,12 @@ SECTIONS = {
         usual="--rows 5000 --seconds 5 --per-second 200",
         quick="--rows 20 --seconds 0.1 --writers 2",
     ),
+    "importing": Section(
+        "scripts/bench.py importing",
+        views.unchanged,
+        usual="--rows 100000 --history 10000",
+        quick="--rows 100 --history 20",
+    ),
     "console-pages": Section(
         "scripts/bench.py console --only pages",
         views.unchanged,
