@@ -25,7 +25,7 @@ def __getattr__(name: str) -> Any:
         return import_module("allsource.config.version").VERSION
     if name == "__all__":
         return [exported for exporter in _EXPORTERS for exported in import_module(exporter).__all__]
-    if name[:1].isupper() or name in ("open_repository", "tls_context"):
+    if name[:1].isupper() or name in ("context", "open_repository", "tls_context"):
         for exporter in map(import_module, _EXPORTERS):
             if name in exporter.__all__:
                 return getattr(exporter, name)

@@ -92,6 +92,7 @@ from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.notices import Notice
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.model.timers import PendingTimer, Timer
+from allsource.storage.subscriptions.contexts import context
 from allsource.storage.subscriptions.group_records import GroupFailure, GroupRetry
 from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.stream_standing import StreamStanding
@@ -173,5 +174,6 @@ __all__ = [
     "WaitTimeout",
     "WrongExpectedTag",
     "WrongExpectedVersion",
+    "context",
     "tls_context",
 ]

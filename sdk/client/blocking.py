@@ -259,6 +259,7 @@ class BlockingClient(Blocking):
         compression: bool = True,
         tls: ssl.SSLContext | None = None,
         founding_id: str = "",
+        causation: bool = False,
     ) -> None:
         self._target = Client(
             addresses,
@@ -271,6 +272,7 @@ class BlockingClient(Blocking):
             compression=compression,
             tls=tls,
             founding_id=founding_id,
+            causation=causation,
         )
         self._thread = LoopThread(stall_s=max(timeout_s, _STALL_S_MIN))
 

@@ -104,8 +104,9 @@ from allsource.storage.model.retention import (
 from allsource.storage.model.subscriptions import Types, selection_of
 from allsource.storage.model.timers import PendingTimer, Timer
 from allsource.storage.subscriptions import searches
+from allsource.storage.subscriptions.contexts import CONTEXT, append_in_context
 from allsource.storage.subscriptions.ordered import subscription_of
-from allsource.storage.subscriptions.outputs import append_output, is_output
+from allsource.storage.subscriptions.outputs import is_output
 from allsource.storage.subscriptions.reused_events import append_timers
 from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
@@ -144,6 +145,8 @@ class Client:
     - `founding_id`: use only nodes with this founding id. By default the client keeps the first id that it
       sees, and calls raise `ConnectionRefused` (`details["reason"]` is `wrong_cluster`) while a node with
       another id responds. After a cluster is re-created, open a new client.
+    - `causation`: what this client's handlers of single events append records the handled event as its
+      cause (`allsource why`).
 
     The client reconnects at once when a connection is lost, and after half a second when a node refused or
     deliberately closed it. The kernel detects an unreachable machine after 10 s.
@@ -164,7 +167,9 @@ class Client:
         compression: bool = True,
         tls: ssl.SSLContext | None = None,
         founding_id: str = "",
+        causation: bool = False,
     ) -> None:
+        self._causation = flag("causation", causation)
         self._seeds = arguments.seeds(addresses)
         self._cluster = SameCluster(arguments.name_of("founding_id", founding_id))
         config = DiallerConfig.client(
@@ -483,9 +488,9 @@ class Client:
         wait_s: float,
         as_is: bool = False,
     ) -> Awaitable[AppendResult]:
-        if not as_is and is_output(request):
+        if not as_is and ((current := CONTEXT.get()) is not None or is_output(request)):
             send = partial(self._append, dispatcher, partition=partition, wait_s=wait_s, as_is=True)
-            return append_output(request, send, compress=self._compress)
+            return append_in_context(request, current, send, self.read_stream, compress=self._compress)
         request = with_after(request, self._clock.seen_us)
         size = _REQUEST_BYTES
         if options_of(request) != NO_OPTIONS:
@@ -947,6 +952,7 @@ class Client:
             prefetch_bytes,
             ordered,
             on_empty_table,
+            self._causation,
         ).check()
         access = self._access._replace(feed=self._feed.among(options.selection.prefix))
         return lambda handler: Consumer(access, options, handler)

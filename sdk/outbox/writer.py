@@ -13,6 +13,7 @@ from allsource.outbox import rows, schema
 from allsource.outbox.connections import execute, execute_async
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.append import AppendRequest, check_append, partition_of_append
+from allsource.storage.model.append_context import NO_CONTEXT, with_context
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.errors import Rejected
 from allsource.storage.model.events import Events
@@ -21,6 +22,7 @@ from allsource.storage.model.queries import append_request
 from allsource.storage.model.timer_rules.timer_changes import asked_in
 from allsource.storage.model.timer_state.timer_records import StreamTimers
 from allsource.storage.model.timers import Timer
+from allsource.storage.subscriptions.contexts import CONTEXT
 
 _DEFAULTS = WireLimits()
 
@@ -102,6 +104,7 @@ class Outbox:
 
     def _row(self, append: StreamAppend) -> tuple[tuple[object, ...], OutboxAppend]:
         request = append_request("events", [append], compress=True)
+        request = with_context(request, CONTEXT.get() or NO_CONTEXT, compress=True)
         partition_of_append(request, 1)
         checked = check_append(request, self._limits)
         if request.timers:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from types import TracebackType
 from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar, overload
 
@@ -17,6 +17,7 @@ from allsource.storage.model.labels import Condition, Match, query_of
 from allsource.storage.model.notices import Notice
 from allsource.storage.model.partition import check_stream_id, tag_of
 from allsource.storage.model.timers import Timer
+from allsource.storage.subscriptions.contexts import context
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 from allsource.typed.bases import Base, append, checked_base, pages
 from allsource.typed.registry import EventTypes, Recorded, UnreadableEvent
@@ -134,12 +135,12 @@ class Typed(Generic[V]):
         metadata: Callable[[], Mapping[str, Any]] | None = None,
     ) -> None:
         """`events` is a `Client` or an `EventStreamRepository`. `metadata` returns the metadata for every
-        new event, such as the current user or trace (`allsource.telemetry.trace_context`). Raises
+        new event and timer, such as the current user or trace (`allsource.telemetry.trace_context`). Raises
         `InvalidRequest` if the types are inconsistent."""
         types.close()
         self.base = checked_base(events)
         self.types = types
-        self._metadata = metadata or dict
+        self._metadata = metadata
 
     async def append(
         self,
@@ -167,7 +168,7 @@ class Typed(Generic[V]):
         part = StreamAppend(
             stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers
         )
-        return await append(self.base, [part], expected_tag, marks, fail_if)
+        return await self._append([part], expected_tag, marks, fail_if)
 
     async def append_many(
         self,
@@ -185,7 +186,18 @@ class Typed(Generic[V]):
             stream, values, expected = part
             options = vars(part) if isinstance(part, StreamAppend) else {}
             packed.append(StreamAppend(stream, self._events(values, metadata), expected, **options))
-        return await append(self.base, packed, expected_tag, marks, fail_if)
+        return await self._append(packed, expected_tag, marks, fail_if)
+
+    async def _append(
+        self,
+        parts: list[StreamAppend],
+        expected_tag: int | None,
+        marks: Iterable[Mark],
+        fail_if: Condition | None,
+    ) -> AppendResult:
+        """A context adds `metadata` to `NewEvent`s and timers too. A retry may have other values in it."""
+        with context(metadata=self._metadata()) if self._metadata else nullcontext():
+            return await append(self.base, parts, expected_tag, marks, fail_if)
 
     async def update(
         self,
@@ -198,7 +210,7 @@ class Typed(Generic[V]):
         """Read the values that match `query` under the stream's `{tag}`, pass them to `decide`, and append
         its result to the stream unless another event has matched meanwhile. Otherwise start again.
 
-        `decide` and the result are as in `Snapshots.update`. The last of `attempts` conflicts raises
+        `decide` and the result are as in `Aggregate.update`. The last of `attempts` conflicts raises
         `ConditionFailed`.
         """
         check_stream_id(stream)
@@ -229,9 +241,8 @@ class Typed(Generic[V]):
             several = [values]
         if metadata is not None and any(isinstance(value, NewEvent) for value in several):
             raise InvalidRequest("a NewEvent has its own metadata: give it to types.to_event")
-        together = {**self._metadata(), **(metadata or {})}
         return [
-            value if isinstance(value, NewEvent) else self.types.to_event(value, together)
+            value if isinstance(value, NewEvent) else self.types.to_event(value, metadata)
             for value in several
         ]
 

@@ -107,8 +107,9 @@ from allsource.storage.model.subscriptions import EventSource, Types, selection_
 from allsource.storage.model.timers import PendingTimer, Timer
 from allsource.storage.reading.timers import QueuePage
 from allsource.storage.subscriptions import searches
+from allsource.storage.subscriptions.contexts import CONTEXT, append_in_context
 from allsource.storage.subscriptions.ordered import Read, merged_events, subscription_of
-from allsource.storage.subscriptions.outputs import append_output, is_output
+from allsource.storage.subscriptions.outputs import is_output
 from allsource.storage.subscriptions.repository_feed import AppendNotifier, RepositoryFeed, Sources
 from allsource.storage.subscriptions.reused_events import append_timers
 from allsource.storage.subscriptions.searches import LabelErasure
@@ -433,13 +434,15 @@ class EventStreamRepository(ABC):
     async def _append_valid(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        if is_output(request):
+        if (current := CONTEXT.get()) is not None or is_output(request):
 
             async def send(rest: AppendRequest) -> AppendResult:
                 own = checked if rest is request else check_append(rest, self._limits, is_system=True)
                 return await self._append_and_notify(partition, rest, own)
 
-            return await append_output(request, send, compress=self._compresses)
+            return await append_in_context(
+                request, current, send, self.read_stream, compress=self._compresses
+            )
         return await self._append_and_notify(partition, request, checked)
 
     async def _append_and_notify(

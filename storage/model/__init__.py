@@ -21,6 +21,7 @@ Modules
     timer_state/   how a partition stores timers, and what it remembers of past ones
     timer_rules/   what an append, a handler or an import does to timers
     append         the request to append, and the checks that it is well formed
+    append_context the metadata and labels that a context adds to appends, and the keys of causes
     decision       decides whether an append is accepted, and with which versions
     append_results the result of an append or of its retry
     kept_ids       the ids of imported events, which outlast the deduplication window

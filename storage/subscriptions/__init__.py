@@ -5,6 +5,7 @@ Modules
     ordered          ordered subscriptions and scans, which run the merge of `storage.model.ordering`
     repository_feed  the `Feed` of a repository; the cluster client has its own
     searches         `find`, a tag's query and erasure by label, over any source of pages
+    contexts         `context`: metadata and labels for all appends of a block
     reused_events    tells a new timer around a used event from a retry
     group_control    inspects and changes a consumer group, for the client and the HTTP API
     group_records    reads a consumer group's parked events, failures and retries

@@ -550,6 +550,7 @@ def test_no_address() -> None:
         ("secret", ["", None, 5, b"sesame", "\ud800", "x" * 2000]),
         ("cluster_id", [None, 5, "x" * 300, "a\n"]),
         ("name", [None, 5, "x" * 300, "\u202e"]),
+        ("causation", [None, 1, "yes"]),
         ("compression", [None, 0, 1, "zstd"]),
         ("timeout_s", [None, *NO_TIMEOUT]),
         ("inflight_max", NO_NUMBER),

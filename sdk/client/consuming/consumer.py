@@ -31,6 +31,7 @@ from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.consuming.vitals import Vitals
 from allsource.client.errors import ClientClosed, HandlerFailed
 from allsource.cluster.protocol.requests import MemberShare
+from allsource.storage.model.append_context import NO_CONTEXT, caused_by
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value, is_async
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -46,6 +47,7 @@ from allsource.storage.model.group_filter import Activity, Definition, decide_fi
 from allsource.storage.model.groups import DELETED, PAUSED, stream_of_group
 from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.subscriptions.causes import HandlerCall
+from allsource.storage.subscriptions.contexts import CONTEXT, only
 from allsource.storage.subscriptions.group_records import defining, read_definition
 from allsource.storage.subscriptions.outputs import batch_handler
 from allsource.storage.subscriptions.subscription import OnDeleted
@@ -485,7 +487,7 @@ class Consumer(Generic[_H]):
             return HandlerCall(context.group, context.partition, events, *flags)
 
         async def batch(events: list[Event], context: Context) -> None:
-            with batch_handler(), call_of(events, context) as call:
+            with batch_handler(), only(CONTEXT.get() or NO_CONTEXT), call_of(events, context) as call:
                 try:
                     await handler(events, context)
                 except Exception as error:
@@ -498,8 +500,14 @@ class Consumer(Generic[_H]):
                     LOG.get().error("group %s: %s", context.group, _OVERLAP_CAUGHT)
 
         async def singly(events: list[Event], context: Context) -> None:
-            with call_of(events, context):
-                await handler(events[0], context)
+            outer = CONTEXT.get()
+            own = caused_by(events[0]).within(outer) if options.causation else outer or NO_CONTEXT
+            token = CONTEXT.set(own)  # `only` would add a microsecond to each event
+            try:
+                with call_of(events, context):
+                    await handler(events[0], context)
+            finally:
+                CONTEXT.reset(token)
 
         return batch if self._options.batch else singly
 

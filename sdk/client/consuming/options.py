@@ -114,6 +114,7 @@ class Options(NamedTuple):
     prefetch_bytes: int = PREFETCH_BYTES
     ordered: bool = False
     on_empty_table: OnEmptyTable = "replay"
+    causation: bool = False
 
     @property
     def filter(self) -> GroupFilter:

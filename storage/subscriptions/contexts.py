@@ -1,0 +1,134 @@
+"""`context`: metadata and labels for all appends of a block of code (`storage.model.append_context`)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any
+
+from allsource.storage.model.answers import AppendResult
+from allsource.storage.model.append import AppendPart, AppendRequest
+from allsource.storage.model.append_context import AppendContext, as_stored, context_of, with_context
+from allsource.storage.model.arguments import describe_value
+from allsource.storage.model.chunks import pack_chunks, unpack_chunks
+from allsource.storage.model.errors import (
+    AccessDenied,
+    EventIdConflict,
+    InvalidRequest,
+    NotFound,
+    StreamDeleted,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.events import JSON, Event
+from allsource.storage.model.expected import NEVER_MET
+from allsource.storage.subscriptions.causes import Send
+from allsource.storage.subscriptions.outputs import append_output, is_output
+
+CONTEXT: ContextVar[AppendContext | None] = ContextVar("allsource.context", default=None)
+"""A handler always has one, if only an empty one: an earlier delivery may have had another."""
+
+ReadStream = Callable[..., Awaitable[Any]]
+"""The `read_stream` of a client or a repository."""
+
+
+def context(
+    *, metadata: Mapping[str, Any] | None = None, labels: Iterable[str] = ()
+) -> AbstractContextManager[None]:
+    """Give every append, timer and outbox row in a `with` block this metadata and these labels::
+
+        with allsource.context(metadata={"actor": "ada"}, labels=["customer:7"]):
+            await client.append("order-1", NewEvent.json("OrderPlaced"))
+
+    It also covers the tasks that the block starts. An inner block adds to an outer one, and an event's own
+    keys take precedence. Metadata that is no JSON object stays as it is. Raises `InvalidRequest`.
+    """
+    if metadata is not None and not isinstance(metadata, Mapping):
+        raise InvalidRequest(f"metadata must be a dict, not {describe_value(metadata)}")
+    if metadata and "schema_version" in metadata:
+        raise InvalidRequest("metadata must not hold 'schema_version': it belongs to each event's data")
+    return _entering(context_of(metadata or {}, labels))
+
+
+@contextmanager
+def _entering(inner: AppendContext) -> Iterator[None]:
+    with only(inner.within(CONTEXT.get())):
+        yield
+
+
+@contextmanager
+def only(wanted: AppendContext | None) -> Iterator[None]:
+    """Replace the context. It uses no token, because a web framework can leave a block in another task."""
+    before = CONTEXT.get()
+    CONTEXT.set(wanted)
+    try:
+        yield
+    finally:
+        CONTEXT.set(before)
+
+
+def append_in_context(
+    own: AppendRequest, current: AppendContext | None, send: Send, read: ReadStream, *, compress: bool
+) -> Awaitable[AppendResult]:
+    """Send an append that has a context or `is_output`. In a context, it is a retry also if its events are
+    stored with another one."""
+
+    async def send_or_repeat(request: AppendRequest) -> AppendResult:
+        try:
+            return await send(request)
+        except EventIdConflict as conflict:
+            if conflict.details.keys() & {"reason", "stored"} or not request.parts:
+                raise
+            if (repeated := await _repeated(request, own, send, read)) == request:
+                raise
+        return await send(repeated)
+
+    if current is None:
+        return append_output(own, send, compress=compress)
+    request = with_context(own, current, compress=compress)
+    if is_output(request):
+        return append_output(request, send_or_repeat, compress=compress)
+    return send_or_repeat(request)
+
+
+async def _repeated(
+    request: AppendRequest, own: AppendRequest, send: Send, read: ReadStream
+) -> AppendRequest:
+    """The request as its events are stored. A user who may not read them can only try it without a
+    context."""
+    stored: list[Event] = []
+    try:
+        for stream, first, last in await _stored_parts(request, send):
+            with suppress(NotFound, StreamDeleted):
+                page = await read(stream, from_version=first, limit=last + 1 - first)
+                stored += page if isinstance(page, list) else page.events
+    except AccessDenied:
+        if list(map(_first_id, own.parts)) != list(map(_first_id, request.parts)):  # split for a batch
+            return request
+        pairs = zip(request.parts, own.parts, strict=True)
+        parts = tuple(part._replace(chunks=plain.chunks) for part, plain in pairs)
+        return request._replace(parts=parts, labels=own.labels)
+    return as_stored(request, own, stored) if stored else request
+
+
+async def _stored_parts(request: AppendRequest, send: Send) -> list[tuple[str, int, int]]:
+    """The stream and the versions of the parts that a stored append has with the request's first ids. The
+    question is an append that cannot succeed."""
+    parts = tuple(
+        AppendPart(
+            part.stream, NEVER_MET, pack_chunks([(_first_id(part), "?", b"0", b"", JSON)], compress=False)
+        )
+        for part in request.parts
+    )
+    try:
+        await send(AppendRequest(parts))
+    except EventIdConflict as conflict:
+        begun = conflict.details.get("begun", ())
+        return [(parts[at].stream, first, last) for at, first, last in begun if first]
+    except (WrongExpectedVersion, StreamDeleted):
+        pass
+    return []
+
+
+def _first_id(part: AppendPart) -> bytes:
+    return unpack_chunks(part.chunks[:1])[0][0]

@@ -1,0 +1,183 @@
+"""`allsource.context`, `Typed(metadata=)` and `causation`: what they add, and that retries stay retries."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import closing, nullcontext
+from datetime import timedelta
+from itertools import count
+from uuid import uuid5
+
+import pytest
+
+import allsource
+from allsource import EventBatch, EventIdConflict, InvalidRequest, NewEvent, StreamAppend, Timer
+from allsource.node.admission.grants import Grant
+from allsource.outbox import Outbox, Relay
+from allsource.testing.node import MemoryNode
+from allsource.typed import Aggregate, Typed
+from tests.node.users import listed, token_of, write_users
+from tests.support.snapshots import Sum
+from tests.typed.orders import OrderPaid, order_types
+
+LATER = timedelta(days=1)
+
+
+async def added(base, stream="s"):
+    return [(event.metadata, event.labels) async for event in base.stream(stream)]
+
+
+async def test_events_and_timers_get_the_context(base):
+    timer = Timer("t", LATER, NewEvent.json("Due"), ["own"])
+    with allsource.context(metadata={"actor": "ada", "n": 1}, labels=["a"]):
+        with allsource.context(metadata={"n": 2}, labels=["b"]):
+            await asyncio.create_task(base.append("s", NewEvent.json("T"), timers=[timer]))
+        await base.append_many(
+            [StreamAppend("s", NewEvent("T", b"1", b'{ "n" : 1.50 }'), labels=["c", "a"])]
+        )
+        await base.append("s", NewEvent("T", b"1", b"\xff"))
+        await base.append("bulk", EventBatch(["T"] * 3000, [b"1"] * 3000))
+    await base.append("s", NewEvent.json("T"))
+    assert await added(base) == [
+        (b'{"actor":"ada","n":2}', ("a", "b")),
+        (b'{ "n" : 1.50 ,"actor":"ada"}', ("c", "a")),
+        (b"\xff", ("a",)),
+        (b"", ()),
+    ]
+    assert await added(base, "bulk") == [(b'{"actor":"ada","n":1}', ("a",))] * 3000
+    (pending,) = await base.timers("s")
+    assert (pending.event.metadata, pending.labels) == (b'{"actor":"ada","n":2}', ("own", "a", "b"))
+
+
+async def test_a_retry_may_have_another_context_but_no_other_content(base):
+    events = [NewEvent.json("T", number, {"own": 1}) for number in range(3)]
+    with allsource.context(metadata={"request": 1}, labels=["a"]):
+        first = await base.append("s", events, labels=["own"])
+    with allsource.context(metadata={"request": 2}, labels=["b"]):
+        assert await base.append("s", events, labels=["own"]) == first._replace(duplicate=True)
+        for change, labels in [({"data": b"9"}, []), ({"metadata": b'{"own":2}'}, []), ({}, ["other"])]:
+            with pytest.raises(EventIdConflict):
+                await base.append("s", [events[0]._replace(**change), *events[1:]], labels=labels)
+    assert len(await added(base)) == 3
+
+
+async def test_a_writer_that_may_not_read_repeats_an_append_that_had_no_context(tmp_path):
+    users = write_users(tmp_path / "users.yaml", listed("w", [Grant(frozenset(["append"]))]))
+    with MemoryNode(users_file=users) as node:
+        async with allsource.Client(node.address, secret=token_of("w").text, timeout_s=60) as client:
+            await client.append("s", event := NewEvent.json("T"))
+            with allsource.context(metadata={"n": 1}, labels=["a"]):
+                assert (await client.append("s", event)).duplicate
+
+
+async def test_deletions_and_snapshots_get_no_context(base):
+    sums = Aggregate(Typed(base, order_types()), Sum, Sum.after)
+    with allsource.context(metadata={"actor": "ada"}, labels=["a"]):
+        await sums.update("s", lambda _: [OrderPaid(1), OrderPaid(2)])
+        await sums.take("s")
+        assert [event.stream async for event in base.find(["a"])] == ["s", "s"]
+        assert (await base.erase_by_label(["a"])).events == 2
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"metadata": [1]},
+        {"metadata": {"a": object()}},
+        {"metadata": {"schema_version": 2}},
+        {"labels": "a"},
+    ],
+)
+def test_an_invalid_context_is_rejected_before_its_block(options):
+    with pytest.raises(InvalidRequest):
+        allsource.context(**options)
+
+
+async def test_the_metadata_of_typed_reaches_every_event_and_may_change_in_a_retry(base):
+    numbers, types = count(), order_types()
+    orders = Typed(base, types, metadata=lambda: {"n": next(numbers)})
+    event = types.to_event(OrderPaid(1), {"own": 1})
+    await orders.append("s", event, timers=[Timer("t", LATER, types.to_event(OrderPaid(2)))])
+    assert (await orders.append("s", event)).duplicate
+    await orders.append("s", OrderPaid(3), metadata={"n": "given"})
+    assert await added(base) == [(b'{"own":1,"n":0}', ()), (b'{"n":"given"}', ())]
+    assert (await base.timers("s"))[0].event.metadata == b'{"n":0}'
+
+
+async def test_an_outbox_row_has_the_context_of_its_writer_and_not_of_the_relay(allsource_node, tmp_path):
+    with closing(sqlite3.connect(path := tmp_path / "db")) as connection, connection:
+        Outbox().create(connection)
+        with allsource.context(metadata={"actor": "ada"}, labels=["a"]):
+            Outbox().append(connection, "s", NewEvent.json("T"))
+    async with allsource_node.client(timeout_s=60) as client:
+        with allsource.context(metadata={"relay": 1}):
+            await Relay(client, f"sqlite:///{path}", once=True).run()
+        assert await added(client) == [(b'{"actor":"ada"}', ("a",))]
+
+
+def test_a_blocking_client_passes_the_context_on(allsource_node):
+    with allsource_node.blocking_client(timeout_s=60) as client:
+        with allsource.context(labels=["a"]):
+            client.append("s", NewEvent.json("T"))
+        client.append("s", NewEvent.json("T"))
+        assert [event.labels for event in client.stream("s")] == [("a",), ()]
+
+
+async def react(node, group, to, *, times=1, batch=0, metadata=None, **options):
+    """Let a new group append an effect, and set a timer, for this many events of a type."""
+    async with node.client(timeout_s=60, **options) as client:
+        results = []
+
+        @client.consumer(group, types=[to], batch=batch)
+        async def handle(given, _):
+            causes = given if batch else [given]
+            effects = [NewEvent.json(f"{to}+", id=uuid5(each.uuid, "effect")) for each in causes]
+            timers = [] if batch else [Timer("t", LATER, NewEvent.json("Due", id=uuid5(given.uuid, "due")))]
+            with allsource.context(metadata=metadata) if metadata else nullcontext():
+                results.extend([await client.append(f"{to}+", effects, timers=timers)] * len(causes))
+            if len(results) == times:
+                handle.stop()
+
+        await handle.run()
+    return results
+
+
+@pytest.mark.parametrize("correlation", [None, "request-7", 7, "x" * 200])
+async def test_a_handler_records_its_cause_and_passes_the_correlation_on(allsource_node, correlation):
+    async with allsource_node.client(timeout_s=60) as client:
+        await client.append("A", NewEvent.json("A", None, {"correlation_id": correlation}))
+        await react(allsource_node, "one", "A", causation=True)
+        await react(allsource_node, "two", "A+", causation=True)
+        first, second, third = [(await client.read_stream(name)).events[0] for name in ("A", "A+", "A++")]
+        (timer,) = await client.timers("A++")
+    wanted = "request-7" if correlation == "request-7" else str(first.uuid)
+    for cause, effect in [(first, second), (second, third)]:
+        assert effect.labels == (f"correlation:{wanted}",)
+        assert effect.metadata_json() == {
+            "causation_id": str(cause.uuid),
+            "causation_stream": cause.stream,
+            "causation_version": 1,
+            "correlation_id": wanted,
+        }
+    assert (timer.event.metadata, timer.labels) == (third.metadata, third.labels)
+
+
+@pytest.mark.parametrize("first", [False, True], ids=["turned on", "turned off"])
+async def test_a_redelivery_stores_nothing_twice_if_causation_has_changed(allsource_node, first):
+    async with allsource_node.client(timeout_s=60) as client:
+        await client.append("A", NewEvent.json("A"))
+        await react(allsource_node, "g", "A", causation=first)
+        await client.append("A+", [], cancel_timers=["t"])
+        await client.group("g").reset("beginning")
+        (again,) = await react(allsource_node, "g", "A", causation=not first)
+        assert (again.duplicate, len(await added(client, "A+")), await client.timers("A+")) == (True, 1, [])
+
+
+async def test_a_batch_has_no_cause_and_may_come_again_in_another_context(allsource_node):
+    async with allsource_node.client(timeout_s=60) as client:
+        await client.append("A", [NewEvent.json("A") for _ in range(3)])
+        await react(allsource_node, "one", "A", times=3, batch=2, metadata={"n": 1}, causation=True)
+        await client.append("A", [NewEvent.json("A") for _ in range(2)])
+        await react(allsource_node, "two", "A", times=5, batch=5, metadata={"n": 2}, causation=True)
+        assert await added(client, "A+") == [(b'{"n":1}', ())] * 3 + [(b'{"n":2}', ())] * 2
