@@ -37,6 +37,7 @@ nav:
       - Consumer groups: guides/consumer-groups.md
       - Resolve a stuck event: guides/stuck-events.md
       - Read models: guides/read-models.md
+      - Rebuild a read model: guides/rebuilding.md
       - Send a webhook: guides/webhooks.md
       - TypeScript and JavaScript: guides/typescript.md
       - Workers in any language: guides/http-workers.md
@@ -45,6 +46,9 @@ nav:
       - Search and analytics: guides/analytics.md
       - Threads, forks and gevent: guides/threads-and-processes.md
       - Typed events: guides/typed-events.md
+      - Run commands: guides/commands.md
+      - Find out why an event happened: guides/causes.md
+      - FastAPI: guides/fastapi.md
       - The outbox: guides/outbox.md
       - Django: guides/django.md
       - Test your application: guides/testing.md

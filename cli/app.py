@@ -44,6 +44,7 @@ _SECTIONS = {
         "append": "basic:append",
         "read": "basic:read",
         "find": "find:find",
+        "why": "why:why",
         "streams": "streams:streams",
         "timers": "timers:timers",
         "tail": "transfer.exporter.tail:tail",
@@ -51,6 +52,7 @@ _SECTIONS = {
     },
     "Run consumers and relays": {
         "worker": "worker:worker",
+        "rebuild": "rebuild:rebuild",
         "relay": "outbox:relay",
         "outbox": "outbox:outbox",
     },

@@ -353,6 +353,7 @@ MODULES: dict[str, str] = {
     "telemetry.events": "telemetry.spans",
     "typed.errors": "typed.registry",
     "typed.following": "typed.store",
+    "typed.snapshots": "typed.aggregate",
     "typed.upcasting": "typed.registry",
 }
 """A module that no longer exists -> the modules that hold its names, searched in order. All are below

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from allsource import Client, NewEvent
-from allsource.typed import EventTypes, Snapshots, Typed
+from allsource.typed import Aggregate, EventTypes, Typed
 
 NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
@@ -57,7 +57,7 @@ class Book:
 class Library:
     def __init__(self, client: Client) -> None:
         self.events = Typed(client, types)
-        self.books = Snapshots(self.events, Book, Book.after, every=10)
+        self.books = Aggregate(self.events, Book, Book.after, every=10)
 
     async def lend(self, name: str, reader: str) -> bool:
         """Return whether the reader got the book. `update` decides again if another writer was first."""

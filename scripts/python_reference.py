@@ -51,7 +51,7 @@ PAGES = {
         "Import these names from `allsource`. The guides show how to [append](../../guides/appending.md), "
         "[read](../../guides/reading.md) and [delete](../../guides/deleting.md), and how to use "
         "[threads and forks](../../guides/threads-and-processes.md).",
-        "Client BlockingClient tls_context",
+        "Client BlockingClient context tls_context",
     ),
     "events": Page(
         "events and results",
@@ -83,8 +83,8 @@ PAGES = {
         "typed events",
         "Import these names from `allsource.typed`. [Typed events](../../guides/typed-events.md) is the "
         "guide.",
-        """EventTypes Typed Recorded TypedSubscription TypedBatch Snapshots Loaded Decision Codec
-        UnreadableEvent ErasedEvent""",
+        """EventTypes Typed Recorded TypedSubscription TypedBatch Aggregate BlockingAggregate Snapshots
+        Loaded Decision Codec UnreadableEvent ErasedEvent""",
     ),
     "outbox": Page(
         "outbox",

@@ -43,7 +43,7 @@ def test_the_shop_prints_the_documented_output(project: Path) -> None:
     assert run(project, "shop.py", "memory://") == shown
 
 
-@pytest.mark.parametrize("name", ["strict.py", "redacted.py", "traced.py"])
+@pytest.mark.parametrize("name", ["strict.py", "prices.py", "redacted.py", "traced.py"])
 def test_the_other_programs_run(project: Path, name: str) -> None:
     run(project, name)
 

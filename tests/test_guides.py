@@ -321,6 +321,24 @@ def test_the_commands_for_a_stuck_event(monkeypatch: pytest.MonkeyPatch) -> None
         assert client.group("billing").state().lag == 0
 
 
+async def test_commands(
+    names: dict[str, Any], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    module, *uses, blocking = snippets("commands")
+    monkeypatch.setitem(sys.modules, "accounts", accounts := ModuleType("accounts"))
+    exec(module, vars(accounts))
+    for snippet in uses:
+        await run(snippet, names)
+    await asyncio.to_thread(exec, replaced(blocking, {"127.0.0.1:7101": names["node"].address}), names)
+    assert capsys.readouterr().out.splitlines() == [
+        "Loaded(state=Account(balance=70), version=2)",
+        "3 False",
+        "3 True",
+        "412 Precondition Failed",
+    ]
+    assert await types_of(names["client"], "account-7") == ["Booked"] * 4
+
+
 async def test_threads(names: dict[str, Any], load: Load) -> None:
     (snippet,) = snippets("threads-and-processes")
     await asyncio.to_thread(load, "orders", snippet)

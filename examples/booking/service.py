@@ -23,7 +23,7 @@ from events import (
 )
 
 from allsource import Client, Condition, ConditionFailed, Match, NotFound, Timer
-from allsource.typed import Decision, Snapshots, Typed
+from allsource.typed import Aggregate, Decision, Typed
 
 SEATS_PER_CUSTOMER = 2
 
@@ -49,7 +49,7 @@ class Service:
     def __init__(self, client: Client, payment_timeout: timedelta) -> None:
         self.client = client
         self.events = Typed(client, types)
-        self.bookings = Snapshots(self.events, Booking, Booking.after)
+        self.bookings = Aggregate(self.events, Booking, Booking.after)
         self.payment_timeout = payment_timeout
 
     async def register(self, email: str, name: str) -> str:

@@ -3,7 +3,9 @@
 registry   `EventTypes`, which maps classes to event types, and upcasts old events (pure)
 codecs     encodes pydantic, msgspec, attrs and dataclass values (pure)
 store      `Typed`, which appends and reads values, and `TypedSubscription`
-snapshots  `Snapshots`, which stores the state that a stream's events fold to
+aggregate  `Aggregate`, which loads the state that a stream's events fold to, and runs commands
+blocking   `BlockingAggregate`
+commands   the idempotency keys of commands
 updates    the loop that loads, decides and appends, and its `Decision`
 bases      one interface to a client and a repository
 
@@ -16,13 +18,16 @@ registry closes at its first use, so broken upcasters are found at start-up; eve
 type must be imported by then.
 """
 
+from allsource.typed.aggregate import Aggregate, Loaded, Snapshots
+from allsource.typed.blocking import BlockingAggregate
 from allsource.typed.codecs import Codec
 from allsource.typed.registry import ErasedEvent, EventTypes, Recorded, UnreadableEvent
-from allsource.typed.snapshots import Loaded, Snapshots
 from allsource.typed.store import Typed, TypedBatch, TypedSubscription
 from allsource.typed.updates import Decision
 
 __all__ = [
+    "Aggregate",
+    "BlockingAggregate",
     "Codec",
     "Decision",
     "ErasedEvent",

@@ -1,4 +1,4 @@
-"""`Snapshots`: loads a stream's state without reading all its events each time.
+"""`Aggregate`: loads a stream's state without reading all its events each time, and runs commands on it.
 
 A snapshot is a `Snapshot` event in a separate stream, and holds the state at one version as JSON. That
 stream has no `{tag}`, whose numbers it would use up, so it is in another partition. A snapshot is only an
@@ -15,8 +15,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar, get_args
 
 import msgspec
@@ -26,27 +27,34 @@ from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
+    EventIdConflict,
     EventsDeleted,
     InvalidRequest,
     NotFound,
+    Rejected,
     StreamDeleted,
     WrongExpectedVersion,
     overtaken,
 )
 from allsource.storage.model.events import Event, NewEvent
-from allsource.storage.model.expected import Expectation
+from allsource.storage.model.expected import Expectation, is_met, parse_expected, show_expected
 from allsource.storage.model.json_text import json_of
 from allsource.storage.model.partition import EntityId
 from allsource.storage.model.snapshots import SNAPSHOT as SNAPSHOT
 from allsource.storage.model.snapshots import scoped_snapshot_stream, snapshot_stream
+from allsource.storage.subscriptions.contexts import only
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
 from allsource.typed.bases import append, pages
 from allsource.typed.codecs import Codec, codec_for, encoded, fault, is_same
+from allsource.typed.commands import id_of_key, resolving, stored_result, with_first_id
+from allsource.typed.registry import UnreadableEvent
 from allsource.typed.store import Typed
 from allsource.typed.updates import ATTEMPTS, Decide, Decision, update
 
 V = TypeVar("V")
 S = TypeVar("S")
+_T = TypeVar("_T")
+_U = TypeVar("_U")
 
 _INTACT = Removals()
 _TRIES = 3
@@ -93,10 +101,10 @@ class _Current(NamedTuple, Generic[S]):
     """Where reading began."""
 
 
-class Snapshots(Generic[S, V]):
+class Aggregate(Generic[S, V]):
     """States of one class, each the fold of a stream's events::
 
-        accounts = Snapshots(events, Account, Account.after)  # Account() is the state without events
+        accounts = Aggregate(events, Account, Account.after)  # Account() is the state without events
         await accounts.update("account-7", lambda account: account.withdraw(5))
 
     It keeps no state of a stream in memory, and may be used by many tasks.
@@ -154,20 +162,56 @@ class Snapshots(Generic[S, V]):
         return now.loaded
 
     async def update(
-        self, stream: str, decide: Decide[S, V], *, attempts: int = ATTEMPTS
+        self,
+        stream: str,
+        decide: Decide[S, V],
+        *,
+        expected_version: Expectation = "any",
+        key: str | None = None,
+        attempts: int = ATTEMPTS,
     ) -> AppendResult | None:
         """Load the state, pass it to `decide`, and append the result unless the stream has changed
         meanwhile. Otherwise start again, so `decide` must have no side effects.
 
         `decide`, which may be async, returns one value, a list, or a `Decision`. If it returns None or an
         empty list, nothing is appended and the result is None. Its exceptions end the call. The last of
-        `attempts` conflicts raises `WrongExpectedVersion`. `OutcomeUnknown` is never retried.
+        `attempts` conflicts raises `WrongExpectedVersion`, and so does a stream that does not have the
+        `expected_version`.
+
+        If a call with this `key` has stored events in the stream, the result is that call's, with
+        `duplicate` set, and nothing is decided or checked. With a key, an append with an unknown outcome
+        is repeated up to `attempts` times. Without one, it raises `OutcomeUnknown` at once.
         """
+        expected, base = parse_expected(expected_version), self._events.base
+        first_id = None if key is None else id_of_key(str(EntityId(stream)), key)
+
+        async def load() -> Loaded[S] | AppendResult:
+            try:
+                loaded: Loaded[S] | Rejected = await self.load(stream)
+            except (UnreadableEvent, EventsDeleted) as error:  # the key's events may be erased or deleted
+                loaded = error
+            # After the load, because the state must not include this command's events.
+            if first_id is not None and (stored := await stored_result(base, stream, first_id)) is not None:
+                return stored
+            if isinstance(loaded, Rejected):
+                raise loaded
+            if not is_met(expected, loaded.version):
+                raise WrongExpectedVersion(stream, show_expected(expected), loaded.version)
+            return loaded
 
         async def store(decision: Decision[V], version: int) -> AppendResult:
-            return await self._events.append(stream, **vars(decision), expected_version=version)
+            if first_id is None:
+                return await self._events.append(stream, **vars(decision), expected_version=version)
+            events = with_first_id(self._events._events(decision.values, decision.metadata), first_id)
+            options = vars(decision) | {"values": events, "metadata": None, "expected_version": version}
+            try:
+                return await resolving(partial(self._events.append, stream, **options), attempts)
+            except EventIdConflict:  # another call with the key was first
+                if (stored := await stored_result(base, stream, first_id)) is None:
+                    raise
+                return stored
 
-        return await update(lambda: self.load(stream), decide, store, attempts)
+        return await update(load, decide, store, attempts, self._sleep)
 
     async def take(self, stream: str) -> Loaded[S]:
         """Like `load`, but always take a snapshot, unless the newest one has this version. Raises
@@ -219,14 +263,25 @@ class Snapshots(Generic[S, V]):
 
     # -- within
 
+    async def _sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def _both(
+        self, first: Callable[[], Coroutine[Any, Any, _T]], second: Callable[[], Coroutine[Any, Any, _U]]
+    ) -> tuple[_T, _U]:
+        one, other = await asyncio.gather(first(), second())
+        return one, other
+
     async def _current(self, stream: str) -> _Current[S]:
         tries = 1
         while True:
-            (removals, version), snapshot = await asyncio.gather(self._extent(stream), self._newest(stream))
+            (removals, version), snapshot = await self._both(
+                partial(self._extent, stream), partial(self._newest, stream)
+            )
             if removals.is_truncated and not self._folds_truncated:
                 raise EventsDeleted(
                     f"stream {stream!r} is truncated before version {removals.first_version}, so its state"
-                    ' cannot be rebuilt; pass on_deleted="skip" to Snapshots to fold the remaining events',
+                    ' cannot be rebuilt; pass on_deleted="skip" to Aggregate to fold the remaining events',
                     stream=stream,
                     count=removals.first_version - 1,
                 )
@@ -327,12 +382,13 @@ class Snapshots(Generic[S, V]):
         metadata = json_of({"stream": stream, **msgspec.to_builtins(of)}, "metadata")
         event = NewEvent(SNAPSHOT, data, metadata, self._codec.encoding)
         base, is_scoped = self._events.base, self._is_scoped
-        try:
-            await append(base, [StreamAppend(self.stream_of(stream), event, number)], None, ())
-        except AccessDenied:  # the user may read more than it may append to
-            other = self._stream_of(stream, is_scoped=not is_scoped)
-            await append(base, [StreamAppend(other, event)], None, ())
-            self._is_scoped = not is_scoped
+        with only(None):  # a snapshot is no effect of the command that happens to take it
+            try:
+                await append(base, [StreamAppend(self.stream_of(stream), event, number)], None, ())
+            except AccessDenied:  # the user may read more than it may append to
+                other = self._stream_of(stream, is_scoped=not is_scoped)
+                await append(base, [StreamAppend(other, event)], None, ())
+                self._is_scoped = not is_scoped
 
     def stream_of(self, stream: str) -> str:
         """The stream that has the snapshots of this one. It changes once the user's grants have required
@@ -343,6 +399,9 @@ class Snapshots(Generic[S, V]):
         name = scoped_snapshot_stream if is_scoped else snapshot_stream
         return name(f"{self._name}.{self._schema_version}", str(EntityId(stream)))
 
+
+Snapshots = Aggregate
+"""The old name of `Aggregate`."""
 
 _log = logging.getLogger("allsource.typed")
 _decode = msgspec.json.Decoder(_SnapshotMetadata).decode

@@ -152,6 +152,7 @@ class _Registered(NamedTuple):
     schema: Schema
     codec: Codec[Any] | None
     """The codec that was given; None to choose one automatically."""
+    write_version: int
 
 
 class _Versioned(msgspec.Struct):
@@ -190,6 +191,7 @@ class EventTypes(Generic[V]):
         self._registered: dict[str, _Registered] = {}
         self._types: dict[type[Any], str] = {}
         self._steps: dict[Schema, UpcastStep] = {}
+        self._downcasters: dict[Schema, Upcaster] = {}
         self._upcast_chains: dict[Schema, UpcastChain] = {}
         self._codecs: dict[str, Codec[Any]] = {}
         self._erased: Callable[[Event], V] | None = None
@@ -198,16 +200,25 @@ class EventTypes(Generic[V]):
     # -- building it
 
     def register(
-        self, event_type: str, *, version: int = 1, codec: Codec[Any] | None = None
+        self,
+        event_type: str,
+        *,
+        version: int = 1,
+        codec: Codec[Any] | None = None,
+        write_version: int | None = None,
     ) -> Callable[[type[C]], type[C]]:
         """A decorator that registers a class as this event type, with its current schema version.
 
         A class that is not a dataclass, pydantic model, msgspec Struct or attrs class needs a `Codec`.
+        With an earlier `write_version`, new events are stored in that version (`downcast`).
         Raises `InvalidRequest` if the type or the class is already registered.
         """
         self._check_open()
         check_event_type(event_type)
         schema = Schema(event_type, whole_number("version", version))
+        written = (
+            version if write_version is None else whole_number("write_version", write_version, 1, version)
+        )
 
         def registered(cls: type[C]) -> type[C]:
             self._check_open()
@@ -216,7 +227,7 @@ class EventTypes(Generic[V]):
                 raise InvalidRequest(f"event type {event_type!r} is registered already, for {there}")
             if cls in self._types:
                 raise InvalidRequest(f"{cls.__name__} is registered already, as {self._types[cls]!r}")
-            self._registered[event_type] = _Registered(cls, schema, codec)
+            self._registered[event_type] = _Registered(cls, schema, codec, written)
             self._types[cls] = event_type
             return cls
 
@@ -241,6 +252,25 @@ class EventTypes(Generic[V]):
                 raise InvalidRequest(f"there is an upcaster from {old} already")
             self._steps[old] = UpcastStep(upcaster, new)
             return upcaster
+
+        return registered
+
+    def downcast(self, event_type: str, version: int) -> Callable[[F], F]:
+        """A decorator that registers a function to convert data of this version to the previous one.
+
+        It is used while the class has an earlier `write_version`, so that older programs can read the new
+        events. A value that the upcasters would not restore is rejected.
+        """
+        self._check_open()
+        check_event_type(event_type)
+        new = Schema(event_type, whole_number("version", version, 2))
+
+        def registered(downcaster: F) -> F:
+            self._check_open()
+            if new in self._downcasters:
+                raise InvalidRequest(f"there is a downcaster from {new} already")
+            self._downcasters[new] = downcaster
+            return downcaster
 
         return registered
 
@@ -285,7 +315,21 @@ class EventTypes(Generic[V]):
         for way in ways.values():
             if codecs[way.to.type].encoding != JSON:
                 raise InvalidRequest(f"upcasters convert JSON, and the data of {way.to.type} is binary")
+        self._check_downcasters()
         self._upcast_chains, self._codecs, self._closed = ways, codecs, True
+
+    def _check_downcasters(self) -> None:
+        faults = [
+            f"the downcaster from {schema} is never used: no class has that version or a later one"
+            for schema in self._downcasters
+            if schema.type not in self._registered
+            or schema.version > self._registered[schema.type].schema.version
+        ]
+        for each in self._registered.values():
+            missing = [schema for schema in _downcast_from(each) if schema not in self._downcasters]
+            faults += [f"there is no downcaster from {schema}" for schema in missing]
+        if faults:
+            raise InvalidRequest("the event types do not fit together: " + "; ".join(faults))
 
     def _check_open(self) -> None:
         if self._closed:
@@ -315,10 +359,35 @@ class EventTypes(Generic[V]):
         """
         self.close()
         type_ = self._type_of(type(value))
-        codec = self._codecs[type_]
-        packed = self._metadata(self._registered[type_].schema.version, metadata)
+        codec, registration = self._codecs[type_], self._registered[type_]
+        packed = self._metadata(registration.write_version, metadata)
         raw_id = id.bytes if isinstance(id, UUID) else id
-        return NewEvent(type_, encoded(codec, value), packed, codec.encoding, raw_id)
+        event = NewEvent(type_, encoded(codec, value), packed, codec.encoding, raw_id)
+        return event if registration.write_version == registration.schema.version else self._downcast(event)
+
+    def _downcast(self, event: NewEvent) -> NewEvent:
+        """The event with its data in the `write_version`. Raises `InvalidRequest`."""
+        registration, codec = self._registered[event.type], self._codecs[event.type]
+        data = json.loads(event.data)
+        for schema in _downcast_from(registration):
+            try:
+                data = self._downcasters[schema](data)
+            except Exception as error:  # the user's function may raise anything
+                raise InvalidRequest(f"the downcaster from {schema} failed with {error!r}") from error
+        old = event._replace(data=json_of(data, "what the downcasters made"))
+        try:
+            restored = codec.encode(self.to_value(old))
+        except UnreadableEvent as error:
+            raise InvalidRequest(
+                f"what the downcasters made cannot be read again: {error.message}"
+            ) from error
+        if json.loads(restored) != json.loads(event.data):
+            raise InvalidRequest(
+                f"this {registration.cls.__name__} cannot be written as version"
+                f" {registration.write_version}: it would be read as another value. Use such values once"
+                " write_version is raised"
+            )
+        return old
 
     def to_value(self, event: Event | NewEvent) -> V:
         """Decode an event, upcasting it to the current version. The value of a deletion record, which only
@@ -450,6 +519,12 @@ class EventTypes(Generic[V]):
             )
         noted = {} if version == 1 and not self._stores_first_version else {SCHEMA_VERSION: version}
         return json_of({**noted, **(metadata or {})}, "metadata") if noted or metadata else b""
+
+
+def _downcast_from(registration: _Registered) -> list[Schema]:
+    """The versions through which a new event passes, newest first."""
+    type_, version = registration.schema
+    return [Schema(type_, each) for each in range(version, registration.write_version, -1)]
 
 
 def _check_is_in_use(cls: type[Any]) -> None:

@@ -1,4 +1,4 @@
-"""The loop of `Snapshots.update` and `Typed.update`: load, decide, append, and retry after a conflict."""
+"""The loop of `Aggregate.update` and `Typed.update`: load, decide, append, and retry after a conflict."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ S = TypeVar("S")
 G = TypeVar("G")
 
 Values: TypeAlias = V | NewEvent | Sequence[V | NewEvent]
-"""One value or several. A `NewEvent` from `EventTypes.to_event` is appended unchanged."""
+"""One value or several. A `NewEvent` from `EventTypes.to_event` keeps its id."""
 
 ATTEMPTS = 20
 _FIRST_WAIT_S, _LONGEST_WAIT_S = 0.002, 0.25
@@ -45,19 +45,23 @@ Decide: TypeAlias = Callable[[S], Decided[V] | Awaitable[Decided[V]]]
 
 
 async def update(
-    load: Callable[[], Awaitable[tuple[S, G]]],
+    load: Callable[[], Awaitable[tuple[S, G] | AppendResult]],
     decide: Decide[S, V],
     append: Callable[[Decision[V], G], Awaitable[AppendResult]],
     attempts: int,
+    sleep: Callable[[float], Awaitable[None]] | None = None,
 ) -> AppendResult | None:
     """`load` returns the state, and the expectation under which `append` stores a decision on that state.
+    If it returns a result instead, the command was run before.
 
     Only a conflict of that append is retried. After `OutcomeUnknown`, a second decision could act twice.
     """
     whole_number("attempts", attempts)
     conflicts = 0
     while True:
-        state, expectation = await load()
+        if isinstance(loaded := await load(), AppendResult):
+            return loaded
+        state, expectation = loaded
         decided: Any = decide(state)
         if inspect.isawaitable(decided):
             decided = await decided
@@ -73,4 +77,6 @@ async def update(
             conflicts += 1
             if conflicts == attempts:
                 raise
-        await asyncio.sleep(backoff_s(conflicts - 1, _FIRST_WAIT_S, _LONGEST_WAIT_S, random.random()))
+        await (sleep or asyncio.sleep)(
+            backoff_s(conflicts - 1, _FIRST_WAIT_S, _LONGEST_WAIT_S, random.random())
+        )

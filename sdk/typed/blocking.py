@@ -1,0 +1,145 @@
+"""`BlockingAggregate`: `Aggregate` without `await`, for Django, Flask and scripts.
+
+It runs the coroutines of `Aggregate` in the caller's thread, over a store whose calls block instead of
+suspending. So `decide`, `evolve` and `metadata` can use thread-local state, such as Django's connections.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+
+from allsource.storage.concurrency.forwarding import Blocking
+from allsource.storage.model.answers import AppendResult
+from allsource.storage.model.arguments import describe_value
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.expected import Expectation
+from allsource.storage.subscriptions.subscription import OnDeleted
+from allsource.typed.aggregate import Aggregate, Loaded
+from allsource.typed.codecs import Codec
+from allsource.typed.registry import EventTypes
+from allsource.typed.store import Typed
+from allsource.typed.updates import ATTEMPTS, Decided
+
+if TYPE_CHECKING:
+    from allsource.typed.bases import Base
+
+V = TypeVar("V")
+S = TypeVar("S")
+_T = TypeVar("_T")
+_U = TypeVar("_U")
+
+
+class _NeverSuspending:
+    """A blocking store's methods as coroutine functions."""
+
+    def __init__(self, store: Blocking) -> None:
+        self._store = store
+
+    def __getattr__(self, name: str) -> Callable[..., Coroutine[Any, Any, Any]]:
+        method = getattr(self._store, name)
+
+        async def call(*arguments: Any, **options: Any) -> Any:
+            return method(*arguments, **options)
+
+        return call
+
+
+class _InThread(Aggregate[S, V]):
+    """An aggregate that needs no event loop."""
+
+    async def _sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251
+
+    async def _both(
+        self, first: Callable[[], Coroutine[Any, Any, _T]], second: Callable[[], Coroutine[Any, Any, _U]]
+    ) -> tuple[_T, _U]:
+        return await first(), await second()
+
+
+def _completed(call: Coroutine[Any, Any, _T]) -> _T:
+    try:
+        call.send(None)
+    except StopIteration as stop:
+        return cast("_T", stop.value)
+    call.close()
+    raise InvalidRequest("a BlockingAggregate cannot await: make `decide` a plain function")
+
+
+class BlockingAggregate(Generic[S, V]):
+    """`Aggregate` for a `BlockingClient` or a `BlockingRepository`. Many threads may use it::
+
+    accounts = BlockingAggregate(client, types, Account, Account.after)
+    accounts.update("account-7", lambda account: account.withdraw(5), key=request_id)
+    """
+
+    def __init__(
+        self,
+        store: Blocking,
+        types: EventTypes[V],
+        state: type[S],
+        evolve: Callable[[S, V], S],
+        *,
+        metadata: Callable[[], Mapping[str, Any]] | None = None,
+        initial: Callable[[], S] | None = None,
+        schema_version: int = 1,
+        every: int = 100,
+        codec: Codec[S] | None = None,
+        on_deleted: OnDeleted = "raise",
+    ) -> None:
+        """`types` and `metadata` are as in `Typed`, and the other arguments as in `Aggregate`."""
+        if not isinstance(store, Blocking):
+            raise InvalidRequest(
+                f"store must be a BlockingClient or a BlockingRepository, not {describe_value(store)}"
+            )
+        self._target = _InThread(
+            Typed(cast("Base", _NeverSuspending(store)), types, metadata=metadata),
+            state,
+            evolve,
+            initial=initial,
+            schema_version=schema_version,
+            every=every,
+            codec=codec,
+            on_deleted=on_deleted,
+        )
+
+    def load(self, stream: str) -> Loaded[S]:
+        """See `Aggregate.load`."""
+        return _completed(self._target.load(stream))
+
+    def update(
+        self,
+        stream: str,
+        decide: Callable[[S], Decided[V]],
+        *,
+        expected_version: Expectation = "any",
+        key: str | None = None,
+        attempts: int = ATTEMPTS,
+    ) -> AppendResult | None:
+        """See `Aggregate.update`. `decide` is a plain function, and runs in the caller's thread."""
+        return _completed(
+            self._target.update(
+                stream, decide, expected_version=expected_version, key=key, attempts=attempts
+            )
+        )
+
+    def take(self, stream: str) -> Loaded[S]:
+        """See `Aggregate.take`."""
+        return _completed(self._target.take(stream))
+
+    def delete(
+        self, stream: str, *, forever: bool = False, expected_version: Expectation = "any"
+    ) -> AppendResult:
+        """See `Aggregate.delete`."""
+        return _completed(self._target.delete(stream, forever=forever, expected_version=expected_version))
+
+    def erase(
+        self, stream: str, versions: Iterable[int] | None = None, *, expected_version: Expectation = "any"
+    ) -> AppendResult:
+        """See `Aggregate.erase`."""
+        return _completed(self._target.erase(stream, versions, expected_version=expected_version))
+
+    def discard(self, stream: str) -> None:
+        """See `Aggregate.discard`."""
+        _completed(self._target.discard(stream))

@@ -1,0 +1,151 @@
+"""`Aggregate.update` with an expected version or a key, and its blocking form."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from uuid import uuid4
+
+import pytest
+
+import allsource
+from allsource import BlockingRepository, InvalidRequest, OutcomeUnknown, WrongExpectedVersion
+from allsource.typed import Aggregate, BlockingAggregate, Decision, Snapshots, Typed
+from tests.support.snapshots import Sum
+from tests.typed.orders import OrderPaid, order_types
+
+
+@pytest.fixture
+def sums(base):
+    return Aggregate(Typed(base, order_types()), Sum, Sum.after, every=2)
+
+
+def pay(*amounts):
+    return lambda _: [OrderPaid(amount) for amount in amounts]
+
+
+def never(_):
+    pytest.fail("it was decided again")
+
+
+def test_snapshots_is_the_old_name():
+    assert Snapshots is Aggregate
+
+
+async def test_another_version_than_the_expected_one_is_rejected_without_a_decision(sums):
+    assert (await sums.update("s", pay(1), expected_version="no_stream")).streams[0].last_version == 1
+    for expected in (0, "no_stream", 2):
+        with pytest.raises(WrongExpectedVersion) as caught:
+            await sums.update("s", never, expected_version=expected)
+        assert caught.value.details["actual"] == 1
+    await sums.update("s", pay(2), expected_version=1)
+    assert await sums.load("s") == (Sum(3), 2)
+
+
+async def test_a_conflict_is_not_retried_with_an_expected_version(sums):
+    async def overtaken(state):
+        calls.append(state)
+        await sums.update("s", pay(1))
+        return OrderPaid(10)
+
+    calls = []
+    with pytest.raises(WrongExpectedVersion):
+        await sums.update("s", overtaken, expected_version=0)
+    assert (len(calls), await sums.load("s")) == (1, (Sum(1), 1))
+
+
+async def test_a_key_returns_the_first_result_after_later_events_and_snapshots(sums):
+    with allsource.context(metadata={"request": 1}, labels=["a"]):
+        first = await sums.update("s", pay(1, 2), key="k", expected_version=0)
+    for _ in range(5):
+        await sums.update("s", pay(1))
+    with allsource.context(metadata={"request": 2}):
+        again = await sums.update("s", never, key="k", expected_version=0)
+    assert (again, again.timestamp_us) == (first._replace(duplicate=True), first.timestamp_us)
+    assert not (await sums.update("other", pay(1), key="k")).duplicate
+    assert await sums.load("s") == (Sum(8), 7)
+
+
+@pytest.mark.parametrize("removal", [("erase",), ("truncate", 2), ("delete",)], ids=str)
+async def test_a_key_outlasts_the_removal_of_its_events(sums, base, removal):
+    first = await sums.update("s", pay(1, 2), key="k")
+    await getattr(base, removal[0])("s", *removal[1:])
+    again = await sums.update("s", never, key="k")
+    assert (again.duplicate, again.streams, again.last_position) == (
+        True,
+        first.streams,
+        first.last_position,
+    )
+
+
+async def test_simultaneous_calls_with_one_key_store_one_decision(sums):
+    results = await asyncio.gather(*(sums.update("s", pay(amount), key="k") for amount in range(1, 9)))
+    assert {result.streams for result in results} == {results[0].streams}
+    assert [result.duplicate for result in results].count(False) == 1
+    assert (await sums.load("s")).version == 1
+
+
+async def test_a_call_without_events_does_not_use_up_its_key(sums):
+    assert await sums.update("s", lambda _: None, key="k") is None
+    assert not (await sums.update("s", pay(1), key="k")).duplicate
+
+
+async def test_an_invalid_key_or_a_second_id_is_rejected(sums):
+    for key in ("", 7):
+        with pytest.raises(InvalidRequest, match="key"):
+            await sums.update("s", never, key=key)
+    with pytest.raises(InvalidRequest, match="id"):
+        await sums.update("s", lambda _: order_types().to_event(OrderPaid(1), id=uuid4()), key="k")
+
+
+@pytest.mark.parametrize("stored", [True, False])
+async def test_a_key_resolves_an_unknown_outcome(allsource_node, stored):
+    async with allsource_node.client(timeout_s=2) as client:
+        sums, calls = Aggregate(Typed(client, order_types()), Sum, Sum.after), []
+
+        def decide(state):
+            calls.append(state)
+            allsource_node.leave_next_append_unknown(stored=stored)
+            return Decision(OrderPaid(5), labels=["a"])
+
+        assert (await sums.update("s", decide, key="k")).streams[0].last_version == 1
+        assert (len(calls), await sums.load("s")) == (1, (Sum(5), 1))
+        if stored:
+            with pytest.raises(OutcomeUnknown):
+                await sums.update("s", decide, key="other", attempts=1)
+
+
+@pytest.fixture(params=["client", "repository"])
+def store(request, allsource_node):
+    is_client = request.param == "client"
+    with (
+        allsource_node.blocking_client(timeout_s=60)
+        if is_client
+        else BlockingRepository("memory://") as one
+    ):
+        yield one
+
+
+def test_the_blocking_form_decides_in_the_callers_thread(store):
+    def double(state):
+        assert threading.current_thread().name.startswith("caller")
+        return OrderPaid(state.paid + 1)
+
+    def name():
+        return {"thread": threading.current_thread().name[:6]}
+
+    sums = BlockingAggregate(store, order_types(), Sum, Sum.after, every=2, metadata=name)
+    with ThreadPoolExecutor(4, "caller") as threads:
+        list(threads.map(lambda key: sums.update("s", double, key=key), "abcdabcd"))
+    assert sums.load("s") == sums.take("s") == (Sum(15), 4)
+    assert [event.metadata_json() for event in store.stream("s")] == [{"thread": "caller"}] * 4
+    sums.delete("s")
+    assert sums.load("s") == (Sum(), 0)
+
+
+def test_the_blocking_form_explains_an_async_store_or_function(store, allsource_node):
+    with pytest.raises(InvalidRequest, match="BlockingClient"):
+        BlockingAggregate(allsource_node.client(), order_types(), Sum, Sum.after)
+    with pytest.raises(InvalidRequest, match="plain function"):
+        BlockingAggregate(store, order_types(), Sum, Sum.after).update("s", lambda _: asyncio.sleep(0))
