@@ -27,15 +27,21 @@ def table(*numbers, streams="st"):
 @pytest.mark.parametrize("run", ["load", "pipe"])
 @pytest.mark.parametrize("form", ["csv", "array"])
 def test_the_suggestion_names_a_field_whose_values_are_unique(cli, run, form):
-    rows = [{"stream_id": "s", "id": n // 2, "type": "T", "receipt_no": n, "amount": n} for n in range(4)]
+    rows = [{"stream_id": "s", "id": n // 2, "type": "T", "event_no": n, "amount": n} for n in range(4)]
     text = lines({"events": rows})
     if form == "csv":
         text = "\n".join(",".join(map(str, row)) for row in [rows[0], *map(dict.values, rows)]).encode()
         text += b"\n"
     status, printed = getattr(cli, run)(text)
     options = re.search(r", pass (--.*?)\. The fields", printed)[1].split()
-    assert (status, options[-2:]) == (1, ["--id", "receipt_no"])
+    assert (status, options[-2:]) == (1, ["--id", "event_no"])
     assert cli.load(text, *options) == (0, "4 events imported\n")
+
+
+def test_the_id_of_something_else_is_only_offered(cli):
+    printed = refused(cli, b"stream,action,product_id,amount_paid\ns,T,1,5\ns,T,2,6\n")
+    assert "pass --stream stream --type action. " in printed
+    assert re.findall(r"--id (\w+)", printed) == ["product_id"]
 
 
 def test_without_such_a_field_the_suggestion_only_explains_the_option(cli):

@@ -55,7 +55,9 @@ def intercept(monkeypatch, before):
     return counts
 
 
-@pytest.mark.parametrize("streams", ["s" * 100, "abc" * 34], ids=["one stream", "three streams"])
+@pytest.mark.parametrize(
+    "streams", ["s" * 100, "abc" * 34, [f"s{n // 2}" for n in range(100)]], ids=["one", "three", "many"]
+)
 @pytest.mark.parametrize("is_export", [False, True])
 def test_several_appends_are_in_flight(start, monkeypatch, streams, is_export):
     cluster, rows = start(1), history(streams)
@@ -116,3 +118,19 @@ def test_another_writer_cannot_take_the_place_of_a_row(start, monkeypatch):
     assert "--new-times" in cluster.load("--keep-times", status=1)
     *rows, last = cluster.data("s").values()
     assert (rows, last) == (list(range(len(rows))), "other")
+
+
+def test_a_chain_is_sent_again_if_its_appends_wait_for_each_other(start, monkeypatch):
+    """After a failover, the client repeats each of them at a random time."""
+
+    async def stall_once(number):
+        if number in stalling:
+            stalling.remove(number)
+            await asyncio.Event().wait()
+
+    cluster, rows, stalling = start(1), history("s" * 30), set(range(9, 15))  # in the chain of rows 7 to 14
+    cluster.write(rows)
+    intercept(monkeypatch, stall_once)
+    monkeypatch.setattr("allsource.cli.transfer.importer.storing._CHAIN_S", 0.05)
+    assert cluster.load("--keep-times") == "30 events imported"
+    assert (stored(cluster), stalling) == (expected(rows), set())

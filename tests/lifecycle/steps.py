@@ -236,8 +236,8 @@ async def set_timer(world: World, stream: str, hours: float) -> None:
     only_if(model.streams.get(stream, Stream()).state != "closed" and not model.may_be_postdated)
     event = new_event(world, TYPES[0], world.random.randbytes(16))
     timer = Pending(world.now_us() + int(hours * HOUR_S * 1e6), event.data, labels_for(event.id))
+    new = Timer(timers.NAME, as_datetime(timer.due_us), event, timer.labels)
     for is_retry in (False, True):
-        new = Timer(timers.NAME, as_datetime(timer.due_us), event, timer.labels)
         result = await world.client.append(stream, [], timers=[new])
         require(result.duplicate == is_retry, f"setting the timer of {stream} returns {result}")
     model.timers[stream] = timer

@@ -155,6 +155,7 @@ class Import:
         self._last_line = 0
         self._skipped_text: list[str] = []
         """The warnings of the passes that check a file."""
+        self._was_empty = False
         self._shared: Set[str] = frozenset()
         """See `StoredRows.shared`."""
 
@@ -196,6 +197,7 @@ class Import:
         Returns whether the check has kept all of it in `_rows`."""
         destination, warnings = await _destination(client), list[str]()
         newest, is_sorted = await newest_of(destination), self._sorted is not None
+        self._was_empty = newest.is_unused
         new_reader = functools.partial(
             self._reading.reader, keep_times=self._keep_times or is_sorted, new_times=self._new_times
         )
@@ -501,6 +503,7 @@ class Import:
             skip_deleted=self._skip_deleted,
             **self._storing_options,
         )
+        storing.was_empty = self._was_empty and not self._storings
         self._storings.append(storing)
         if header is not None:
             storing.expect_own_ids()

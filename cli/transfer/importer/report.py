@@ -103,7 +103,7 @@ class ImportReport:
                 f"{pluralize(count, 'row')} {why} joined streams that have rows of another input. If the"
                 " inputs overlap, the common rows are now stored twice: overlapping inputs need the same"
                 " --id, with values that are written the same way. If they do not overlap, --new-events"
-                " silences this warning"
+                " silences this warning, and some checks for rows that resemble stored ones"
             )
 
     def _warn_of_ids(self) -> None:

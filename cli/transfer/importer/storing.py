@@ -71,6 +71,7 @@ APPEND_EVENTS_MAX = 1000
 APPEND_BYTES_MAX = 1 << 20
 CHAIN_MAX = 256
 """How many appends of a partition can be in flight."""
+_CHAIN_S = 1.0
 PLACES_MAX = 100_000
 """How many streams' versions are cached. An evicted stream is read again."""
 PASSED_MAX = 1_000_000
@@ -167,6 +168,8 @@ class Storing:
         """The streams that have rows of another input."""
         self.joined = self.joined_without_id = 0
         """How many new events went to those, and how many of these have a derived id."""
+        self.was_empty = False
+        """Whether the cluster has never had another event than these."""
         self.on_progress: Callable[[], None] = lambda: None
         self.removed_from: set[str] = set()
         """The streams that the input's deletions have changed."""
@@ -329,7 +332,8 @@ class Storing:
                 for stream, first in firsts.items()
             ):
                 break
-            is_confirmed = versions.keys() >= firsts.keys()
+            knows_all = self.was_empty and len(self._places) < PLACES_MAX
+            is_confirmed = knows_all or versions.keys() >= firsts.keys()
             parts = self._parts(events, self._index_for(events), places=versions)
             count = len(parts)
             if links and (previous := links[-1].events[0].stream) not in firsts:
@@ -346,19 +350,36 @@ class Storing:
         )
 
     async def _append_chain(self, links: Sequence[_Link], heads: dict[str, int]) -> int:
-        """Send the appends at once. Returns how many of the first are stored."""
-        sent = (self._destination.append(link.request) for link in links)
-        for number, done in enumerate(await asyncio.gather(*sent, return_exceptions=True)):
-            if isinstance(done, Rejected):
-                return number  # `_append` gets the error again, if it lasts
-            if isinstance(done, BaseException):
-                raise done
-            events, _, parts, ends = links[number]
-            if {stream: last_version for stream, _, last_version in done.streams} != ends:
-                return number
-            self._count(events, done, parts)
-            heads |= ends
-        return len(links)
+        """Returns how many of the first appends are stored."""
+        stored = 0
+        while stored < len(links):
+            for done in await self._send_together([link.request for link in links[stored:]]):
+                if isinstance(done, asyncio.CancelledError):
+                    break
+                if isinstance(done, Rejected):
+                    return stored  # `_append` gets the error again, if it lasts
+                if isinstance(done, BaseException):
+                    raise done
+                events, _, parts, ends = links[stored]
+                if {stream: last_version for stream, _, last_version in done.streams} != ends:
+                    return stored
+                self._count(events, done._replace(duplicate=False), parts)  # it may have been sent twice
+                heads |= ends
+                stored += 1
+        return stored
+
+    async def _send_together(self, requests: Sequence[AppendRequest]) -> list[AppendResult | BaseException]:
+        """The outcomes. Those that do not follow the first one soon are cancelled: after a failover, the
+        client repeats each call at a random time, and only one of them is in its turn."""
+        calls = [asyncio.create_task(self._destination.append(request)) for request in requests]
+        try:
+            await asyncio.wait(calls[:1])
+            await asyncio.wait(calls, timeout=_CHAIN_S, return_when=asyncio.FIRST_EXCEPTION)
+        finally:
+            for call in calls:
+                call.cancel()
+            outcomes = await asyncio.gather(*calls, return_exceptions=True)
+        return outcomes
 
     def _request(self, parts: Sequence[_Part], events: Sequence[Stored]) -> AppendRequest:
         request = append_request("parts", parts, None, (), None, compress=self._client._compress)

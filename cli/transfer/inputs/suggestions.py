@@ -42,7 +42,6 @@ _USUAL_NAMES = {
         "type(name)?|event|activity(name|type)?|conceptname|action|kind",
         "topic|name|status|state|operation|.+type",
     ),
-    "id": ("id|(event|message)(id|no|number)|uuid|guid", ".+(id|no|nr|num|number)|no|number|reference"),
     "timestamp": (
         "timestamp|time|ts|at|event(time|timestamp|date)",
         "(created|occurred|recorded)(at|on)?",
@@ -59,11 +58,17 @@ _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p
 _LISTED_MAX = 20
 _CONSIDERED_MAX = 1000
 _COMPARED_ROWS = 20_000
+_EVENT_ID = re.compile("id|(event|message)(id|no|number)|uuid|guid")
+_OTHER_ID = re.compile(r"(?i:(^|[^a-z])(id|no|nr|num|number|reference))$|[a-z](Id|ID|No|Number)$")
+"""Such a field can also identify something that recurs, such as a product."""
 _ID_IS_UNIQUE = (
     ". With --id, later files can overlap this one. Its values are unique in the first rows, but leave it"
     " out if another event can have the same value, as when each file counts from 1"
 )
 _NO_ID = ". If a field identifies each event, name it with --id, so that later files can overlap this one"
+_MAY_BE_ID = (
+    ". The first rows would allow {}, but pass that only if no other event can ever have the same value"
+)
 
 Rows = Callable[[], Iterable[Record]]
 
@@ -147,10 +152,12 @@ def _for_object(
         else:
             one_stream = ", or one stream for all events (--stream-name)" * (key == "stream")
             choices.append(f"name the field that has {meaning} (--{key}){one_stream}")
-    ids = [] if "id" in given else _unique_fields(fields, taken, rows)
-    certain += [_either("--id", ids)] if len(ids) == 1 else []
-    choices += [f"choose the id with {_either('--id', ids)}"] if len(ids) > 1 else []
-    about_ids = "" if "id" in given else _ID_IS_UNIQUE if ids else _NO_ID
+    unique = [] if "id" in given else _unique_fields(fields, taken, rows)
+    about_ids = "" if "id" in given else _NO_ID
+    if len(ids := [path for path in unique if _EVENT_ID.fullmatch(_plain(path))]) == 1:
+        certain, about_ids = [*certain, _either("--id", ids)], _ID_IS_UNIQUE
+    elif unique:
+        about_ids += _MAY_BE_ID.format(_either("--id", ids or unique))
     steps = [f"pass {' '.join(certain)}"] * bool(certain) + choices
     times = " or ".join(_time_options(fields, taken))
     keeps_times = f" (and {times} to keep the times)" if times else ""
@@ -163,9 +170,11 @@ def _for_object(
 
 
 def _unique_fields(fields: Fields, given: Mapping[str, str], rows: Rows) -> list[str]:
-    """The fields that are most like an id by their names, and have another value in each of the rows."""
+    """The fields that are named like an id, and have another value in each of the rows."""
     free = _free_paths(fields, given)
-    values = {path: set[bytes]() for path in free if _likeliest("id", [path])}
+    values = {
+        path: set[bytes]() for path in free if _EVENT_ID.fullmatch(_plain(path)) or _OTHER_ID.search(path)
+    }
     count = 0
     with suppress(InvalidRequest):  # the text may be cut off, and the import reports an invalid row
         for row in map(fields_of, islice(rows(), _COMPARED_ROWS if values else 0)):
@@ -173,7 +182,7 @@ def _unique_fields(fields: Fields, given: Mapping[str, str], rows: Rows) -> list
             for path, seen in values.items():
                 with suppress(InvalidRequest):
                     seen.add(field_id("", "", row, path))
-    return _likeliest("id", [path for path, seen in values.items() if len(seen) == count > 1])
+    return [path for path, seen in values.items() if len(seen) == count > 1]
 
 
 def _either(option: str, values: Sequence[str]) -> str:
