@@ -3,7 +3,7 @@
 import { h } from "./lib/dom.js";
 import { renderMasthead, startMasthead } from "./lib/masthead.js";
 import { sleep } from "./lib/poll.js";
-import { current, href, onNavigate } from "./lib/router.js";
+import { current, href, leave, leaving, onNavigate } from "./lib/router.js";
 import { allowsAnonymous, me, signOut, start } from "./lib/session.js";
 import { card, empty, errorBox, loading, page } from "./lib/ui.js";
 import * as events from "./views/events.js";
@@ -18,17 +18,15 @@ const RETRY_MS = 2000;
 const ROUTES = new Map([overview, timeline, streams, events, groups, operations].flatMap((view) => Object.entries(view.routes)));
 
 const main = document.getElementById("main");
-let view = new AbortController();
 
 /** End the current view, and return the element and the signal for the next one. */
 function nextView() {
-  view.abort();
-  view = new AbortController();
+  leave();
   for (const dialog of document.querySelectorAll("dialog")) dialog.close();
   const root = h("div");
   main.replaceChildren(root);
   renderMasthead();
-  return { root, signal: view.signal };
+  return { root, signal: leaving() };
 }
 
 async function render(reason) {

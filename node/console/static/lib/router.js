@@ -1,6 +1,7 @@
 /** Routes are in the URL's hash, as in `#/stream?id=order-1`, so the console works under any path prefix. */
 
 let onChange = () => {};
+let view = new AbortController();
 
 /** Query parameters from an object or URLSearchParams. Arrays repeat the key; null values are skipped. */
 export function search(params) {
@@ -30,6 +31,17 @@ export function go(path, params, { replace = false } = {}) {
   if (replace || target === location.hash) history.replaceState(null, "", target);
   else history.pushState(null, "", target);
   if (!replace || !isSamePath) onChange();
+}
+
+/** A signal that aborts when the current view ends. */
+export function leaving() {
+  return view.signal;
+}
+
+/** End the current view. */
+export function leave() {
+  view.abort();
+  view = new AbortController();
 }
 
 /** Call `callback` after each navigation. */

@@ -44,17 +44,12 @@ export function selectionOf(params) {
  */
 export function filterForm(params, { unit, isLive, hasPrefix }) {
   const { types, since, until, from, isOldestFirst } = selectionOf(params);
-  const local = (value) => h("input", {
-    type: "datetime-local",
-    step: 1,
-    max: "9999-12-31T00:00",
-    value: value && time(value, { date: true }).replace(" ", "T"),
-  });
+  const times = { since: timeInput(since), until: timeInput(until) };
   const inputs = {
     prefix: textInput({ value: params.get("prefix") }),
     type: textInput({ value: namesText(types), placeholder: "Comma-separated" }),
-    since: local(since),
-    until: local(until),
+    since: times.since.input,
+    until: times.until.input,
     from: h("input", { type: "number", min: 1, max: 10 ** 15 - 1, value: from }),
     order: h("select", { value: isOldestFirst ? "oldest" : "", onchange: () => form.requestSubmit() },
       h("option", { value: "" }, "Newest first"),
@@ -66,16 +61,14 @@ export function filterForm(params, { unit, isLive, hasPrefix }) {
   const onsubmit = (event) => {
     event.preventDefault();
     const isChanged = (key) => inputs[key].value !== shown[key];
-    // An unchanged time keeps the fraction of a second that the field does not show.
-    const moment = (key) => (isChanged(key) ? inputs[key].value && new Date(inputs[key].value).toISOString() : params.get(key));
     // Other filters start from the first page again.
     const keepsPlace = isChanged("from") || !Object.keys(inputs).some(isChanged);
     go(current().path, {
       ...kept,
       prefix: inputs.prefix.value || null,
       type: isChanged("type") ? namesIn(inputs.type.value) : types,
-      since: moment("since") || null,
-      until: moment("until") || null,
+      since: times.since.chosen(),
+      until: times.until.chosen(),
       order: inputs.order.value || null,
       from: (keepsPlace && inputs.from.valueAsNumber) || null,
     });
@@ -90,6 +83,16 @@ export function filterForm(params, { unit, isLive, hasPrefix }) {
       (types.length > 0 || since || until) &&
         h("a", { class: "button quiet", href: href(current().path, { ...kept, prefix: params.get("prefix") }) }, "Clear")));
   return form;
+}
+
+/** An `input` for a time in the browser's zone. `chosen()` returns the time for the URL, or null. */
+export function timeInput(initial) {
+  const value = initial && time(initial, { date: true }).replace(" ", "T");
+  const input = h("input", { type: "datetime-local", step: 1, max: "9999-12-31T00:00", value });
+  const shown = input.value;
+  // An unchanged time keeps the fraction of a second that the field does not show.
+  const chosen = () => (input.value === shown ? initial : input.value && new Date(input.value).toISOString()) || null;
+  return { input, chosen };
 }
 
 /** A field for a user's name for something, which the browser must not correct. */

@@ -25,6 +25,23 @@ export function parseEvents(text) {
   return JSON.parse(parts.join("") + text.slice(copied));
 }
 
+/**
+ * The JSON text of each member of an object, by key. Any other value has no members.
+ * @param {string} text Valid JSON.
+ */
+export function members(text) {
+  const found = new Map();
+  if (!text.trimStart().startsWith("{")) return found;
+  for (let at = text.indexOf('"'); at >= 0; at = text.indexOf('"', at)) {
+    const keyEnd = stringEnd(text, at);
+    const key = JSON.parse(text.slice(at, keyEnd));
+    const start = text.indexOf(":", keyEnd) + 1;
+    at = valueEnd(text, start);
+    found.set(key, text.slice(start, at).trim());
+  }
+  return found;
+}
+
 /** The index after the string that begins at `start`. */
 function stringEnd(text, start) {
   let at = start + 1;

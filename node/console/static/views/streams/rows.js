@@ -3,6 +3,7 @@ import { h, name } from "../../lib/dom.js";
 import { count, time } from "../../lib/format.js";
 import { can } from "../../lib/session.js";
 import { badge, button, copyButton, errorBox, loading, notice } from "../../lib/ui.js";
+import { causesSection } from "./causes.js";
 import { eraseEvent } from "./deletions.js";
 import { labelLinks, sourceLink } from "./links.js";
 import { payloadOf, payloadView, preview } from "./payload.js";
@@ -82,11 +83,13 @@ function dataPreview(event) {
 /** Separate from `eventRow`, so that the listener does not keep the event in memory. */
 function fillWhenOpened(details, source, load, onToggle) {
   const body = h("div", { class: "event-body" });
+  let opened = null;
   const fill = async () => {
+    const { signal } = opened;
     body.replaceChildren(loading());
     try {
       const event = await load();
-      body.replaceChildren(...(event ? eventBody(source, event) : [notice("muted", "This event has been deleted.")]));
+      body.replaceChildren(...(event ? eventBody(source, event, signal) : [notice("muted", "This event has been deleted.")]));
     } catch (error) {
       body.replaceChildren(errorBox(error, fill));
     }
@@ -94,12 +97,14 @@ function fillWhenOpened(details, source, load, onToggle) {
   details.append(body);
   details.addEventListener("toggle", () => {
     onToggle?.(details.open);
+    opened?.abort();
+    opened = new AbortController();
     if (details.open) fill();
     else body.replaceChildren();
   });
 }
 
-function eventBody(source, event) {
+function eventBody(source, event, closed) {
   if (event.stream === HIDDEN_STREAM) return [notice("muted", "Events of system streams need the role ops.")];
   const origin = source ?? new Source("stream", event.stream);
   const read = { from: origin.numberOf(event), limit: 1 };
@@ -123,7 +128,8 @@ function eventBody(source, event) {
         copyButton("Copy as curl", () => curl(origin.locate(read))),
         copyButton("Copy as Python", () => pythonRead(origin, read)),
         data && can("delete", event.stream) && button("Erase this event…", () => eraseEvent(event), { class: "destructive" }))),
-  ];
+    !event.stream.startsWith("$") && causesSection(event, closed),
+  ].filter(Boolean);
 }
 
 /** Where an event is in a stream, tag or partition, as a link if the user may read there. */

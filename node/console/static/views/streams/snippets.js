@@ -8,6 +8,7 @@ import { cluster, hasToken } from "../../lib/session.js";
 const shell = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 /** Every JSON string that `JSON.stringify` writes is also a Python literal with the same value. */
 const python = (text) => JSON.stringify(text);
+const time = (text) => `datetime.fromisoformat(${python(text)})`;
 
 /**
  * A GET request, or a POST request if there is a JSON body.
@@ -31,7 +32,6 @@ export function curl({ path, query, body }) {
  * @param {import("./source.js").Read} read
  */
 export function pythonRead(source, { from, backward, limit, types = [], since, until }) {
-  const time = (text) => `datetime.fromisoformat(${python(text)})`;
   const call = `read_${source.kind}(${list([
     source.kind === "partition" ? Number(source.id).toString() : python(source.id),
     from && `from_${source.unit}=${from}`,
@@ -54,9 +54,15 @@ export function pythonSubscribe({ type: types, ...names }) {
 }
 
 /** A search by label. It prints all matches, oldest first. */
-export function pythonFind(labels, types) {
-  const call = list([`labels=[${list(labels.map(python))}]`, types.length && `types=[${list(types.map(python))}]`]);
-  return program([`for event in client.find(${call}):`, `    ${PRINT_EVENT}`]);
+export function pythonFind(labels, { types, since, until }) {
+  const call = list([
+    `labels=[${list(labels.map(python))}]`,
+    types.length && `types=[${list(types.map(python))}]`,
+    since && `since=${time(since)}`,
+    until && `until=${time(until)}`,
+  ]);
+  const lines = [`for event in client.find(${call}):`, `    ${PRINT_EVENT}`];
+  return program(lines, { imports: since || until ? ["from datetime import datetime"] : [] });
 }
 
 /** @param {import("./append.js").Draft} draft */
