@@ -8,6 +8,7 @@ Commands:
 - `remove` (truncate, delete, erase), `timers`
 - `init`, `node`, `launch`, `members` (cluster), `configure` (config), `certs`, `users`
 - `backup`, `checkpoint`, `restore`, `restore_report`, `scavenge`, `verify`, `recover` (unsafe-recover)
+- `worker`, `rebuild`, `outbox`
 - `drill`, `bench`, `compile`
 
 Shared code:
@@ -17,6 +18,7 @@ Shared code:
 - `control` runs nodes as local processes
 - `output`, `show` and `numbers` format output; `atomic_file` writes files
 - `records` splits JSON input, and `event_fields` parses it
+- `group_waits` reports a group's progress during a wait
 - `cut` finds a consistent cut
 - `preflight` runs checks before a node starts
 

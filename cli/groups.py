@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import click
 import msgspec
 
+from allsource.cli.group_waits import TIMEOUT_MAX_S, with_progress
 from allsource.cli.loop import run_loop
 from allsource.cli.options import (
     NOTHING_CHANGED,
@@ -17,7 +18,7 @@ from allsource.cli.options import (
     yes_option,
 )
 from allsource.cli.output import echo_json, echo_table, say, to_type
-from allsource.cli.targets import Target, target_options
+from allsource.cli.targets import DurationOption, Target, target_options
 from allsource.cli.transfer.exporter.selection import start_of
 from allsource.client import (
     Client,
@@ -278,6 +279,35 @@ def _as_json(state: GroupState) -> dict[str, Any]:
         "last_error": state.last_error or None,
         "failures": [{**failure._asdict(), "time": failure.time.isoformat()} for failure in state.failures],
     }
+
+
+@groups.command()
+@target_options
+@click.argument("name")
+@click.option(
+    "--within",
+    "within_s",
+    type=DurationOption(0.01, TIMEOUT_MAX_S),
+    default=600,
+    show_default=True,
+    metavar="S",
+    help="How long the group may take to catch up.",
+)
+def wait(target: Target, name: str, within_s: float) -> int:
+    """Wait until a group has handled all events stored so far.
+
+    Use this as a gate in a deployment. It also waits for a group that is paused or does not exist yet. The
+    exit status is 0 if the group has caught up, and 1 if some of the events are parked or the time is up.
+    """
+
+    async def caught_up() -> None:
+        async with target.connect() as client:
+            group = client.group(name)
+            await with_progress(group.caught_up(timeout_s=within_s), group.state)
+
+    run_loop(caught_up())
+    say(f"group {name} has caught up")
+    return 0
 
 
 @groups.command()

@@ -227,6 +227,7 @@ class BlockingGroup(Blocking):
     parked = blocking(ConsumerGroup.parked)
     replay = blocking(ConsumerGroup.replay)
     wait_for = blocking(ConsumerGroup.wait_for)
+    caught_up = blocking(ConsumerGroup.caught_up)
     discard = blocking(ConsumerGroup.discard)
     discarded = blocking(ConsumerGroup.discarded)
     delete = blocking(ConsumerGroup.delete)

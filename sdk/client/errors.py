@@ -51,7 +51,7 @@ class PartitionLost(AllsourceError):
 
 
 class EventNotHandled(Rejected):
-    """The group has passed an event of the append without handling it. The append itself is stored.
+    """The group has passed an awaited event without handling it. The event itself is stored.
 
     `details["reason"]` is `"parked"`, `"discarded"` or `"skipped"`.
     """
@@ -60,7 +60,8 @@ class EventNotHandled(Rejected):
 
 
 class WaitTimeout(Unavailable):
-    """The group has not handled the append in time, and may still do so. The append itself is stored,
-    unless `details["reason"]` is `"not_relayed"`: it is then one of an outbox, and was not found."""
+    """The group has not handled the awaited events in time, and may still do so. An awaited append is
+    stored, unless `details["reason"]` is `"not_relayed"`: it is then one of an outbox, and was not
+    found."""
 
     code = "wait_timeout"

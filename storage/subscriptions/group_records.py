@@ -24,6 +24,8 @@ from allsource.storage.model.groups import (
     FAILED,
     PARKED,
     PAUSED,
+    REPLAY_ASKED,
+    REPLAY_BEGUN,
     REPLAYED,
     attempted_position,
     attempts_mark,
@@ -172,6 +174,11 @@ class _DiscardLink(_Link):
     """Only the copy in a rewritten list has it."""
 
 
+class _StreamLink(msgspec.Struct):
+    stream: str = ""
+    reset: bool = False
+
+
 class _Failure(msgspec.Struct):
     partition: _Number
     position: _Number
@@ -282,6 +289,11 @@ class DeadLetters:
     def __init__(self) -> None:
         self.parked: dict[int, ParkedEvent] = {}
         self.discarded: dict[int, DiscardedEvent] = {}
+        self.by_stream: dict[str, set[int]] = {}
+        """The parked positions of each stream that has any."""
+        self.asked: set[str] = set()
+        """The streams whose next parked event is due for a replay."""
+        self._begun: set[str] = set()
         self.version = 0
         """The version of the last link."""
 
@@ -297,17 +309,48 @@ class DeadLetters:
         """Apply the next link. A discard has no effect if a replay or another discard came first."""
         self.version = link.version
         if parked := parked_event(link):
+            if parked.position in self.parked:  # its replay has failed
+                self._begun.discard(parked.stream)
             self.parked[parked.position] = parked
+            self.by_stream.setdefault(parked.stream, set()).add(parked.position)
             self.discarded.pop(parked.position, None)
         elif link.type == DELETED:
-            self.parked.clear()
-            self.discarded.clear()
+            for known in (self.parked, self.discarded, self.by_stream, self.asked, self._begun):
+                known.clear()
         elif discarded := discarded_event(link):
-            if self.parked.pop(discarded.position, None) or "time_us" in link.json():
+            if self._unpark(discarded.position, continues=True) or "time_us" in link.json():
                 self.discarded[discarded.position] = discarded
+        elif about := _record(link, _StreamLink):
+            self._apply_replay(link, about)
+
+    def _apply_replay(self, link: Event, about: _StreamLink) -> None:
+        stream = about.stream
+        if link.type == REPLAY_ASKED:
+            self.asked.update(self.by_stream.keys() & {stream} if stream else self.by_stream)
+        elif link.type == REPLAY_BEGUN and stream in self.by_stream:
+            self.asked.discard(stream)
+            self._begun.add(stream)
         elif link.type == REPLAYED and (record := _record(link, _Link)):
-            self.parked.pop(record.position, None)
+            self._unpark(record.position, continues=not about.reset)
             self.discarded.pop(record.position, None)
+
+    def _unpark(self, position: int, *, continues: bool) -> bool:
+        """Returns whether the event was parked. With `continues`, its stream's next event is replayed."""
+        if (event := self.parked.pop(position, None)) is None:
+            return False
+        stream, left = event.stream, self.by_stream.get(event.stream, set())
+        left.discard(position)
+        self._begun.discard(stream)
+        if not left:
+            self.by_stream.pop(stream, None)
+            self.asked.discard(stream)
+        elif continues:
+            self.asked.add(stream)
+        return True
+
+    def is_replaying(self, stream: str) -> bool:
+        """Whether a replay of the stream was requested or has begun, and has no outcome yet."""
+        return stream in self.asked or stream in self._begun
 
     def of_stream(self, stream: str) -> list[ParkedEvent]:
         """A stream's parked events, in order."""

@@ -25,7 +25,7 @@ row_locks         ends the transaction of a frozen member; held_positions notice
 database_errors   classifies the errors of the user's database
 outages           decides which of them are no attempt, and waits out an outage
 vitals            logs an outage of the cluster and a forgotten `advance`, and bounds early saves
-waiting           waits until a group has handled an append
+waiting           waits until a group has handled an append; catching_up, everything stored so far
 rebuild           empties a projection and its table's positions together
 group             inspects and changes a group from outside
 options, store, retry

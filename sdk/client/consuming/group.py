@@ -10,6 +10,7 @@ import asyncio
 from functools import partial
 
 from allsource.client.consuming.bound_store import BoundStore
+from allsource.client.consuming.catching_up import CatchUp
 from allsource.client.consuming.outbox_wait import OutboxAppend, OutboxWait
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Access
@@ -65,6 +66,17 @@ class ConsumerGroup(GroupControl):
         partition = self._checked(append.partition)
         events = Appended(partition, append.first_position, append.last_position, append.token)
         await wait_of(events).run(timeout_s, persist)
+
+    async def caught_up(self, *, timeout_s: float = 60.0) -> None:
+        """Return when the group has handled every event that was stored before this call. With a table,
+        their effects are committed by then. Events that are deleted, skipped, discarded or outside the
+        filter need no handling.
+
+        It waits through outages, resets and replays, and while the group is paused or does not exist yet.
+        Raises `EventNotHandled` if the group has got there but some of the events are parked, and
+        `WaitTimeout` after `timeout_s`.
+        """
+        await CatchUp(self._access, self.name).run(seconds("timeout_s", timeout_s, 86_400))
 
     async def reset(
         self, start: Start = "beginning", partition: int | None = None, *, only_back: bool = False

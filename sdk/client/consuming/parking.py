@@ -121,34 +121,15 @@ class Parking:
 
     async def load(self) -> int:
         """Read the stored links, and return the last version of `links` that was read."""
-        version = count = 0
-        parked: dict[str, set[int]] = {}
-        asked: set[str] = set()
-        letters = DeadLetters()
+        count, letters = 0, DeadLetters()
         async for link in links_that_count(self._store, self.links):
-            version, count = link.version, count + 1
+            count += 1
             letters.apply(link)
-            said = link.json()
-            stream = said.get("stream", "")
-            if link.type == PARKED:
-                parked.setdefault(stream, set()).add(said["position"])
-                if CRASHED in said.get("error", ""):
-                    self.crashed.add(said["position"])
-            elif link.type == DELETED:
-                parked.clear()
-                asked.clear()
-            elif link.type == REPLAY_ASKED:
-                asked.update(parked.keys() & {stream} if stream else parked)
-            elif link.type == REPLAY_BEGUN:
-                asked.discard(stream)
-            elif link.type == REPLAYED and stream in parked:
-                parked[stream].discard(said["position"])
-                asked |= set() if said.get("reset") else {stream}  # a replay continues with the next event
-                if not parked[stream]:
-                    del parked[stream]
-                    asked.discard(stream)
+            if link.type == PARKED and CRASHED in link.json().get("error", ""):
+                self.crashed.add(link.json()["position"])
+        parked, version = letters.by_stream, letters.version
         self.by_stream = {stream: dict.fromkeys(sorted(parked[stream])) for stream in parked}
-        self.replay_requested = [stream for stream in parked if stream in asked]
+        self.replay_requested = [stream for stream in parked if stream in letters.asked]
         self.discarded, self._version = set(letters.discarded), version
         left = sum(map(len, parked.values())) + len(self.discarded)
         if count - left > STALE_LINKS_MAX and left <= REWRITE_LINKS_MAX:

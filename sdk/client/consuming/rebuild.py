@@ -35,7 +35,7 @@ async def rebuild(
 ) -> None:
     """See `Consumer.rebuild`. Members get `release_s` to finish their events in progress."""
     check_on_deleted(on_deleted)
-    name, table = options.group, _checked_table(options, clear)
+    name, table = options.group, checked_table(options, clear)
     partitions = range(access.feed.partition_count)
     if on_deleted == "raise":
         for partition in partitions:
@@ -61,7 +61,8 @@ async def rebuild(
     await group.resume()
 
 
-def _checked_table(options: Options, clear: object) -> Any:
+def checked_table(options: Options, clear: object) -> Any:
+    """The consumer's table. Raises `InvalidRequest` unless it can be rebuilt with `clear`."""
     table = options.table
     if not (hasattr(table, "rebuild") and hasattr(table, "generation")):
         raise InvalidRequest(

@@ -16,6 +16,7 @@ from allsource.client.errors import EventNotHandled, WaitTimeout
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import AccessDenied, NotFound
 from allsource.storage.model.events import Event
+from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.groups import deleted_mark, mark_of_group, parked_stream, skipped_marks
 from allsource.storage.subscriptions.group_control import CountLag
 from allsource.storage.subscriptions.group_records import (
@@ -43,6 +44,21 @@ class Appended(NamedTuple):
     first_position: int
     last_position: int
     token: str
+
+
+async def is_passed_over(
+    count_lag: CountLag, wanted: GroupFilter | None, partition: int, after: int, last: int
+) -> bool:
+    """Whether a group's filter selects no event between two positions, so that no member is needed."""
+    if wanted is None:
+        return False
+    with suppress(AccessDenied):  # a user who may not read the events waits for the mark
+        rest = await count_lag(partition, after, wanted)
+        if not (rest.events and rest.is_exact):
+            return not rest.events
+        later = await count_lag(partition, last, wanted)
+        return later.is_exact and (later.events, later.last_position) == (rest.events, rest.last_position)
+    return False
 
 
 class Wait:
@@ -106,21 +122,9 @@ class Wait:
         return mark
 
     async def _is_passed_over(self, position: int) -> bool:
-        """Whether the filter selects none of the remaining events, so that no member is needed."""
         append, wanted = self._append, (await read_definition(self._store, self._group)).filter
-        if wanted is None:
-            return False
-        with suppress(AccessDenied):  # a user who may not read the events waits for the mark
-            after = max(position, append.first_position - 1)
-            rest = await self._count_lag(append.partition, after, wanted)
-            if not (rest.events and rest.is_exact):
-                return not rest.events
-            later = await self._count_lag(append.partition, append.last_position, wanted)
-            return later.is_exact and (later.events, later.last_position) == (
-                rest.events,
-                rest.last_position,
-            )
-        return False
+        after = max(position, append.first_position - 1)
+        return await is_passed_over(self._count_lag, wanted, append.partition, after, append.last_position)
 
     async def _check_dead_letters(self) -> None:
         append, links, letters = self._append, list[Event](), DeadLetters()

@@ -1,0 +1,132 @@
+"""`allsource rebuild`: empties a read model, and handles its events again."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import traceback
+from collections.abc import Callable
+from contextlib import AsyncExitStack, ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+
+from allsource.cli.group_waits import TIMEOUT_MAX_S, with_progress
+from allsource.cli.loop import run_loop
+from allsource.cli.options import NOTHING_CHANGED, confirm, dry_run_option, yes_option
+from allsource.cli.output import note, say, to_type
+from allsource.client import AllsourceError, EventsDeleted
+from allsource.client.blocking import BlockingConsumer
+from allsource.client.consuming.rebuild import checked_table
+from allsource.storage.concurrency.threads import in_own_thread
+from allsource.storage.model.arguments import is_async
+from allsource.storage.model.printable import printable
+from allsource.worker.targets import Job, _imported, load, start
+
+
+@click.command()
+@click.argument("target", metavar="MODULE:NAME")
+@click.option(
+    "--clear",
+    required=True,
+    metavar="MODULE:FUNCTION",
+    help="Your function that takes a connection, deletes the read model's rows and does not commit.",
+)
+@click.option("--group", metavar="NAME", help="The group to rebuild, if NAME gives several.")
+@click.option(
+    "--skip-deleted", is_flag=True, help="Rebuild even if some of the group's events are deleted."
+)
+@dry_run_option("the group that would be rebuilt")
+@yes_option
+def rebuild(
+    target: str, *, clear: str, group: str | None, skip_deleted: bool, dry_run: bool, yes: bool
+) -> int:
+    """Empty a read model, and build it again.
+
+    MODULE:NAME is a consumer with a table, or anything else that `allsource worker` accepts. One
+    transaction calls the --clear function and moves the group to the beginning. The command then runs the
+    consumer, beside any running workers, until the group has caught up. Readers see a partial read model
+    until then.
+
+    The exit status is 1 if the handler fails or an event is parked.
+    """
+    if (here := str(Path.cwd())) not in sys.path:
+        sys.path.insert(0, here)
+    if not (yes or dry_run):
+        confirm(f"Empty the read model of {printable(target)} with {printable(clear)}, and rebuild it?")
+    try:
+        with ExitStack() as stack:
+            loaded = load(target, stack)
+            run_loop(_rebuild(loaded, _imported(clear), group, skip_deleted=skip_deleted, dry_run=dry_run))
+    except (AllsourceError, click.ClickException):
+        raise
+    except Exception as error:  # of the application's code, so it must not be reported as a bug here
+        note(traceback.format_exc().rstrip())
+        raise click.ClickException(f"the rebuild has failed: {error!r}") from error
+    return 0
+
+
+async def _rebuild(
+    loaded: list[Job], clear: Any, group: str | None, *, skip_deleted: bool, dry_run: bool
+) -> None:
+    async with AsyncExitStack() as stack:
+        job = _chosen(await start(loaded, stack), group)
+        assert job.consumer is not None
+        checked_table(job.consumer._options, clear)
+        if dry_run:
+            say(f"group {job.name} would be emptied and rebuilt")
+            say(NOTHING_CHANGED)
+            return
+        try:
+            await _call(job.value.rebuild, clear, on_deleted="skip" if skip_deleted else "raise")
+        except EventsDeleted as error:
+            raise click.ClickException(
+                error.message.replace('on_deleted="skip"', "--skip-deleted")
+            ) from None
+        note(
+            f"group {job.name} starts from the beginning. If this command ends early, its workers continue;"
+            f" wait for them with `{to_type('groups', 'wait', job.name)}`"
+        )
+        await _run_until_caught_up(job.value, job.name)
+        say(f"group {job.name} is rebuilt")
+
+
+def _chosen(jobs: list[Job], group: str | None) -> Job:
+    """The consumer to rebuild. Only `group` chooses among several, because `clear` fits only one."""
+    consumers = {job.name: job for job in jobs if job.consumer is not None}
+    if not consumers:
+        raise click.UsageError("the target gives no consumer")
+    if group is None and len(consumers) == 1:
+        (group,) = consumers
+    if group not in consumers:
+        raise click.UsageError(f"pass --group with one of the target's groups: {', '.join(consumers)}")
+    return consumers[group]
+
+
+async def _run_until_caught_up(consumer: Any, name: str) -> None:
+    client = consumer._client if isinstance(consumer, BlockingConsumer) else consumer._access.store
+    group = client.group(name)
+    running = asyncio.create_task(_call(consumer.run))
+    waiting = asyncio.create_task(_call(group.caught_up, timeout_s=TIMEOUT_MAX_S))
+
+    async def either() -> None:
+        await asyncio.wait([running, waiting], return_when=asyncio.FIRST_COMPLETED)
+
+    try:
+        await with_progress(either(), partial(_call, group.state))
+    finally:
+        is_finished = waiting.done()
+        waiting.cancel()
+        consumer.stop()
+        await running
+    if not is_finished:
+        raise click.ClickException(f"the consumer was stopped before group {name} had caught up")
+    waiting.result()
+
+
+async def _call(method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    """Call a method of the asynchronous or the blocking API."""
+    call = partial(method, *arguments, **options)
+    return await (call() if is_async(method) else in_own_thread(call))

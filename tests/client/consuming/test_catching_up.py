@@ -1,0 +1,189 @@
+"""`caught_up`: a wait until a group has handled everything that is stored."""
+
+import asyncio
+
+import pytest
+
+from allsource.client import (
+    AccessDenied,
+    Backoff,
+    Client,
+    EventNotHandled,
+    InvalidRequest,
+    NewEvent,
+    WaitTimeout,
+)
+from allsource.client.consuming import consumer, partition_worker
+from allsource.node.consumer_groups import coordinator
+from allsource.testing.node import MemoryNode
+from tests.client.consuming.members import running, until_state
+from tests.node.users import grant, listed, token_of, write_users
+from tests.waiting import DEADLINE_S
+
+
+@pytest.fixture(autouse=True)
+def _quick_members(monkeypatch):
+    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
+    monkeypatch.setattr(coordinator, "SETTLING_US", 50_000)
+
+
+@pytest.fixture
+def node():
+    with MemoryNode(partitions=2) as node:
+        yield node
+
+
+@pytest.fixture
+async def client(node):
+    async with node.client(timeout_s=60) as client:
+        yield client
+
+
+class Member:
+    """Handles the events of type T while `gate` is set, and fails at the values in `failing`."""
+
+    def __init__(self, client, **options):
+        self.handled, self.failing, self.gate = [], set(), asyncio.Event()
+        self.gate.set()
+        self.consumer = client.consumer("g", types=["T"], retry=Backoff(1), **options)(self.handle)
+
+    async def handle(self, event, context):
+        await self.gate.wait()
+        if event.json() in self.failing:
+            raise ValueError("no")
+        self.handled.append(event.json())
+
+
+def caught_up(client):
+    return client.group("g").caught_up(timeout_s=DEADLINE_S)
+
+
+async def obstacle(client):
+    """The reason of a wait that times out, once a wait has had enough time to find one."""
+    while True:
+        with pytest.raises(WaitTimeout) as raised:
+            await client.group("g").caught_up(timeout_s=0.1)
+        if raised.value.details["reason"] != "unavailable":
+            return raised.value.details["reason"]
+
+
+async def write(client, values, stream="s{}"):
+    for value in values:
+        await client.append(stream.format(value), NewEvent.json("T", value))
+
+
+@pytest.mark.parametrize("options", [{}, {"ordered": True}, {"concurrency": 4}])
+async def test_it_waits_for_a_new_group_and_needs_no_periodic_save(client, monkeypatch, options):
+    monkeypatch.setattr(partition_worker, "MARK_EVERY_S", 3600)
+    await write(client, range(6))
+    assert await obstacle(client) == "no_group"
+    waiting, member = asyncio.create_task(caught_up(client)), Member(client, **options)
+    async with running(member.consumer):
+        await waiting
+        assert sorted(member.handled) == list(range(6))
+
+
+async def test_it_returns_although_the_group_always_has_a_lag(client):
+    @client.consumer("g")
+    async def count_on(event, context):
+        await client.append("s", NewEvent.json("T"))
+        handled.append(event.version)
+
+    handled = []
+    await client.append("s", [NewEvent.json("T") for _ in range(5)])
+    async with running(count_on):
+        await caught_up(client)
+        assert handled[:5] == [1, 2, 3, 4, 5]
+
+
+async def test_only_events_that_the_handler_would_get_need_a_member(client):
+    async with running(Member(client).consumer):
+        await caught_up(client)
+    await client.append("other", NewEvent.json("Other"))
+    await caught_up(client)
+    await write(client, [1])
+    assert await obstacle(client) == "behind"
+    await client.delete("s1")
+    await caught_up(client)
+    await client.group("g").pause()
+    assert await obstacle(client) == "paused"
+    with pytest.raises(InvalidRequest):
+        await client.group("g").caught_up(timeout_s=0)
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_parked_events_raise_unless_they_are_being_replayed(client, ordered):
+    member, group = Member(client, poison="park", ordered=ordered), client.group("g")
+    member.failing = {1, 3}
+    await write(client, range(4), "s")
+    async with running(member.consumer):
+        with pytest.raises(EventNotHandled) as raised:
+            await caught_up(client)
+        assert (raised.value.details["version"], raised.value.details["count"]) == (2, 3)
+
+        member.failing = {3}
+        member.gate.clear()
+        await group.replay()
+        try:
+            assert await obstacle(client) in ("replaying", "behind")
+        finally:
+            member.gate.set()
+        with pytest.raises(EventNotHandled) as raised:
+            await caught_up(client)
+        assert (raised.value.details["version"], member.handled) == (4, [0, 1, 2])
+
+        await group.discard("s")
+        await caught_up(client)
+
+
+async def test_a_reset_of_a_partition_that_had_caught_up_is_waited_for(client):
+    member, group = Member(client), client.group("g")
+    async with running(member.consumer):
+        await write(client, range(6))
+        await caught_up(client)
+    late = await client.append("s0", NewEvent.json("T", 6))
+    waiting = asyncio.create_task(caught_up(client))
+    assert await obstacle(client) == "behind"
+    await group.reset(partition=1 - late.partition)
+    await group.skip(late.partition, late.last_position)
+    assert (await obstacle(client), waiting.done()) == ("behind", False)
+    async with running(member.consumer):
+        await waiting
+        assert len(member.handled) > 6
+
+
+async def test_it_waits_through_an_outage(node):
+    async with node.client(timeout_s=60) as client, node.client(timeout_s=0.05) as impatient:
+        await write(client, [1])
+        member = Member(client)
+        with node.away():
+            waiting = asyncio.create_task(caught_up(impatient))
+            with pytest.raises(WaitTimeout) as raised:
+                await impatient.group("g").caught_up(timeout_s=0.2)
+            assert raised.value.details["reason"] == "unavailable"
+        async with running(member.consumer):
+            await waiting
+            assert member.handled == [1]
+
+
+async def test_a_user_who_may_not_read_the_events_can_wait(tmp_path):
+    users = write_users(
+        tmp_path / "users.yaml",
+        listed("gate", [grant("consume", groups="g")]),
+        listed("stranger", [grant("consume", groups="other")]),
+    )
+    with MemoryNode(users_file=users, partitions=2) as node:
+        async with (
+            node.client(timeout_s=60) as client,
+            Client(node.address, secret=token_of("gate").text, timeout_s=60) as gate,
+            Client(node.address, secret=token_of("stranger").text, timeout_s=60) as stranger,
+        ):
+            member = Member(client)
+            async with running(member.consumer):
+                await until_state(client, lambda state: state.members)
+                await write(client, [1])
+                await client.append("s1", NewEvent.json("Other"))
+                await caught_up(gate)
+                assert member.handled == [1]
+                with pytest.raises(AccessDenied):
+                    await caught_up(stranger)
