@@ -12,7 +12,6 @@ forwards its own signal as well. So a signal only counts as the second after `SA
 from __future__ import annotations
 
 import asyncio
-import inspect
 import math
 import os
 import socket
@@ -27,8 +26,7 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.config.schema import LogSettings
 from allsource.storage.concurrency.event_loop import new_event_loop
-from allsource.storage.concurrency.threads import in_own_thread
-from allsource.storage.model.arguments import describe_value, is_async, seconds
+from allsource.storage.model.arguments import describe_value, seconds
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 from allsource.worker.health import health_address, reasons_of, serving
 from allsource.worker.log import worker_log
@@ -183,7 +181,7 @@ class _Worker:
 
     async def _run_job(self, job: Job) -> None:
         try:
-            await _call(job.value.run, in_loop=is_async(job.value.run))
+            await job.run()
         except (Exception, SystemExit) as error:
             self.fail("a job failed", error, job=job.name)
         except asyncio.CancelledError as error:
@@ -195,7 +193,7 @@ class _Worker:
 
     async def _stop_job(self, job: Job) -> None:
         try:
-            await _call(job.value.stop, in_loop=is_async(job.value.run))
+            await job.stop()
         except Exception as error:
             self.fail("a job could not be stopped", error, job=job.name)
 
@@ -273,9 +271,3 @@ def _holding_threads() -> list[str]:
     return [
         each.name for each in threading.enumerate() if not each.daemon and each != threading.main_thread()
     ]
-
-
-async def _call(method: Callable[[], object], *, in_loop: bool) -> None:
-    result = method() if in_loop else await in_own_thread(method)
-    if inspect.isawaitable(result):
-        await result

@@ -7,7 +7,7 @@ and use libraries that refuse to work inside a loop, as Django's ORM does.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -38,6 +38,19 @@ class Job(NamedTuple):
         value = self.value._consumer if isinstance(self.value, BlockingConsumer) else self.value
         return value if isinstance(value, Consumer) else None
 
+    async def run(self) -> None:
+        """Run the job, in a thread if it blocks."""
+        await self._call(self.value.run)
+
+    async def stop(self) -> None:
+        """Let `run` finish its work in progress and return."""
+        await self._call(self.value.stop)
+
+    async def _call(self, method: Callable[[], object]) -> None:
+        result = method() if is_async(self.value.run) else await in_own_thread(method)
+        if inspect.isawaitable(result):
+            await result
+
 
 def load(target: object, stack: ExitStack | AsyncExitStack) -> list[Job]:
     """The jobs and asynchronous factories of a target. Raises `InvalidRequest` if it names none, and what
@@ -47,14 +60,18 @@ def load(target: object, stack: ExitStack | AsyncExitStack) -> list[Job]:
     return list(_expand(getattr(target, "__name__", type(target).__name__), target, stack))
 
 
-async def start(loaded: list[Job], stack: AsyncExitStack) -> list[Job]:
-    """Call the asynchronous factories, and open the clients that are not open. Raises as `load` does."""
+async def start(
+    loaded: list[Job], stack: AsyncExitStack, check: Callable[[Job], None] = lambda job: None
+) -> list[Job]:
+    """Call the asynchronous factories, and open the clients that are not open. Raises as `load` does.
+    `check` can refuse a job before its client connects."""
     jobs: dict[int, Job] = {}
     for job in await _call_factories(loaded, stack):
         name = job.name if job.consumer is None else job.consumer._options.group
         if jobs.setdefault(id(job.value), new := Job(name, job.value)) is not new:
             raise InvalidRequest(f"the targets name {name} twice")
     for job in jobs.values():
+        check(job)
         await _open_client(job, stack)
     return list(jobs.values())
 
