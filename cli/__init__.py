@@ -5,7 +5,7 @@ what users get. Nothing that a node needs in order to serve belongs here.
 
 Commands:
 - `status`, `basic` (append, read), `streams`, `groups`, `retention`, `transfer` (tail, export, import)
-- `remove` (truncate, delete, erase), `timers`
+- `remove` (truncate, delete, erase), `timers`, `why`
 - `init`, `node`, `launch`, `members` (cluster), `configure` (config), `certs`, `users`
 - `backup`, `checkpoint`, `restore`, `restore_report`, `scavenge`, `verify`, `recover` (unsafe-recover)
 - `worker`, `rebuild`, `outbox`
@@ -19,7 +19,7 @@ Shared code:
 - `output`, `show` and `numbers` format output; `atomic_file` writes files
 - `records` splits JSON input, and `event_fields` parses it
 - `group_waits` reports a group's progress during a wait
-- `cut` finds a consistent cut
+- `cut` finds a consistent cut, and `cause_tree` links events to their causes
 - `preflight` runs checks before a node starts
 
 Each command is imported on first use, so a node does not load the others. Results go to standard output, as

@@ -389,6 +389,8 @@ COMMANDS = [
     Command("read --partition 0", READ_ALL),
     Command("read --tag order-7", READ_ORDERS),
     Command("find --label unused", READ_ORDERS),
+    Command("why order-1 1", READ_ORDERS),
+    Command("why invoice-1 1", READ_ALL),
     Command("erase --label unused --yes", READ_ORDERS),  # it finds nothing
     Command("timers order-1", READ_ORDERS),
     Command("timers invoice-1", READ_ALL),
