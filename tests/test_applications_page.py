@@ -49,7 +49,7 @@ def test_the_other_programs_run(project: Path, name: str) -> None:
 
 
 def test_the_tests_of_the_page_pass(project: Path) -> None:
-    assert "3 passed" in run(project, "-m", "pytest", "-q", "-p", "pytest_asyncio.plugin")
+    assert "5 passed" in run(project, "-m", "pytest", "-q", "-p", "pytest_asyncio.plugin")
 
 
 def test_the_recipes_are_code_of_the_booking_service() -> None:

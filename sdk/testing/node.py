@@ -10,7 +10,7 @@ import asyncio
 import logging
 import secrets
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager
 from datetime import datetime, timedelta
 from pathlib import Path
 from types import TracebackType
@@ -24,19 +24,19 @@ from allsource.cli.control.ports import LOOPBACK, free_ports
 from allsource.client import BlockingClient, Client
 from allsource.config.schema import AuthSettings, NodeSettings, Settings, StorageSettings
 from allsource.storage.concurrency.loop_thread import LoopThread
-from allsource.storage.model.arguments import describe_value, seconds
-from allsource.storage.model.errors import AllsourceError, InvalidRequest
+from allsource.storage.model.arguments import seconds
+from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.times import as_datetime
 from allsource.storage.platform import require_posix
-from allsource.testing.clock import AdjustableClock
+from allsource.testing.clock import AdjustableClock, microseconds_of
 from allsource.testing.faults import Faults
+from allsource.testing.working import TIMEOUT_MAX_S, Application, working
 
 if TYPE_CHECKING:
     from allsource.node.daemon import RunningNode
 
 _ID = "test"
 _DELAY_S_MAX = 60.0
-_ADVANCE_MAX = timedelta(days=100 * 366)
 _ATTEMPTS = 10
 """Another process may take a free port before the node binds it."""
 
@@ -91,11 +91,25 @@ class MemoryNode:
     def advance(self, delta: timedelta) -> None:
         """Move the node's clock forward, and return when the timers that are due by then have fired, in
         the order of their due times. It does not wait for consumers."""
-        if not isinstance(delta, timedelta) or not timedelta() <= delta <= _ADVANCE_MAX:
-            raise InvalidRequest(
-                f"advance takes a timedelta of 0 to 100 years, not {describe_value(delta)}"
-            )
-        self._thread.wait(self._advance(delta // timedelta(microseconds=1)))
+        self._thread.wait(self._advance(microseconds_of(delta)))
+
+    def working(
+        self, consumers: object = (), *, relay: str | None = None, timeout_s: float = 30.0
+    ) -> AbstractAsyncContextManager[Application]:
+        """Run consumers during an `async with` block, which gets an `Application`.
+
+        `consumers` is a target of `run_worker`: a consumer, a list or a factory. Their clients must have
+        this node's `address`, or else it raises `InvalidRequest`. `relay` is the URL of an outbox, whose
+        relay then runs too. `timeout_s` bounds the start, each `settle`, and the stop. The end of the block
+        raises a handler's error that `settle` has not raised.
+        """
+
+        async def to_next_timer(most_us: int) -> int:
+            return await self._thread.wait_async(self._advance(most_us, only_to_next=True))
+
+        return working(
+            self.client(), to_next_timer, consumers, relay, seconds("timeout_s", timeout_s, TIMEOUT_MAX_S)
+        )
 
     # -- faults: each `with` may stand in another one, also of its own kind
 
@@ -163,11 +177,13 @@ class MemoryNode:
         assert part.member is not None
         self._faults.intercept(part.member)
 
-    async def _advance(self, delta_us: int) -> None:
+    async def _advance(self, delta_us: int, *, only_to_next: bool = False) -> int:
         assert self._node is not None
         parts = self._node.parts
         assert parts.participation.member is not None
-        await self._adjustable_clock.advance(delta_us, parts.participation.member, parts.storage)
+        return await self._adjustable_clock.advance(
+            delta_us, parts.participation.member, parts.storage, only_to_next=only_to_next
+        )
 
     def _settings(self) -> Settings:
         port, http_port = free_ports(2)
