@@ -1,5 +1,6 @@
 /** The client: every operation that a program can call. */
 
+import { type Cause, Effects } from "./causes.js";
 import { type EraseByLabelOptions, eraseByLabel, type LabelErasure } from "./erasures.js";
 import { invalid } from "./errors.js";
 import { decodeContent, type EventType, type NewEvent, type RecordedEvent } from "./events.js";
@@ -77,6 +78,11 @@ export class Client {
     options: writes.AppendManyOptions = {},
   ): Promise<writes.AppendManyResult> {
     return writes.appendMany(this.#transport, appends, options);
+  }
+
+  /** Appends whose events and timers record `event` as their cause, for `allsource why` and the console. */
+  causedBy(event: Cause): Effects {
+    return new Effects(this.#transport, event);
   }
 
   /** Reads a stream. It throws `NotFoundError` if there is none, and `EventsDeletedError` at a hole. */

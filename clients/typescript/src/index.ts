@@ -1,3 +1,4 @@
+export type { Cause, Effects } from "./causes.js";
 export { Client, type Mark, type PendingTimer, type StreamInfo } from "./client.js";
 export { type ConflictOptions, retryOnConflict } from "./conflicts.js";
 export type { EraseByLabelOptions, LabelErasure } from "./erasures.js";
