@@ -159,6 +159,14 @@ def test_the_relay_of_an_outbox_is_measured(scratch):
 
 
 @pytest.mark.slow
+def test_contexts_are_measured(scratch):
+    options = ("--rounds", "1", "--appends", "64", "--python", sys.executable)
+    table = run(sys.executable, ROOT / "scripts/bench.py", "contexts", *options)
+    assert len(re.findall(r"^\w.* [1-9][\d.]* +-?[\d.]+ *$", table, re.MULTILINE)) == 5
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+@pytest.mark.slow
 def test_imports_are_measured(scratch):
     table = run(sys.executable, ROOT / "scripts/bench.py", "importing", "--rows", "100", "--history", "20")
     assert len(re.findall(r"^\w.* [1-9][\d,]* +-?\d+ *$", table, re.MULTILINE)) == 5

@@ -21,6 +21,7 @@ NAMES = (
     "retention",
     "find",
     "conditions",
+    "contexts",
     "timers",
     "outbox",
     "importing",

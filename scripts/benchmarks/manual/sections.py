@@ -156,6 +156,12 @@ SECTIONS = {
         usual="--rows 5000 --seconds 5 --per-second 200",
         quick="--rows 20 --seconds 0.1 --writers 2",
     ),
+    "contexts": Section(
+        "scripts/bench.py contexts",
+        views.unchanged,
+        usual="--rounds 7 --appends 1280",
+        quick="--rounds 1 --appends 64",
+    ),
     "importing": Section(
         "scripts/bench.py importing",
         views.unchanged,
