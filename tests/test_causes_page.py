@@ -1,0 +1,39 @@
+"""The code of docs/guides/causes.md runs, and `why` prints what the page shows."""
+
+import asyncio
+import re
+from typing import get_args
+
+from allsource.cli.cause_tree import Reason
+from allsource.testing.node import MemoryNode
+from tests.examples import fenced, page, replaced
+from tests.support.imports import Commands
+from tests.test_guides import run
+
+PAGE = page("guides/causes")
+
+
+def without_times(text):
+    return re.sub(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z", "TIME", text)
+
+
+async def run_the_code(node):
+    context, causation = fenced(PAGE, "python")
+    async with node.client(timeout_s=60) as client:
+        names = {"client": client, "secret": node.secret}
+        await run(context, names)
+        await run(replaced(causation, {"127.0.0.1:7101": node.address}), names)
+
+
+def test_the_code_runs_and_why_prints_what_is_shown(tmp_path, capsys):
+    (session,) = fenced(PAGE, "console")
+    command, _, shown = session.partition("\n")
+    with MemoryNode(partitions=4) as node:
+        asyncio.run(run_the_code(node))
+        status, printed = Commands(node, tmp_path, capsys)(*command.split()[2:])
+    assert (status, without_times(printed)) == (0, without_times(shown))
+
+
+def test_every_reason_for_a_gap_is_explained():
+    table = PAGE.partition("## When a chain has a gap")[2]
+    assert [reason for reason in get_args(Reason) if f"`{reason}`" not in table] == []
