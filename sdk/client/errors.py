@@ -7,7 +7,10 @@ the same event ids. Reads never raise `OutcomeUnknown`.
 
 from __future__ import annotations
 
-from allsource.storage.model.errors import AllsourceError, Rejected, Unavailable
+from allsource.storage.model.arguments import describe_value
+from allsource.storage.model.errors import AllsourceError, InvalidRequest, Rejected, Unavailable
+
+RETRY_AFTER_MAX_S = 86_400
 
 
 class ConnectionRefused(Rejected):
@@ -65,3 +68,33 @@ class WaitTimeout(Unavailable):
     found."""
 
     code = "wait_timeout"
+
+
+class Park(Exception):
+    """Raise this in a handler to park its event without further attempts, also with `poison="stop"`.
+
+    The group stores `reason` as the event's error. The events of a batch are first handled one at a time,
+    so the handler must raise it again for the event that it means.
+    """
+
+    def __init__(self, reason: str) -> None:
+        if not isinstance(reason, str) or not reason:
+            raise InvalidRequest(f"the reason of Park must be some text, not {describe_value(reason)}")
+        super().__init__(reason)
+        self.reason = reason
+
+
+class RetryAfter(Exception):
+    """Raise this in a handler to set the delay before the next attempt: from 0 seconds to one day.
+
+    The call counts as a failed attempt, so `poison` applies after the last one.
+    """
+
+    def __init__(self, seconds: float) -> None:
+        is_number = isinstance(seconds, int | float) and not isinstance(seconds, bool)
+        if not (is_number and 0 <= seconds <= RETRY_AFTER_MAX_S):
+            raise InvalidRequest(
+                f"RetryAfter takes 0 to {RETRY_AFTER_MAX_S} seconds, not {describe_value(seconds)}"
+            )
+        super().__init__(seconds)
+        self.seconds = seconds

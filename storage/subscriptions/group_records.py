@@ -41,6 +41,7 @@ RECENT = 100
 """How many of the newest failures are read."""
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
+_Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=1 << 40)]
 _T = TypeVar("_T")
 
 
@@ -145,12 +146,16 @@ class RetryRecord(msgspec.Struct, omit_defaults=True):
     generation: _Number
     attempt: _Number = 0
     error: str = ""
-    elapsed_ms: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)] = 0
+    elapsed_ms: _Milliseconds = 0
     events: _Number = 0
     partition: _Number = 0
     position: _Number = 0
     stream: str = ""
     version: _Number = 0
+    waited_ms: _Milliseconds | None = None
+    """The time since the attempt failed. Only a retry that a successor continues has it."""
+    delay_ms: Annotated[int, msgspec.Meta(ge=0, le=86_400_000)] | None = None
+    """The delay that the handler has asked for, if any."""
 
 
 class _Link(msgspec.Struct):
@@ -256,16 +261,24 @@ def apply_link(parked: dict[int, _T], link: Event, value: _T) -> None:
         parked.pop(record.position, None)
 
 
-async def current_retry(store: GroupReader, retries: str, generation: int) -> GroupRetry | None:
-    """The newest record in a stream of retries, if the claim with this generation is still retrying."""
+async def newest_retry(store: GroupReader, retries: str) -> tuple[RetryRecord, datetime] | None:
+    """The newest record in a stream of retries and its time, unless it says that no call is failing."""
     with suppress(NotFound):
         for event in (await store.read_stream(retries, limit=1, backward=True)).events:
-            said = _record(event, RetryRecord)
-            if said is not None and said.attempt and said.generation == generation:
-                since = event.timestamp - timedelta(milliseconds=said.elapsed_ms)
-                place = said.partition, said.position, said.stream, said.version
-                return GroupRetry(*place, said.events, said.attempt, said.error, since)
+            if (said := _record(event, RetryRecord)) is not None and said.attempt:
+                return said, event.timestamp
     return None
+
+
+async def current_retry(store: GroupReader, retries: str, generation: int) -> GroupRetry | None:
+    """The newest record in a stream of retries, if the claim with this generation is still retrying."""
+    newest = await newest_retry(store, retries)
+    if newest is None or newest[0].generation != generation:
+        return None
+    said, time = newest
+    place = said.partition, said.position, said.stream, said.version
+    since = time - timedelta(milliseconds=said.elapsed_ms)
+    return GroupRetry(*place, said.events, said.attempt, said.error, since)
 
 
 def discard_link(stream: str, position: int, version: int, kind: str) -> NewEvent:

@@ -17,7 +17,7 @@ attempts          retries the handler; parking keeps dead letters
 isolation         runs one handler call alone in the process, to find the event that crashes it
 stopping          ends a partition's work at a failure, after the earlier events
 failures          records why a member stopped; log has its logger
-retry_reports     records the retry that a partition is in
+retry_reports     records the retry that a partition is in, which a successor continues
 tables            store the group's position in the user's database; table_parking adds dead letters to it
 blocking_tables   tables for libraries without `await`; threads runs them and blocking handlers
 sqlalchemy_table  the table for SQLAlchemy, with or without `await`

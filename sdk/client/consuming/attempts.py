@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
@@ -22,18 +23,18 @@ from allsource.client.consuming.options import BatchContext, Context, Handle, Op
 from allsource.client.consuming.outages import Allowance
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, Parking
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
-from allsource.client.consuming.retry_reports import Report, RetryReports
+from allsource.client.consuming.retry_reports import Delay, Report, RetryReports
 from allsource.client.consuming.retrying_table import RetryingTable
 from allsource.client.consuming.stopping import Stopping
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.consuming.table_parking import TableParking
 from allsource.client.consuming.vitals import Vitals, named
-from allsource.client.errors import HandlerFailed, PartitionLost
+from allsource.client.errors import HandlerFailed, Park, PartitionLost, RetryAfter
 from allsource.storage.model.errors import AccessDenied, EventsDeleted
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.printable import pluralize
-from allsource.storage.model.stored_errors import CRASHED, HELD_UP
+from allsource.storage.model.stored_errors import CRASHED, HELD_UP, REMOVED
 
 AHEAD = 8
 """For each unit of `concurrency`, this many events may be queued, also after one that is slow."""
@@ -79,8 +80,26 @@ class LastAttempt(Exception):
         self.attempts, self.parks = attempts, parks
 
 
+class _ParkAsked(LastAttempt):
+    """A handler's `Park`, with the number of its attempt."""
+
+    def __init__(self, park: Park, attempts: int) -> None:
+        super().__init__(park.reason, attempts, parks=True)
+        self.__cause__ = park
+
+    def __repr__(self) -> str:
+        return repr(self.__cause__)
+
+
+_WITHOUT_TRACEBACK = (ReportedError, LastAttempt, Park, RetryAfter)
+
+
 class _Discarded(Exception):
     """In place of a handler's error: the event was discarded during its replay."""
+
+
+class _Divided(Exception):
+    """In place of a batch's error: an earlier claim was already retrying one of its events alone."""
 
 
 class Attempts:
@@ -288,7 +307,33 @@ class Attempts:
         the partition is being released."""
         with self._reports.retrying() as report:
             await self._report_losses(events[0], report)
-            return await self._repeat(events, report, crashes, is_replay, parts)
+            made = 0 if is_replay or not self._reports.inherited else await self._inherit(events, report)
+            if made is None:
+                return _Divided()
+            return await self._repeat(events, report, made + 1, crashes, is_replay=is_replay, parts=parts)
+
+    async def _inherit(self, events: list[Event], report: Report) -> int | None:
+        """Wait out the delay of a retry that an earlier claim has left at these events. Returns the number
+        of attempts made, which leaves at least one, or None if the batch must be divided first."""
+        inherited = self._reports.inherited
+        for event in events:
+            if (retry := inherited.get(place := (event.partition, event.position))) is None:
+                continue
+            if len(events) > 1 and not retry.is_of_batch:
+                return None
+            self._reports.take_over(place)
+            # The error may quote data that was erased since, and this claim's record would keep it.
+            report(REMOVED if event.erased else retry.error, retry.attempt, *events, delay=retry.delay)
+            await self._delay(self._left_of(retry.delay, retry.attempt))
+            if await persist(lambda: was_removed(self._store, events), self._given_up):
+                self._given_up.set()  # as between two attempts of one claim
+            return min(retry.attempt, self._options.retry.attempts - 1)
+        return 0
+
+    def _left_of(self, delay: Delay, attempt: int) -> float:
+        """The time until the attempt after this one."""
+        wait_s = self._options.retry.wait_s(attempt) if delay.asked_s is None else delay.asked_s
+        return max(0.0, delay.failed_at + wait_s - time.monotonic())
 
     async def _report_losses(self, event: Event, report: Report) -> None:
         if (count := self._vitals.losses.at(event)) >= LOSSES_MAX:
@@ -301,7 +346,9 @@ class Attempts:
         self,
         events: list[Event],
         report: Report,
+        attempt: int,
         crashes: int | None,
+        *,
         is_replay: bool,
         parts: Sequence[Context],
     ) -> BaseException | None:
@@ -309,7 +356,7 @@ class Attempts:
         position = events[-1].position
         kind = ReplayContext if is_replay else Context
         is_alone = crashes is not None or (is_replay and position in self._parking.crashed)
-        attempt, allowance = 1, Allowance()
+        allowance = Allowance()
         while True:
             context = kind(self._options.group, claim.partition, position, claim.generation, attempt)
             if parts:
@@ -337,13 +384,16 @@ class Attempts:
             elif await self._backs_off(events, error, context, report):
                 attempt += 1
             else:
-                return error
+                return _ParkAsked(error, attempt) if isinstance(error, Park) else error
             if await persist(lambda: was_removed(self._store, events), self._given_up):
                 self._given_up.set()  # the next claim reads them again, with those that were prefetched
 
     async def _is_excused(self, error: BaseException, allowance: Allowance, report: Report) -> bool:
         """`Database.excuses`. The next attempt needs a position that is not in doubt."""
-        is_excused = await self._vitals.database.excuses(error, allowance, report, self._given_up)
+        is_decided = isinstance(error, Park | RetryAfter)  # even if a database's error is its cause
+        is_excused = not is_decided and await self._vitals.database.excuses(
+            error, allowance, report, self._given_up
+        )
         if self._database is not None and self._database.release_if_doubtful():
             raise RetryAbandoned
         return is_excused
@@ -363,22 +413,29 @@ class Attempts:
     async def _backs_off(
         self, events: list[Event], error: BaseException, context: Context, report: Report
     ) -> bool:
-        """Count a failed attempt, and wait for the next. Returns False if there is none."""
+        """Count a failed attempt, and wait for the next. Returns False if there is none. Raises
+        `RetryAbandoned` if the next member must repeat the last attempt."""
         retry, attempt, failed = self._options.retry, context.attempt, _failed_of(events, error)
         what = named(failed[0]) if len(failed) == 1 else f"a batch of {len(failed)} events"
         # The first and the last attempt show the traceback. A reported error has none, and a private text.
-        is_shown = attempt in (1, retry.attempts) and not isinstance(error, ReportedError | LastAttempt)
+        is_shown = attempt in (1, retry.attempts) and not isinstance(error, _WITHOUT_TRACEBACK)
         LOG.get().warning(
             "group %s: attempt %d at %s failed: %r",
             *(context.group, attempt, what, error),
             exc_info=error if is_shown else None,
         )
-        if attempt >= retry.attempts or self._given_up.is_set() or isinstance(error, LastAttempt):
+        is_last = attempt >= retry.attempts or isinstance(error, LastAttempt | Park)
+        is_replay = isinstance(context, ReplayContext)
+        if is_last and self._given_up.is_set() and not is_replay:
+            raise RetryAbandoned
+        if is_last or (is_replay and self._given_up.is_set()):
             return False
+        delay = Delay(time.monotonic(), error.seconds if isinstance(error, RetryAfter) else None)
         # A stored error is removed with one event, and that of a batch may quote any of them.
-        report(_text_of(error) if len(failed) == 1 else kind_of(error), attempt, *failed)
-        wait_s = retry.wait_s(attempt)
-        await (pause(wait_s, self._given_up) if isinstance(context, ReplayContext) else self._delay(wait_s))
+        text = _text_of(error) if len(failed) == 1 else kind_of(error)
+        report(text, attempt, *failed, delay=None if is_replay else delay)
+        wait_s = self._left_of(delay, attempt)
+        await (pause(wait_s, self._given_up) if is_replay else self._delay(wait_s))
         return True
 
     async def _may_replay(self, event: Event, attempt: int) -> bool:
@@ -431,7 +488,8 @@ class Attempts:
         stored = await _stored_text(error, event)
         parks = self._options.poison == "park"
         if isinstance(error, LastAttempt):
-            attempts, parks = error.attempts, parks or error.parks
+            can_replay = self._options.table is None or self._table is not None
+            attempts, parks = error.attempts, parks or (error.parks and can_replay)
         if parks:
             if self._table is None or not await self._table.is_handled(event):
                 await self._park(event, stored, attempts)
@@ -488,7 +546,7 @@ def _failed_of(events: list[Event], error: BaseException) -> list[Event]:
 
 
 def _text_of(error: BaseException) -> str:
-    return str(error) if isinstance(error, ReportedError) else repr(error)
+    return str(error) if isinstance(error, ReportedError | _ParkAsked) else repr(error)
 
 
 async def _stored_text(error: BaseException, event: Event) -> str:

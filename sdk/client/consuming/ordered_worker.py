@@ -24,6 +24,7 @@ from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Context, Handle, Options
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.retry import RetryAbandoned, persist, unless_given_up
+from allsource.client.consuming.retry_reports import InheritedRetry
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.consuming.tables import SqlTable
 from allsource.client.consuming.vitals import Vitals
@@ -54,6 +55,8 @@ class OrderedWorker:
         """Set when no more events go to the handler."""
         self.last_commit = LastCommit()
         """One for all partitions, so that no effect commits after its cause was lost."""
+        self.inherited: dict[tuple[int, int], InheritedRetry] = {}
+        """One for all partitions, because a batch's retry is stored in the partition of its last event."""
         one_call = asyncio.Semaphore()
         self._partitions = [
             _OrderedPartition(
@@ -293,6 +296,7 @@ class _OrderedPartition(PartitionWorker):
         super().__init__(access, options, handle, partition, slots, fenced_by, vitals=vitals)
         self._owner, self._given_up = owner, given_up
         self._last_commit = owner.last_commit
+        self._reports.inherited = owner.inherited
         self.is_claimed = asyncio.Event()
 
     @property

@@ -258,7 +258,7 @@ class PartitionWorker:
     async def _hold(self) -> None:
         options = self._options
         self._claim = await self._claimed()
-        self._reports.generation = self._claim.generation
+        await persist(partial(self._reports.open, self._claim.generation), self._given_up)
         # After the claim, because a member that widens the filter fences only the claims before it.
         stored = await persist(lambda: read_definition(self._store, options.group), self._given_up)
         if not stored.admits(options.filter, is_ordered=options.ordered):
@@ -315,6 +315,7 @@ class PartitionWorker:
             with suppress(TimeoutError):
                 async with asyncio.timeout(LAST_MARK_S):
                     await self._save_final_position()
+                    await self._reports.hand_over()
 
     async def _retry_text(self, text: str, *events: Event) -> str:
         """A retry is stored some time after its failure, and its event may be gone by then."""

@@ -1,16 +1,19 @@
-"""Stores the retry that a partition is in, so that the group's state can show it.
+"""Stores the retry that a partition is in, for the group's state and for a successor.
 
 The newest record of a partition's stream of retries describes the call that has been failing the longest,
-or says that none is failing. It counts only while its claim does (`storage.subscriptions.group_records`),
-so a member that ends writes nothing. The writes are in the background, and delay no handler.
+or says that none is failing. The state shows it only while its claim lasts
+(`storage.subscriptions.group_records`). The writes are in the background, and delay no handler.
+
+A record can be some seconds old, so a claim that ends in order writes a last one. After a crash, the
+successor repeats the attempts that were not recorded.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import NamedTuple, Protocol
 
@@ -18,14 +21,14 @@ import msgspec
 
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, error_metadata
-from allsource.client.consuming.retry import persist
+from allsource.client.consuming.retry import RetryAbandoned, persist
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import PartitionLost
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, MarkRefused, Unavailable
 from allsource.storage.model.events import Event, NewEvent
-from allsource.storage.model.groups import FAILED, retries_mark, retries_stream
-from allsource.storage.subscriptions.group_records import RetryRecord
+from allsource.storage.model.groups import FAILED, retries_mark, retries_stream, skip_mark
+from allsource.storage.subscriptions.group_records import RetryRecord, newest_retry
 
 QUIET_S = 1.0
 """A call that succeeds within this time after its first failure is not recorded. It is also the shortest
@@ -37,10 +40,32 @@ Redact = Callable[..., Awaitable[str]]
 """Removes from a text the quotations of the events that follow it."""
 
 
-class Report(Protocol):
-    """Reports that an attempt has failed. `events` are those of the call that can be the cause, if any."""
+class Delay(NamedTuple):
+    """The wait after a failure that has counted as an attempt. Times are those of `time.monotonic`."""
 
-    def __call__(self, error: str, attempt: int, *events: Event) -> None: ...
+    failed_at: float
+    asked_s: float | None = None
+    """The delay of a `RetryAfter`. Any other is not stored, so a deployment can shorten its `Backoff`."""
+    since: float | None = None
+    """When the first attempt failed, if that was in an earlier claim."""
+
+
+class Report(Protocol):
+    """Reports that an attempt has failed. `events` are those of the call that can be the cause, if any.
+    A successor continues only a retry with a `delay`."""
+
+    def __call__(self, error: str, attempt: int, *events: Event, delay: Delay | None = None) -> None: ...
+
+
+class InheritedRetry(NamedTuple):
+    """A retry that an earlier claim has left unfinished."""
+
+    attempt: int
+    error: str
+    is_of_batch: bool
+    delay: Delay
+    source: RetryReports
+    """Its stream has the record. In an ordered group, another partition can continue the retry."""
 
 
 class _Failing(NamedTuple):
@@ -48,39 +73,84 @@ class _Failing(NamedTuple):
     error: str
     attempt: int
     events: tuple[Event, ...]
+    delay: Delay | None
 
 
 class RetryReports:
-    """The failing calls of one claim. Set `generation` to that of the claim before the first report."""
+    """The failing calls of one claim. Call `open` before the handler's first call."""
 
     def __init__(
         self, store: ConsumerStore, group: str, partition: int, partitions: int, redact: Redact
     ) -> None:
         self.generation = 0
-        self._store, self._group, self._partition, self._partitions = store, group, partition, partitions
+        self.inherited: dict[tuple[int, int], InheritedRetry] = {}
+        """By the partition and position of the first event, until a call continues them."""
+        self._store, self._group, self._partition = store, group, partition
+        self._stream = retries_stream(group, partition, partitions)
+        self._may_be_continued = False
+        """Whether a record of this claim's retries may be stored that a successor would continue."""
         self._redact = redact
         self._failing: dict[object, _Failing] = {}
-        """In the order of their first failures."""
         self._writes = 0
         self._task: asyncio.Task[None] | None = None
 
+    async def open(self, generation: int) -> None:
+        """Begin the claim with this generation, and read what the previous claims have left."""
+        self.generation = generation
+        newest = await newest_retry(self._store, self._stream)
+        if newest is None or (waited_ms := newest[0].waited_ms) is None:
+            return
+        record, stored = newest
+        # A skip, a reset, a rebuild and a deletion all raise the generation of this mark.
+        if (
+            record.generation
+            < (await self._store.read_mark(self._partition, skip_mark(self._group))).generation
+        ):
+            return
+        stored_at = time.monotonic() - max(0.0, time.time() - stored.timestamp())
+        asked_s = None if record.delay_ms is None else record.delay_ms / 1000
+        delay = Delay(stored_at - waited_ms / 1000, asked_s, stored_at - record.elapsed_ms / 1000)
+        retry = InheritedRetry(record.attempt, record.error, record.events > 1, delay, self)
+        self.inherited[record.partition, record.position] = retry
+
+    def take_over(self, place: tuple[int, int]) -> None:
+        """A call continues an `inherited` retry, so `hand_over` must replace its record."""
+        self.inherited.pop(place).source._may_be_continued = True
+
     @contextmanager
     def retrying(self) -> Iterator[Report]:
-        """Surrounds a loop of attempts, which reports each failure. The retry ends with the block."""
-        call = object()
+        """Surrounds a loop of attempts, which reports each failure. The retry ends with the block, unless
+        the end of the claim has interrupted it."""
+        call, is_interrupted = object(), False
         try:
             yield partial(self._failed, call)
+        except (RetryAbandoned, asyncio.CancelledError):
+            is_interrupted = call in self._failing and self._failing[call].delay is not None
+            raise
         finally:
-            self._failing.pop(call, None)
+            if not is_interrupted:
+                self._failing.pop(call, None)
+
+    async def hand_over(self) -> None:
+        """Store the retry that a successor continues, or that there is none."""
+        self.close()
+        left = _oldest(each for each in self._failing.values() if each.delay is not None)
+        if left is not None or self._may_be_continued:
+            with suppress(AllsourceError):  # the successor then continues from the previous record
+                await self._write(left)
 
     def close(self) -> None:
-        """Store nothing more, because the claim has ended."""
+        """End the writes in the background, because the claim has ended."""
         if self._task is not None:
             self._task.cancel()
 
-    def _failed(self, call: object, error: str, attempt: int, *events: Event) -> None:
+    def _failed(
+        self, call: object, error: str, attempt: int, *events: Event, delay: Delay | None = None
+    ) -> None:
         since = self._failing[call].since if call in self._failing else time.monotonic()
-        self._failing[call] = _Failing(since, error, attempt, events)
+        if delay is not None and delay.since is not None:
+            since = delay.since
+        self._failing[call] = _Failing(since, error, attempt, events, delay)
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._keep_storing())
 
@@ -89,7 +159,7 @@ class RetryReports:
         due = 0.0
         while self._failing or stored is not None:
             await asyncio.sleep(QUIET_S)
-            now, oldest = time.monotonic(), next(iter(self._failing.values()), None)
+            now, oldest = time.monotonic(), _oldest(self._failing.values())
             if oldest is not None and now - oldest.since < QUIET_S:
                 oldest = None
             is_same_call = oldest is not None and stored is not None and oldest.since == stored.since
@@ -110,12 +180,12 @@ class RetryReports:
         metadata = await persist(partial(error_metadata, self._store, only))
         self._writes += 1
         fence = Mark(retries_mark(self._group), self._writes, record.generation)
-        stream = retries_stream(self._group, self._partition, self._partitions)
+        self._may_be_continued |= record.waited_ms is not None
         event = NewEvent.json(FAILED, msgspec.to_builtins(record), metadata)
-        await persist(lambda: self._store.append(stream, event, marks=[fence]))
+        await persist(lambda: self._store.append(self._stream, event, marks=[fence]))
 
     async def _record_of(self, failing: _Failing) -> RetryRecord:
-        since, error, attempt, events = failing
+        since, error, attempt, events, delay = failing
         error = (await self._redact(error, *events))[:ERROR_CHARACTERS_MAX]
         error = error.encode(errors="backslashreplace").decode()
         elapsed_ms = int(1000 * (time.monotonic() - since))
@@ -123,4 +193,11 @@ class RetryReports:
         for first in events[:1]:
             record.partition, record.position = first.partition, first.position
             record.stream, record.version = first.stream, first.version
+        if delay is not None:
+            record.waited_ms = int(1000 * (time.monotonic() - delay.failed_at))
+            record.delay_ms = None if delay.asked_s is None else int(1000 * delay.asked_s)
         return record
+
+
+def _oldest(calls: Iterable[_Failing]) -> _Failing | None:
+    return min(calls, key=lambda call: call.since, default=None)

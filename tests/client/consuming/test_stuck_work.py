@@ -90,7 +90,7 @@ async def test_the_error_of_a_retry_goes_with_its_event(client):
         await until_state(client, lambda state: [each.error for each in state.retries] == [REMOVED])
     records = await client.read_stream(retries_stream("g", retry.partition, 2))
     errors = [record.json().get("error") for record in records.events]
-    assert errors in ([REMOVED], [REMOVED, None]), "the member may have recorded the end of the retry"
+    assert errors == [REMOVED] * 2, "the second record is for the member's successor"
 
 
 async def test_a_member_that_waits_for_its_database_says_so(client):

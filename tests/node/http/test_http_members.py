@@ -792,6 +792,7 @@ async def test_pages_in_backoff_stay_within_the_budget(http, client, budget):
         assert not fetched["batch"]
     assert budget.total - used < 3 * 600_000
     await member.leave()  # returns what it has borrowed
+    await client.group("g").reset()  # or the next member would wait for the rest of the delays
     member = await join(http, backoff_ms=600_000, backoff_max_ms=600_000)
     for _ in range(2):
         await member.send("retry", await member.next())
