@@ -235,7 +235,7 @@ async def test_a_recurring_timer(
 
 
 async def test_a_read_model(names: dict[str, Any], load: Load, capsys: pytest.CaptureFixture[str]) -> None:
-    module, _, _, own_write, rebuild = snippets("read-models")
+    module, _, _, own_write = snippets("read-models")
     worker = load("totals", module)
     with closing(worker.db):
         async with worker.client:
@@ -245,16 +245,12 @@ async def test_a_read_model(names: dict[str, Any], load: Load, capsys: pytest.Ca
             assert capsys.readouterr().out == "(5,)\n"
             worker.total.stop()
             await running
-        with closing(load("totals", module).db):
-            await run(rebuild, {})
-        assert worker.db.execute("select paid from totals").fetchall() == [(0,)]
-        assert (await names["client"].group("totals").state()).lag == 1
         assert worker.db.execute(fenced(page("guides/read-models"), "sql")[0]).rowcount == 1
 
 
 async def test_read_models_with_sqlalchemy(names: dict[str, Any], load: Load) -> None:
     """The asynchronous worker continues where the blocking one has stopped."""
-    _, blocking, asynchronous, _, _ = snippets("read-models")
+    _, blocking, asynchronous, _ = snippets("read-models")
     client, group = names["client"], names["client"].group("payments")
 
     async def pay(amount: int) -> None:
@@ -279,12 +275,14 @@ async def test_read_models_with_sqlalchemy(names: dict[str, Any], load: Load) ->
     first.engine.dispose()
 
 
-async def test_a_webhook_repeats_its_key(load: Load, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_webhook_repeats_its_key_until_it_is_refused(
+    load: Load, monkeypatch: pytest.MonkeyPatch
+) -> None:
     received = []
 
     async def receive(request: web.Request) -> web.Response:
         received.append((request.headers["Idempotency-Key"], await request.json()))
-        return web.Response(status=503 if len(received) == 1 else 204)
+        return web.Response(status=(500, 429, 204, 410)[len(received) - 1], headers={"Retry-After": "0"})
 
     app = web.Application()
     app.router.add_post("/", receive)
@@ -293,10 +291,13 @@ async def test_a_webhook_repeats_its_key(load: Load, monkeypatch: pytest.MonkeyP
         module = load("webhook", replaced(snippets("webhooks")[0], {"first_s=1,": "first_s=0.01,"}))
         async with module.client as client, asynccontextmanager(module.webhook)() as send:
             await client.append("order-1", NewEvent.json("OrderPaid", {"amount": 21}))
+            await client.append("order-1", NewEvent.json("OrderPaid", {"amount": 22}))
             await consume(send, client, "webhook")
-            (event,) = (await client.read_stream("order-1")).events
+            event, _ = (await client.read_stream("order-1")).events
+            (parked,) = await client.group("webhook").parked()
     body = {"stream": "order-1", "type": "OrderPaid", "data": {"amount": 21}}
-    assert received == [(str(event.uuid), body)] * 2
+    assert received[:3] == [(str(event.uuid), body)] * 3
+    assert (parked.version, parked.attempts, parked.error[-3:]) == (2, 1, "410")
 
 
 def test_the_commands_for_a_stuck_event(monkeypatch: pytest.MonkeyPatch) -> None:
