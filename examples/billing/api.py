@@ -1,0 +1,64 @@
+"""The endpoints. They have no authentication, so serve them on loopback only."""
+
+from typing import Annotated, Any
+from uuid import UUID
+
+from events import Plan
+from fastapi import Body, Header, Response
+from pydantic import AwareDatetime
+from service import Subscription
+from tables import invoices
+from wiring import Service, app
+
+Text = Annotated[str, Body(min_length=1, max_length=320, embed=True)]
+ChosenPlan = Annotated[Plan, Body(embed=True)]
+Since = Annotated[AwareDatetime | None, Body()]
+Key = Annotated[str, Header(alias="Idempotency-Key", min_length=1)]
+ETag = Annotated[str, Header(alias="If-Match", pattern=r'^"[0-9]{1,9}"$')]
+
+
+@app.put("/customers/{customer}", status_code=204)
+async def set_email(billing: Service, customer: UUID, email: Text) -> None:
+    await billing.set_email(customer, email)
+
+
+@app.delete("/customers/{customer}", status_code=204)
+async def erase(billing: Service, customer: UUID) -> None:
+    await billing.erase(customer)
+
+
+@app.post("/customers/{customer}/subscriptions", status_code=201)
+async def subscribe(
+    billing: Service, customer: UUID, key: Key, plan: ChosenPlan, since: Since = None
+) -> dict[str, UUID]:
+    """With `since` in the past, the months from then on are billed at once."""
+    return {"id": await billing.subscribe(customer, plan, since, key)}
+
+
+@app.get("/subscriptions/{subscription}")
+async def show(billing: Service, subscription: UUID, response: Response) -> Subscription:
+    state, version = await billing.subscription(subscription)
+    response.headers["ETag"] = f'"{version}"'
+    return state
+
+
+@app.patch("/subscriptions/{subscription}", status_code=204)
+async def change_plan(billing: Service, subscription: UUID, key: Key, etag: ETag, plan: ChosenPlan) -> None:
+    await billing.change(subscription, lambda state: state.change_plan(plan), int(etag.strip('"')), key)
+
+
+@app.delete("/subscriptions/{subscription}", status_code=204)
+async def cancel(billing: Service, subscription: UUID, key: Key, etag: ETag) -> None:
+    await billing.change(subscription, Subscription.cancel, int(etag.strip('"')), key)
+
+
+@app.get("/customers/{customer}/invoices")
+async def list_invoices(billing: Service, customer: UUID) -> list[dict[str, Any]]:
+    return await billing.invoices_of(customer)
+
+
+@app.put("/invoices/{invoice}/payment", status_code=204)
+async def pay(billing: Service, invoice: UUID, reference: Text) -> None:
+    """After the response, the list of invoices shows this payment."""
+    appended = await billing.pay(invoice, reference)
+    await billing.client.group(invoices.name).wait_for(appended)

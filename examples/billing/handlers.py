@@ -1,0 +1,62 @@
+"""What the service does in reaction to events."""
+
+from dataclasses import asdict
+from typing import Any
+
+from events import InvoiceIssued, InvoicePaid, RenewalDue, SubscriptionStarted, types
+from httpx import AsyncClient
+from service import Billing
+from tables import invoices
+
+from allsource import Backoff, Consumer, Context, Event, Park, RetryAfter, SqlAlchemyTable
+
+RETRY = Backoff(attempts=20, first_s=1, most_s=60)  # about 14 minutes in all
+
+
+def renewals(billing: Billing) -> Consumer[Any]:
+    wanted = types.event_types(SubscriptionStarted, RenewalDue)
+
+    @billing.client.consumer("renewals", types=wanted, retry=RETRY, poison="park")
+    async def renew(event: Event, context: Context) -> None:
+        match types.to_value(event):
+            case SubscriptionStarted(subscription, since=since):
+                await billing.issue(subscription, since or event.timestamp, 1)
+            case RenewalDue(subscription, since, month):
+                await billing.issue(subscription, since, month)
+
+    return renew
+
+
+def read_model(billing: Billing) -> Consumer[Any]:
+    table = SqlAlchemyTable(billing.engine)
+    wanted = types.event_types(InvoiceIssued, InvoicePaid)
+
+    @billing.client.consumer(
+        invoices.name, types=wanted, table=table, on_empty_table="raise", total_concurrency=4
+    )
+    async def project(event: Event, context: Context) -> None:
+        async with billing.engine.begin() as connection:
+            await table.advance(connection, context)
+            match types.to_value(event):
+                case InvoiceIssued() as issued:
+                    await connection.execute(invoices.insert().values(**asdict(issued), paid=False))
+                case InvoicePaid(invoice):
+                    row = invoices.update().where(invoices.c.invoice == invoice)
+                    await connection.execute(row.values(paid=True))
+
+    return project
+
+
+def webhook(billing: Billing, http: AsyncClient, url: str) -> Consumer[Any]:
+    wanted = types.event_types(InvoiceIssued)
+
+    @billing.client.consumer("webhook", types=wanted, retry=RETRY, poison="park", total_concurrency=8)
+    async def send(event: Event, context: Context) -> None:
+        response = await http.post(url, json=event.json(), headers={"Idempotency-Key": str(event.uuid)})
+        if (seconds := response.headers.get("Retry-After", "")).isdecimal() and response.is_error:
+            raise RetryAfter(min(int(seconds), 3600))
+        if response.is_client_error and response.status_code not in (408, 429):
+            raise Park(f"the receiver has refused the invoice with status {response.status_code}")
+        response.raise_for_status()
+
+    return send

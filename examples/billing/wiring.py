@@ -1,0 +1,47 @@
+"""Configuration, start-up and shutdown, the context of a request, and the statuses of errors."""
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Annotated
+
+import handlers
+from fastapi import Depends, FastAPI, Request
+from fastapi.responses import JSONResponse
+from httpx import AsyncClient
+from service import Billing, Refused
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from allsource import AllsourceError, Client, InvalidRequest, NotFound, WrongExpectedVersion, context
+
+STATUS = {InvalidRequest: 400, NotFound: 404, Refused: 409, WrongExpectedVersion: 412}
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    engine = create_async_engine(os.environ["DATABASE_URL"], pool_pre_ping=True)
+    nodes = os.environ["ALLSOURCE_NODES"].split(",")
+    async with Client(nodes, secret=os.environ["ALLSOURCE_SECRET"], causation=True) as client:
+        app.state.billing = Billing(client, engine)
+        yield
+    await engine.dispose()
+
+
+async def worker() -> AsyncIterator[list[object]]:
+    async with lifespan(app), AsyncClient() as http:
+        billing, url = app.state.billing, os.environ.get("WEBHOOK_URL")
+        webhooks = [handlers.webhook(billing, http, url)] if url else []
+        yield [handlers.renewals(billing), handlers.read_model(billing), *webhooks]
+
+
+async def in_request(request: Request) -> AsyncIterator[Billing]:
+    with context(metadata={"request": f"{request.method} {request.url.path}"}):
+        yield request.app.state.billing
+
+
+async def failed(request: Request, error: Exception) -> JSONResponse:
+    return JSONResponse({"error": str(error)}, STATUS.get(type(error), 503))
+
+
+Service = Annotated[Billing, Depends(in_request)]
+app = FastAPI(lifespan=lifespan, exception_handlers={AllsourceError: failed, Refused: failed})
