@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from datetime import UTC, datetime, timedelta
+from itertools import count
 from random import Random
 
 import pytest
@@ -134,3 +135,18 @@ def test_a_chain_is_sent_again_if_its_appends_wait_for_each_other(start, monkeyp
     monkeypatch.setattr("allsource.cli.transfer.importer.storing._CHAIN_S", 0.05)
     assert cluster.load("--keep-times") == "30 events imported"
     assert (stored(cluster), stalling) == (expected(rows), set())
+
+
+def test_a_chain_does_not_count_the_rows_of_an_earlier_run(start, monkeypatch):
+    """After a failover, the client cannot tell who has stored an append, and reports it as new."""
+
+    async def append(self, request, **named):
+        done = await original(self, request, **named)
+        return done._replace(duplicate=False) if next(calls) == 0 else done
+
+    cluster, rows, original, calls = start(1), history("s" * 30), Destination.append, count()
+    cluster.write(rows)
+    cluster.load("--keep-times")
+    monkeypatch.setattr(Destination, "append", append)
+    assert cluster.load("--keep-times", "--again") == "1 event imported, 29 were there already"
+    assert stored(cluster) == expected(rows)

@@ -351,7 +351,7 @@ class Storing:
 
     async def _append_chain(self, links: Sequence[_Link], heads: dict[str, int]) -> int:
         """Returns how many of the first appends are stored."""
-        stored = 0
+        stored, is_resent = 0, False
         while stored < len(links):
             for done in await self._send_together([link.request for link in links[stored:]]):
                 if isinstance(done, asyncio.CancelledError):
@@ -363,9 +363,12 @@ class Storing:
                 events, _, parts, ends = links[stored]
                 if {stream: last_version for stream, _, last_version in done.streams} != ends:
                     return stored
-                self._count(events, done._replace(duplicate=False), parts)  # it may have been sent twice
+                if done.duplicate and not is_resent:  # an earlier run has stored it
+                    return stored
+                self._count(events, done._replace(duplicate=False), parts)
                 heads |= ends
                 stored += 1
+            is_resent = True
         return stored
 
     async def _send_together(self, requests: Sequence[AppendRequest]) -> list[AppendResult | BaseException]:
