@@ -5,11 +5,18 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import AppendPart, AppendRequest
-from allsource.storage.model.append_context import AppendContext, as_stored, context_of, with_context
+from allsource.storage.model.append_context import (
+    NO_CONTEXT,
+    AppendContext,
+    as_stored,
+    context_of,
+    with_context,
+)
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.errors import (
@@ -22,8 +29,8 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import JSON, Event
 from allsource.storage.model.expected import NEVER_MET
-from allsource.storage.subscriptions.causes import Send
-from allsource.storage.subscriptions.outputs import append_output, is_output
+from allsource.storage.subscriptions.causes import Send, is_in_handler
+from allsource.storage.subscriptions.outputs import append_output, is_output, send_repeating_timers
 
 CONTEXT: ContextVar[AppendContext | None] = ContextVar("allsource.context", default=None)
 """A handler always has one, if only an empty one: an earlier delivery may have had another."""
@@ -86,6 +93,9 @@ def append_in_context(
     if current is None:
         return append_output(own, send, compress=compress)
     request = with_context(own, current, compress=compress)
+    if current != NO_CONTEXT and not request.parts and is_in_handler():
+        # The node recognizes such a retry by its content, which includes the context.
+        send = partial(send_repeating_timers, owed=(), send=send)
     if is_output(request):
         return append_output(request, send_or_repeat, compress=compress)
     return send_or_repeat(request)

@@ -14,7 +14,7 @@ So after a conflict, it asks in the same way whether all of its events are store
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator, Sequence
+from collections.abc import Awaitable, Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
@@ -110,7 +110,7 @@ async def _append_each_once(request: AppendRequest, send: Send, *, compress: boo
     condition, marks or timers: then it must stay atomic, and is sent as it is.
     """
     if not request.parts:  # no stored event can show that an earlier batch has set some of the timers
-        return await _send_again(request, set(), send)
+        return await send_repeating_timers(request, set(), send)
     parts = _one_event_each(request.parts, compress=compress)
     labels = _labels_of_each(request)
     if len(parts) > STREAMS_MAX and _is_conditional(request):
@@ -169,7 +169,7 @@ async def _append_missing(request: AppendRequest, send: Send, results: list[Appe
             owed = _unchanged_in(conflict)
     while request.parts:
         try:
-            results.append(await _send_again(request, owed, send))
+            results.append(await send_repeating_timers(request, owed, send))
         except EventIdConflict as conflict:
             if unchanged := _unchanged_in(conflict):
                 # Some ids are stored, so the next attempt writes nothing, and only tells which.
@@ -189,8 +189,10 @@ async def _append_missing(request: AppendRequest, send: Send, results: list[Appe
     # The events were stored with further ones, by a longer batch. Its changes of timers are the newer ones.
 
 
-async def _send_again(request: AppendRequest, owed: set[tuple[str, str]], send: Send) -> AppendResult:
-    """Send a request whose timers, except the `owed` ones, may have been set by an earlier batch."""
+async def send_repeating_timers(
+    request: AppendRequest, owed: Container[tuple[str, str]], send: Send
+) -> AppendResult:
+    """Send a request whose timers, except the `owed` ones, may have been set by an earlier delivery."""
     if repeated := tuple(each[:2] for each in request.timers if each[:2] not in owed):
         with suppress(UpgradeRequired):  # release 0.4 cannot tell
             return await send(request._replace(repeated_timers=repeated))

@@ -174,6 +174,30 @@ async def test_a_redelivery_stores_nothing_twice_if_causation_has_changed(allsou
         assert (again.duplicate, len(await added(client, "A+")), await client.timers("A+")) == (True, 1, [])
 
 
+async def test_a_timer_without_events_is_not_set_again_once_causation_is_on(allsource_node):
+    async def deliver(*, causation):
+        async with allsource_node.client(timeout_s=60, causation=causation) as client:
+
+            @client.consumer("g", types=["A"])
+            async def handle(event, _):
+                due = NewEvent.json("Due", id=uuid5(event.uuid, "due"))
+                await client.append("s", [], timers=[Timer("t", LATER, due)])
+                handle.stop()
+
+            await handle.run()
+
+    async with allsource_node.client(timeout_s=60) as client:
+        await client.append("A", NewEvent.json("A"))
+        await deliver(causation=False)
+        await client.append("s", [], cancel_timers=["t"])
+        await client.group("g").reset("beginning")
+        await deliver(causation=True)
+        assert await client.timers("s") == []
+        await client.append("A", NewEvent.json("A"))
+        await deliver(causation=True)
+        assert len(await client.timers("s")) == 1
+
+
 async def test_a_batch_has_no_cause_and_may_come_again_in_another_context(allsource_node):
     async with allsource_node.client(timeout_s=60) as client:
         await client.append("A", [NewEvent.json("A") for _ in range(3)])
