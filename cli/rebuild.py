@@ -23,7 +23,7 @@ from allsource.client.consuming.rebuild import checked_table
 from allsource.storage.concurrency.threads import in_own_thread
 from allsource.storage.model.arguments import is_async
 from allsource.storage.model.printable import printable
-from allsource.worker.targets import Job, _imported, load, start
+from allsource.worker.targets import Job, imported, load, start
 
 
 @click.command()
@@ -59,7 +59,7 @@ def rebuild(
     try:
         with ExitStack() as stack:
             loaded = load(target, stack)
-            run_loop(_rebuild(loaded, _imported(clear), group, skip_deleted=skip_deleted, dry_run=dry_run))
+            run_loop(_rebuild(loaded, imported(clear), group, skip_deleted=skip_deleted, dry_run=dry_run))
     except (AllsourceError, click.ClickException):
         raise
     except Exception as error:  # of the application's code, so it must not be reported as a bug here

@@ -34,6 +34,7 @@ MODULES = (
     "allsource.django",
     "allsource.testing",
     "allsource.testing.node",
+    "allsource.testing.working",
     "allsource.telemetry",
 )
 
@@ -67,7 +68,7 @@ PAGES = {
         "Import these names from `allsource`. The guides explain "
         "[subscriptions](../../guides/subscriptions.md) and "
         "[consumer groups](../../guides/consumer-groups.md). `run_worker` is in `allsource.worker`.",
-        """Subscription Batch Notice Consumer Context Backoff SqliteTable PostgresTable
+        """Subscription Batch Notice Consumer Context Backoff Park RetryAfter SqliteTable PostgresTable
         PsycopgTable SqlAlchemyTable run_worker ConsumerGroup
         GroupState GroupPartition GroupFailure GroupRetry GroupFilter ParkedEvent DiscardedEvent
         StreamStanding""",
@@ -108,7 +109,7 @@ PAGES = {
         "testing",
         "The pytest plugin `allsource.testing` provides the fixtures. Import `MemoryNode` from "
         "`allsource.testing.node`. [Test your application](../../guides/testing.md) is the guide.",
-        "allsource_node allsource_client MemoryNode",
+        "allsource_node allsource_client MemoryNode Application",
     ),
     "telemetry": Page(
         "tracing",
@@ -120,6 +121,7 @@ PAGES = {
 
 _TABLE = "claim position begin lineage set_lineage rows put_row probe_database generation rebuild"
 INTERNAL = {
+    "Application": "__init__",
     "Batch": "passing_over",
     "Codec": "__init__",
     "Consumer": "__init__",

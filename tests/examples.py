@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 import re
 from pathlib import Path
 from textwrap import dedent
+from typing import Any
 
 README = Path(__file__).resolve().parent.parent / "README.md"
 DOCS = README.parent / "docs"
@@ -44,3 +47,10 @@ def replaced(text: str, replacements: dict[str, str]) -> str:
         assert placeholder in text, f"{placeholder!r} is not in the example any more"
         text = text.replace(placeholder, value)
     return text
+
+
+async def run(snippet: str, names: dict[str, Any]) -> None:
+    """Run a snippet that may use `await`."""
+    result = eval(compile(snippet, "snippet", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+    if inspect.iscoroutine(result):
+        await result

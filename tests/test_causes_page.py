@@ -6,9 +6,8 @@ from typing import get_args
 
 from allsource.cli.cause_tree import Reason
 from allsource.testing.node import MemoryNode
-from tests.examples import fenced, page, replaced
+from tests.examples import fenced, page, replaced, run
 from tests.support.imports import Commands
-from tests.test_guides import run
 
 PAGE = page("guides/causes")
 

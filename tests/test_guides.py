@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import ast
 import asyncio
-import inspect
 import re
 import sqlite3
 import sys
@@ -23,7 +21,7 @@ import allsource.client
 from allsource.cli.app import run as run_command
 from allsource.client import Backoff, Client, Context, Event, NewEvent, TimerFired
 from allsource.testing.node import MemoryNode
-from tests.examples import fenced, page, replaced
+from tests.examples import fenced, page, replaced, run
 
 Load = Callable[[str, str], ModuleType]
 
@@ -38,12 +36,6 @@ async def names() -> AsyncIterator[dict[str, Any]]:
 
 def snippets(guide: str) -> list[str]:
     return fenced(page(f"guides/{guide}"), "python")
-
-
-async def run(snippet: str, names: dict[str, Any]) -> None:
-    result = eval(compile(snippet, "snippet", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
-    if inspect.iscoroutine(result):
-        await result
 
 
 async def types_of(client: Client, stream: str) -> list[str]:

@@ -56,7 +56,7 @@ def load(target: object, stack: ExitStack | AsyncExitStack) -> list[Job]:
     """The jobs and asynchronous factories of a target. Raises `InvalidRequest` if it names none, and what
     the application's code raises. `stack` ends the factories that yield."""
     if isinstance(target, str):
-        return list(_expand(target, _imported(target), stack))
+        return list(_expand(target, imported(target), stack))
     return list(_expand(getattr(target, "__name__", type(target).__name__), target, stack))
 
 
@@ -76,7 +76,7 @@ async def start(
     return list(jobs.values())
 
 
-def _imported(target: str) -> object:
+def imported(target: str) -> object:
     module, _, path = target.partition(":")
     if not all(part.isidentifier() for part in (*module.split("."), *path.split("."))):
         raise InvalidRequest(

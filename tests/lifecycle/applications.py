@@ -148,15 +148,18 @@ class Group:
         self.done |= {key_of(event) for event in events}
 
     def _typed(self) -> Any:
-        types: EventTypes[Any] = EventTypes()
-        for name in TYPES:
-            types.register(name, codec=_Raw())(type(name, (), {}))
-        types.erased(lambda event: None)
-
         async def handle(recorded: Any, context: Context) -> None:
             await self._handle(recorded.event, context)
 
-        return types.handler(handle)
+        return binary_types().handler(handle)
+
+
+def binary_types() -> EventTypes[Any]:
+    types: EventTypes[Any] = EventTypes()
+    for name in TYPES:
+        types.register(name, codec=_Raw())(type(name, (), {}))
+    types.erased(lambda event: None)
+    return types
 
 
 class _Raw:

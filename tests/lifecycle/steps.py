@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from allsource import context
 from allsource.client import (
     BINARY,
     AppendResult,
@@ -34,8 +35,19 @@ from allsource.client import (
     TimerFired,
 )
 from allsource.storage.model.times import as_datetime, rfc3339
+from allsource.typed import Aggregate, Typed
+from allsource.typed.commands import id_of_key
 from tests.lifecycle import batches, oracle, outbox, quotas, scheduler, timers
-from tests.lifecycle.applications import FILTERS, GROUPS, SUBSCRIBERS, TYPES, WIDER, Group, Subscriber
+from tests.lifecycle.applications import (
+    FILTERS,
+    GROUPS,
+    SUBSCRIBERS,
+    TYPES,
+    WIDER,
+    Group,
+    Subscriber,
+    binary_types,
+)
 from tests.lifecycle.cluster import FOUNDERS, PARTITIONS, TENANT, TIMEOUT_S, Cluster, files_in
 from tests.lifecycle.conditions import SEATS
 from tests.lifecycle.labels import labels_for
@@ -204,6 +216,30 @@ async def retry_append(world: World, which: int, altered: bool) -> None:
         require(original[-1].deleted, f"the id of {first} is stored twice")
         world.seen["id of a deleted event reused"] += 1
         note_stored(world, first.stream, events, result, first.labels)
+
+
+@step(3, stream=STREAMS[:2], key=("first", "second"))
+async def command(world: World, stream: str, key: str) -> None:
+    """Run a command with a key, in a context. It acts once, for as long as its event is stored."""
+    only_if(world.model.streams.get(stream, Stream()).state != "closed")
+    earlier = [event for event in world.model.live(stream) if event.id == id_of_key(stream, key)]
+    only_if(earlier or not any(event.erased for event in world.model.live(stream)))
+    only_if(world.model.suspended or not world.model.policies)
+    event = NewEvent(TYPES[0], world.random.randbytes(DATA_BYTES), encoding=BINARY)
+    labels = (world.random.randbytes(16).hex(),)
+    events = Typed(world.client, binary_types())
+    aggregate = Aggregate(events, Stream, lambda state, _: state, every=0, on_deleted="skip")
+    with context(labels=labels):
+        result = await aggregate.update(stream, lambda _: event, key=key)
+    if earlier:
+        is_repeated = result.duplicate and result.streams[0].first_version == earlier[0].version
+        require(is_repeated, f"the command of {earlier[0]} is repeated with the result {result}")
+        world.seen["command repeated"] += 1
+    elif not result.duplicate:
+        note_stored(world, stream, [event._replace(id=id_of_key(stream, key))], result, labels)
+    else:
+        was_stored = any(each.id == id_of_key(stream, key) for each in world.model.events.values())
+        require(was_stored, f"a new command for {stream} counts as stored")
 
 
 @step(4, stream=tuple(SEATS), then=("keep", "keep", "erase", "delete"))
@@ -495,6 +531,19 @@ async def replace_filter(world: World, name: str, filter: str) -> None:
     await group.stop()
     await world.client.group(name).reset_filter()
     await join(world, group, wanted)
+
+
+@step(3, name=tuple(GROUPS))
+async def wait_for_group(world: World, name: str) -> None:
+    """When `groups wait` succeeds, the new events are handled. It fails if an event is parked."""
+    group = existing(world, name)
+    only_if(oracle.at_work(world, name) and not group.failing)
+    only_if(not world.wrong_clock and not world.model.may_be_postdated)
+    await append_everywhere(world)
+    output = await world.run("groups", "wait", name, may_fail=True)
+    require(bool(output.status) == bool(group.parked), f"{name} parks {group.parked}: {output.text}")
+    for event in filter(world.model.filters[name].matches, world.model.live()):
+        require(event.step < world.step or event.key in group.done, f"{name} has not handled {event}")
 
 
 @step(6, name=tuple(GROUPS), stream=STREAMS)

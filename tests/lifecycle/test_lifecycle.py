@@ -14,6 +14,7 @@ EVERY_STEP = parse("""
     set_timer('order-1', 0.5); set_timer('order-2', 1.5); set_timer('log-1', 1.5);
     use_quota(False); use_quota(True); widen_filter('search'); subscribe('several');
     take_seat('order-a-{hall}', 'erase'); take_seat('order-b-{hall}', 'keep');
+    command('order-1', 'first'); wait_for_group('ledger');
     start_member('model', 'all'); react(); subscribe('ordered');
     widen_filter('ledger'); subscribe('orders'); export(); checkpoint(); break_handler('ledger', 'order-1');
     discard('ledger');
@@ -57,6 +58,16 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
 def test_a_seed_holds(backend: str, seed: int) -> None:
     outcome = run(seed, backend=backend)
     assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
+
+
+def test_a_command_acts_once_whatever_happens_to_its_stream() -> None:
+    between = ["kill_node(0); restart_node()", "backup(False); restore(0, 0, False)", "migrate()"]
+    steps = "; command('order-1', 'first'); ".join(
+        ["append('order-1', 1)", *between, "erase('order-1', 0)"]
+    )
+    outcome = run(0, parse(f"{steps}; scavenge(); command('order-1', 'first')"))
+    assert not outcome.failure, outcome.report("scripts/lifecycle")
+    assert outcome.seen["command repeated"] == 4
 
 
 def test_a_row_for_a_closed_stream_is_held_and_discarded() -> None:

@@ -416,6 +416,7 @@ COMMANDS = [
     Command("groups stream order-1 billing", NOBODY),  # no user here may read both
     Command("groups pause billing", CONSUME_BILLING),
     Command("groups resume billing", CONSUME_BILLING),
+    Command("groups wait billing --within 1s", CONSUME_BILLING | OPS, error="wait_timeout"),
     Command("groups reset billing --yes", CONSUME_BILLING),
     Command("groups reset-filter billing", CONSUME_BILLING),
     Command("groups skip billing 0 1", CONSUME_BILLING),
@@ -450,7 +451,7 @@ COMMANDS = [
 
 WITH_FILES_ALONE = frozenset(
     {
-        *("outbox", "worker"),  # the first uses only a database, the second the application's own client
+        *("outbox", "worker", "rebuild"),  # they use only a database, or the application's own client
         *("launch", "node", "drill", "bench"),  # they run nodes, with the secrets from the config file
         *("config check", "config secret", "config client-secret", "verify", "restore", "unsafe-recover"),
         *("init", "compile", "backup list", "backup verify", "backup prune"),
