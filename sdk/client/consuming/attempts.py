@@ -465,12 +465,15 @@ class Attempts:
         return error
 
     async def _error_of(self, events: list[Event], context: Context) -> BaseException | None:
+        task = asyncio.current_task()
+        assert task is not None
+        cancellations = task.cancelling()
         try:
             await self._handle(events, context)
         except RetryAbandoned:
             raise
         except (Exception, asyncio.CancelledError) as error:
-            if _is_cancelled():
+            if task.cancelling() > cancellations and _follows_cancellation(error):
                 raise
             return error
         return None
@@ -554,11 +557,13 @@ async def _stored_text(error: BaseException, event: Event) -> str:
     return text if isinstance(error, HandlerFailed) else await redact(text, event)
 
 
-def _is_cancelled() -> bool:
-    """Whether this task is being cancelled. If not, a `CancelledError` came from something that the handler
-    awaited, and counts as its failure."""
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0
+def _follows_cancellation(error: BaseException) -> bool:
+    """Whether it is a `CancelledError`, or was raised while handling one. The task's count of cancellations
+    does not tell: before Python 3.13, a `TaskGroup` whose child fails leaves it raised."""
+    cause: BaseException | None = error
+    while cause is not None and not isinstance(cause, asyncio.CancelledError):
+        cause = cause.__context__
+    return cause is not None
 
 
 async def redact(text: str, *events: Event) -> str:

@@ -69,6 +69,26 @@ async def leave_a_retry(client, **options):
     return stored
 
 
+async def test_the_failure_of_a_task_group_is_an_attempt_like_any_other(client):
+    async def fail():
+        raise ValueError
+
+    @client.consumer("g", retry=QUICK, poison="park")
+    async def handle(event, context):
+        calls.append(context.attempt)
+        if context.attempt == 2:
+            async with asyncio.timeout(0):
+                await asyncio.Event().wait()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(fail())
+
+    calls = []
+    await client.append("a", NewEvent.json("T"))
+    async with running(handle):
+        await until_parked(client, 1)
+    assert calls == [1, 2, 3]
+
+
 @pytest.mark.parametrize("options", [{}, {"poison": "park"}, {"ordered": True}, {"concurrency": 2}])
 async def test_park_needs_one_attempt_whatever_the_poison_is(client, options):
     await client.append("a", [NewEvent.json("T"), NewEvent.json("T")])
