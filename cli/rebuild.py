@@ -22,8 +22,11 @@ from allsource.client.blocking import BlockingConsumer
 from allsource.client.consuming.rebuild import checked_table
 from allsource.storage.concurrency.threads import in_own_thread
 from allsource.storage.model.arguments import is_async
+from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.printable import printable
 from allsource.worker.targets import Job, imported, load, start
+
+_POLL_S = 0.2
 
 
 @click.command()
@@ -89,7 +92,7 @@ async def _rebuild(
             f"group {job.name} starts from the beginning. If this command ends early, its workers continue;"
             f" wait for them with `{to_type('groups', 'wait', job.name)}`"
         )
-        await _run_until_caught_up(job.value, job.name)
+        await _run_until_caught_up(job.value, job.name, job.consumer._options.filter)
         say(f"group {job.name} is rebuilt")
 
 
@@ -105,11 +108,20 @@ def _chosen(jobs: list[Job], group: str | None) -> Job:
     return consumers[group]
 
 
-async def _run_until_caught_up(consumer: Any, name: str) -> None:
+async def _run_until_caught_up(consumer: Any, name: str, wanted: GroupFilter) -> None:
     client = consumer._client if isinstance(consumer, BlockingConsumer) else consumer._access.store
     group = client.group(name)
-    running = asyncio.create_task(_call(consumer.run))
-    waiting = asyncio.create_task(_call(group.caught_up, timeout_s=TIMEOUT_MAX_S))
+
+    async def caught_up() -> None:
+        # Until the consumer has stored a new filter, the wait would pass over the events that only it has.
+        while True:
+            stored = (await _call(group.state)).filter
+            if stored is None or stored.covers(wanted):
+                break
+            await asyncio.sleep(_POLL_S)
+        await _call(group.caught_up, timeout_s=TIMEOUT_MAX_S)
+
+    running, waiting = asyncio.create_task(_call(consumer.run)), asyncio.create_task(caught_up())
 
     async def either() -> None:
         await asyncio.wait([running, waiting], return_when=asyncio.FIRST_COMPLETED)

@@ -39,7 +39,8 @@ def record(db, table, event, context):
 
 def blocking():
     db, table = opened()
-    seen = connect(BlockingClient).consumer("seen", table=table, retry=Backoff(1))
+    types = os.environ.get("TYPES", "").split()
+    seen = connect(BlockingClient).consumer("seen", types=types, table=table, retry=Backoff(1))
     try:
         yield seen(lambda event, context: record(db, table, event, context))
     finally:
@@ -125,6 +126,14 @@ def test_a_parked_event_and_a_failed_handler_fail_the_commands(node, allsource, 
     assert "event_not_handled" in allsource("groups wait seen", 1)
     pay(node, -1)
     assert "handler_failed" in allsource(command, 1)
+
+
+@pytest.mark.parametrize("types", ["OrderPaid", "Rare OrderPaid"])
+def test_a_rebuild_waits_for_the_events_of_a_new_filter(allsource, monkeypatch, types):
+    for each in ("Rare", types):
+        monkeypatch.setenv("TYPES", each)
+        allsource("rebuild shop:blocking --clear shop:clear --yes")
+    assert query("SELECT * FROM seen") == [(1,), (2,), (3,)]
 
 
 def test_deleted_events_need_a_flag(node, allsource):

@@ -88,7 +88,7 @@ async def _check_nothing_deleted(access: Access, options: Options, partition: in
                 if notice and notice.first_version > 1 and _is_handled(notice.stream, options):
                     raise EventsDeleted(
                         f"group {options.group!r}: events of stream {notice.stream!r} were deleted, so a"
-                        " rebuild would lack their effects. Nothing was changed. To rebuild from the"
+                        " rebuild may lack their effects. Nothing was changed. To rebuild from the"
                         ' remaining events, pass on_deleted="skip"',
                         stream=notice.stream,
                         partition=partition,
