@@ -24,6 +24,7 @@ import logging
 import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 
 from allsource.client.client import Client, partition_count, send_append
 from allsource.client.errors import ConnectionRefused
@@ -42,6 +43,7 @@ from allsource.storage.model.errors import (
     Unavailable,
 )
 from allsource.storage.model.partition import partition_of
+from allsource.storage.subscriptions.contexts import send_in_any_context
 
 LOG = logging.getLogger("allsource.relay")
 
@@ -159,9 +161,10 @@ class Term:
 
     async def _send(self, row: Row, request: AppendRequest) -> None:
         timeout_s = min(600.0, _TIMEOUT_S + len(row.content) / _SLOWEST_BYTES_PER_S)
+        send = partial(send_append, self._client, timeout_s=timeout_s)
         while True:
             try:
-                await send_append(self._client, request, timeout_s)
+                await send_in_any_context(request, None, send, self._client.read_stream)
                 return
             except TimerFired as fired:
                 reduced = without_cancellations(request, fired.details["names"])

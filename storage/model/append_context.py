@@ -27,6 +27,7 @@ CAUSATION_VERSION = "causation_version"
 CORRELATION_ID = "correlation_id"
 CORRELATION_LABEL = "correlation:"
 """The prefix of the label by which the effects of an event are found."""
+_CAUSE_KEYS = (CAUSATION_ID, CAUSATION_STREAM, CAUSATION_VERSION, CORRELATION_ID)
 
 _decode_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -43,6 +44,15 @@ class AppendContext(NamedTuple):
         if outer is None:
             return self
         return AppendContext({**outer.metadata, **self.metadata}, _joined(outer.labels, self.labels))
+
+    def keeping_cause_of(self, outer: AppendContext | None) -> AppendContext:
+        """`within`, for a block in a handler. It may copy the handled event's metadata, which names that
+        event's cause."""
+        both = self.within(outer)
+        if outer is None or CAUSATION_ID not in outer.metadata:
+            return both
+        cause = {key: raw for key, raw in outer.metadata.items() if key in _CAUSE_KEYS}
+        return both._replace(metadata={**both.metadata, **cause})
 
 
 NO_CONTEXT = AppendContext()
@@ -112,6 +122,15 @@ def with_context(request: AppendRequest, context: AppendContext, *, compress: bo
     return request._replace(
         parts=tuple(parts), labels=tuple(all_labels) if any(all_labels) else (), timers=tuple(timers)
     )
+
+
+def without_context(request: AppendRequest) -> AppendRequest:
+    """The request with events that have neither metadata nor labels."""
+    parts = [
+        part._replace(chunks=_repacked(unpack_chunks(part.chunks), lambda _: b"", compress=False))
+        for part in request.parts
+    ]
+    return request._replace(parts=tuple(parts), labels=())
 
 
 def as_stored(request: AppendRequest, own: AppendRequest, stored: Iterable[Event]) -> AppendRequest:

@@ -16,8 +16,9 @@ from allsource.storage.model.append_context import (
     as_stored,
     context_of,
     with_context,
+    without_context,
 )
-from allsource.storage.model.arguments import describe_value
+from allsource.storage.model.arguments import describe_value, flag
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -40,7 +41,7 @@ ReadStream = Callable[..., Awaitable[Any]]
 
 
 def context(
-    *, metadata: Mapping[str, Any] | None = None, labels: Iterable[str] = ()
+    *, metadata: Mapping[str, Any] | None = None, labels: Iterable[str] = (), inherit: bool = True
 ) -> AbstractContextManager[None]:
     """Give every append, timer and outbox row in a `with` block this metadata and these labels::
 
@@ -48,18 +49,21 @@ def context(
             await client.append("order-1", NewEvent.json("OrderPlaced"))
 
     It also covers the tasks that the block starts. An inner block adds to an outer one, and an event's own
-    keys take precedence. Metadata that is no JSON object stays as it is. Raises `InvalidRequest`.
+    keys take precedence. Metadata that is no JSON object stays as it is. With `inherit=False`, the block
+    ignores any outer one: a web server can start a request in the context of the one before.
+
+    Raises `InvalidRequest`.
     """
     if metadata is not None and not isinstance(metadata, Mapping):
         raise InvalidRequest(f"metadata must be a dict, not {describe_value(metadata)}")
     if metadata and "schema_version" in metadata:
         raise InvalidRequest("metadata must not hold 'schema_version': it belongs to each event's data")
-    return _entering(context_of(metadata or {}, labels))
+    return _entering(context_of(metadata or {}, labels), inherit=flag("inherit", inherit))
 
 
 @contextmanager
-def _entering(inner: AppendContext) -> Iterator[None]:
-    with only(inner.within(CONTEXT.get())):
+def _entering(inner: AppendContext, *, inherit: bool) -> Iterator[None]:
+    with only(inner.keeping_cause_of(CONTEXT.get()) if inherit else inner):
         yield
 
 
@@ -79,26 +83,29 @@ def append_in_context(
 ) -> Awaitable[AppendResult]:
     """Send an append that has a context or `is_output`. In a context, it is a retry also if its events are
     stored with another one."""
-
-    async def send_or_repeat(request: AppendRequest) -> AppendResult:
-        try:
-            return await send(request)
-        except EventIdConflict as conflict:
-            if conflict.details.keys() & {"reason", "stored"} or not request.parts:
-                raise
-            if (repeated := await _repeated(request, own, send, read)) == request:
-                raise
-        return await send(repeated)
-
     if current is None:
         return append_output(own, send, compress=compress)
     request = with_context(own, current, compress=compress)
     if current != NO_CONTEXT and not request.parts and is_in_handler():
         # The node recognizes such a retry by its content, which includes the context.
         send = partial(send_repeating_timers, owed=(), send=send)
-    if is_output(request):
-        return append_output(request, send_or_repeat, compress=compress)
-    return send_or_repeat(request)
+    send = partial(send_in_any_context, own=own, send=send, read=read)
+    return append_output(request, send, compress=compress) if is_output(request) else send(request)
+
+
+async def send_in_any_context(
+    request: AppendRequest, own: AppendRequest | None, send: Send, read: ReadStream
+) -> AppendResult:
+    """Send a request, and repeat it in the context that its events are stored with. `own` is the append
+    without a context. If that is unknown, all metadata and labels count as the context's."""
+    try:
+        return await send(request)
+    except EventIdConflict as conflict:
+        if conflict.details.keys() & {"reason", "stored"} or not request.parts:
+            raise
+        if (repeated := await _repeated(request, own or without_context(request), send, read)) == request:
+            raise
+    return await send(repeated)
 
 
 async def _repeated(

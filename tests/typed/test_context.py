@@ -7,7 +7,7 @@ import sqlite3
 from contextlib import closing, nullcontext
 from datetime import timedelta
 from itertools import count
-from uuid import uuid5
+from uuid import UUID, uuid5
 
 import pytest
 
@@ -116,6 +116,28 @@ async def test_an_outbox_row_has_the_context_of_its_writer_and_not_of_the_relay(
         assert await added(client) == [(b'{"actor":"ada"}', ("a",))]
 
 
+async def test_an_outbox_row_is_a_retry_in_any_context_but_not_with_other_data(allsource_node, tmp_path):
+    event = NewEvent.json("T", 1, {"own": 1})
+    with closing(sqlite3.connect(path := tmp_path / "db")) as connection, connection:
+        Outbox().create(connection)
+        for number, each in enumerate([event, event, NewEvent.json("Later"), event._replace(data=b"2")]):
+            with allsource.context(metadata={"request": number}, labels=[str(number)]):
+                Outbox().append(connection, "s", each)
+    async with allsource_node.client(timeout_s=60) as client:
+        await Relay(client, f"sqlite:///{path}", once=True).run()
+        assert await added(client) == [(b'{"own":1,"request":0}', ("0",)), (b'{"request":2}', ("2",))]
+    with closing(sqlite3.connect(path)) as connection:
+        assert connection.execute("SELECT id FROM allsource_outbox").fetchall() == [(4,)]
+
+
+async def test_a_context_that_does_not_inherit_ignores_the_outer_one(base):
+    with allsource.context(metadata={"actor": "ada"}, labels=["ada"]):
+        with allsource.context(labels=["bob"], inherit=False):
+            await base.append("s", NewEvent.json("T"))
+        await base.append("s", NewEvent.json("T"))
+    assert await added(base) == [(b"", ("bob",)), (b'{"actor":"ada"}', ("ada",))]
+
+
 def test_a_blocking_client_passes_the_context_on(allsource_node):
     with allsource_node.blocking_client(timeout_s=60) as client:
         with allsource.context(labels=["a"]):
@@ -161,6 +183,15 @@ async def test_a_handler_records_its_cause_and_passes_the_correlation_on(allsour
             "correlation_id": wanted,
         }
     assert (timer.event.metadata, timer.labels) == (third.metadata, third.labels)
+
+
+async def test_a_handler_that_passes_the_metadata_on_still_records_its_own_cause(allsource_node):
+    copied = {"actor": "ada", "causation_id": "earlier", "causation_stream": "B", "causation_version": 7}
+    async with allsource_node.client(timeout_s=60) as client:
+        await client.append("A", cause := NewEvent.json("A", None, copied))
+        await react(allsource_node, "g", "A", metadata=copied, causation=True)
+        (effect,) = (await client.read_stream("A+")).events
+    assert [effect.metadata_json()[key] for key in copied] == ["ada", str(UUID(bytes=cause.id)), "A", 1]
 
 
 @pytest.mark.parametrize("first", [False, True], ids=["turned on", "turned off"])
