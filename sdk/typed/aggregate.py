@@ -185,13 +185,18 @@ class Aggregate(Generic[S, V]):
         expected, base = parse_expected(expected_version), self._events.base
         first_id = None if key is None else id_of_key(str(EntityId(stream)), key)
 
+        async def earlier_result() -> AppendResult | None:
+            if first_id is None:
+                return None
+            return await resolving(partial(stored_result, base, stream, first_id), attempts)
+
         async def load() -> Loaded[S] | AppendResult:
             try:
                 loaded: Loaded[S] | Rejected = await self.load(stream)
             except (UnreadableEvent, EventsDeleted) as error:  # the key's events may be erased or deleted
                 loaded = error
             # After the load, because the state must not include this command's events.
-            if first_id is not None and (stored := await stored_result(base, stream, first_id)) is not None:
+            if (stored := await earlier_result()) is not None:
                 return stored
             if isinstance(loaded, Rejected):
                 raise loaded
@@ -207,7 +212,7 @@ class Aggregate(Generic[S, V]):
             try:
                 return await resolving(partial(self._events.append, stream, **options), attempts)
             except EventIdConflict:  # another call with the key was first
-                if (stored := await stored_result(base, stream, first_id)) is None:
+                if (stored := await earlier_result()) is None:
                     raise
                 return stored
 

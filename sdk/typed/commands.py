@@ -10,6 +10,7 @@ import json
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from hashlib import blake2b
+from typing import TypeVar
 
 from allsource.storage.model.answers import AppendedStream, AppendResult
 from allsource.storage.model.arguments import describe_value
@@ -26,6 +27,8 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.subscriptions.contexts import only
 from allsource.typed.bases import Base, pages
+
+R = TypeVar("R")
 
 _GENERATED_VERSION = 7
 """The UUID version of an id that allsource has generated."""
@@ -84,7 +87,7 @@ async def stored_result(base: Base, stream: str, first_id: bytes) -> AppendResul
     )
 
 
-async def resolving(append: Callable[[], Awaitable[AppendResult]], attempts: int) -> AppendResult:
+async def resolving(append: Callable[[], Awaitable[R]], attempts: int) -> R:
     """Repeat an append with the same events while its outcome is unknown, `attempts` times at most."""
     unknown: OutcomeUnknown | None = None
     for _ in range(attempts):

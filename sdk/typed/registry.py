@@ -363,10 +363,14 @@ class EventTypes(Generic[V]):
         packed = self._metadata(registration.write_version, metadata)
         raw_id = id.bytes if isinstance(id, UUID) else id
         event = NewEvent(type_, encoded(codec, value), packed, codec.encoding, raw_id)
-        return event if registration.write_version == registration.schema.version else self._downcast(event)
+        return (
+            event
+            if registration.write_version == registration.schema.version
+            else self._downcast(event, value)
+        )
 
-    def _downcast(self, event: NewEvent) -> NewEvent:
-        """The event with its data in the `write_version`. Raises `InvalidRequest`."""
+    def _downcast(self, event: NewEvent, value: V) -> NewEvent:
+        """The event of this value, with its data in the `write_version`. Raises `InvalidRequest`."""
         registration, codec = self._registered[event.type], self._codecs[event.type]
         data = json.loads(event.data)
         for schema in _downcast_from(registration):
@@ -376,12 +380,12 @@ class EventTypes(Generic[V]):
                 raise InvalidRequest(f"the downcaster from {schema} failed with {error!r}") from error
         old = event._replace(data=json_of(data, "what the downcasters made"))
         try:
-            restored = codec.encode(self.to_value(old))
+            restored = self.to_value(old)
         except UnreadableEvent as error:
             raise InvalidRequest(
                 f"what the downcasters made cannot be read again: {error.message}"
             ) from error
-        if json.loads(restored) != json.loads(event.data):
+        if not (_equals(restored, value) or _has_same_json(codec, restored, event.data)):
             raise InvalidRequest(
                 f"this {registration.cls.__name__} cannot be written as version"
                 f" {registration.write_version}: it would be read as another value. Use such values once"
@@ -525,6 +529,18 @@ def _downcast_from(registration: _Registered) -> list[Schema]:
     """The versions through which a new event passes, newest first."""
     type_, version = registration.schema
     return [Schema(type_, each) for each in range(version, registration.write_version, -1)]
+
+
+def _equals(one: object, other: object) -> bool:
+    try:
+        return bool(one == other)
+    except Exception:  # for example numpy arrays
+        return False
+
+
+def _has_same_json(codec: Codec[Any], value: object, data: bytes) -> bool:
+    """For a class without `==`, and for a value that its codec changes, as from a tuple to a list."""
+    return bool(json.loads(codec.encode(value)) == json.loads(data))
 
 
 def _check_is_in_use(cls: type[Any]) -> None:

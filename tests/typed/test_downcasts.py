@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from decimal import Decimal
 
 import pytest
 
@@ -60,3 +61,23 @@ def test_missing_and_unused_downcasters_are_found_at_the_start(downcasts, fault)
 def test_no_later_version_can_be_written():
     with pytest.raises(InvalidRequest, match="write_version"):
         types_of(4)
+
+
+@dataclass
+class Priced:
+    price: Decimal
+    tags: frozenset[str]
+    currency: str = "EUR"
+
+
+def test_a_value_that_comes_back_equal_is_written_although_its_json_differs():
+    types = EventTypes()
+    types.register("Priced", version=2, write_version=1)(Priced)
+    types.upcast("Priced", 1)(
+        lambda data: {"price": str(Decimal(data["cents"]) / 100), "tags": data["tags"]}
+    )
+    types.downcast("Priced", 2)(
+        lambda data: {"cents": int(Decimal(data["price"]) * 100), "tags": data["tags"][::-1]}
+    )
+    value = Priced(Decimal("2.50"), frozenset(map(str, range(40))))
+    assert types.to_value(types.to_event(value)) == value
