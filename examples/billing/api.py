@@ -44,12 +44,13 @@ async def show(billing: Service, subscription: UUID, response: Response) -> Subs
 
 @app.patch("/subscriptions/{subscription}", status_code=204)
 async def change_plan(billing: Service, subscription: UUID, key: Key, etag: ETag, plan: ChosenPlan) -> None:
-    await billing.change(subscription, lambda state: state.change_plan(plan), int(etag.strip('"')), key)
+    version = int(etag.strip('"'))
+    await billing.change(subscription, lambda state: state.change_plan(plan), version, f"change {key}")
 
 
 @app.delete("/subscriptions/{subscription}", status_code=204)
 async def cancel(billing: Service, subscription: UUID, key: Key, etag: ETag) -> None:
-    await billing.change(subscription, Subscription.cancel, int(etag.strip('"')), key)
+    await billing.change(subscription, Subscription.cancel, int(etag.strip('"')), f"cancel {key}")
 
 
 @app.get("/customers/{customer}/invoices")

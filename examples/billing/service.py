@@ -125,8 +125,11 @@ class Billing:
     async def issue(self, subscription: UUID, since: datetime, month: int) -> None:
         """Issue the invoice of a month, counted from 1, and set the timer for the next."""
         state, _ = await self.subscription(subscription)
-        if state.customer is None or (month > 1 and not state.active):
-            return
+        if month > 1 and not state.active:  # the cancellation is the stream's last event
+            cancelled = (await self.client.stream_info(subscription_stream(subscription))).updated_at
+            if cancelled <= months_after(since, month - 1):
+                return
+        assert state.customer is not None
         invoice = uuid5(subscription, str(month))
         issued = InvoiceIssued(invoice, state.customer, month, CENTS[state.plan])
         due = types.to_event(RenewalDue(subscription, since, month + 1), id=uuid5(invoice, "renewal"))

@@ -1,5 +1,6 @@
 """The service on the node of the pytest plugin, with SQLite in place of PostgreSQL."""
 
+import asyncio
 from datetime import timedelta
 from types import SimpleNamespace
 from uuid import uuid4
@@ -91,6 +92,20 @@ async def test_a_change_needs_the_current_version(api, worker):
     await api.delete(subscription, headers={"If-Match": '"2"', "Idempotency-Key": "cancel"})
     await worker.advance(timedelta(days=100))
     assert await invoices(api, "cents") == [900, 2900]
+
+
+async def test_a_month_that_began_before_the_cancellation_is_billed(api, worker, allsource_node):
+    subscription = await subscribe(api)
+    await worker.settle()
+    renewals = app.state.billing.client.group("renewals")
+    await renewals.pause()
+    while any(each.member for each in (await renewals.state()).partitions):  # noqa: ASYNC110
+        await asyncio.sleep(0.05)
+    allsource_node.advance(timedelta(days=70))
+    await api.delete(subscription, headers={"If-Match": '"1"', "Idempotency-Key": "start"})
+    await renewals.resume()
+    await worker.advance(timedelta(days=100))
+    assert await invoices(api, "month") == [1, 2, 3]
 
 
 async def test_an_address_is_free_after_a_change_or_an_erasure(api):

@@ -35,7 +35,7 @@ async def worker() -> AsyncIterator[list[object]]:
 
 
 async def in_request(request: Request) -> AsyncIterator[Billing]:
-    with context(metadata={"request": f"{request.method} {request.url.path}"}):
+    with context(metadata={"request": f"{request.method} {request.url.path}"}, inherit=False):
         yield request.app.state.billing
 
 
