@@ -288,6 +288,5 @@ def _check(settings: Settings, file: Path, source: Format, what: str) -> None:
     if settings.cluster_id == source.cluster_id:
         raise click.UsageError(
             f"{file} has the old cluster's id, so old nodes would mistake the new nodes for their peers."
-            f" Set a new id, such as `cluster_id: {uuid4()}`, in every node's config file. A new"
-            " `cluster_name` also works, but TLS certificates are valid for one name only"
+            f" Set a new id, such as `cluster_id: {uuid4()}`, in every node's config file"
         )

@@ -307,7 +307,7 @@ def test_the_commands_for_a_stuck_event(monkeypatch: pytest.MonkeyPatch) -> None
         monkeypatch.setenv("ALLSOURCE_SECRET", node.secret)
         asyncio.run(park(node))
         later = client.append("order-77", NewEvent.json("OrderPaid"))
-        typed = {"8 120": f"{later.partition} {later.last_position}", "--version 1": "--version 1 --yes"}
+        typed = {"8 120": f"{later.partition} {later.last_position}"}
         for line in replaced("".join(fenced(page("guides/stuck-events"), "sh")), typed).splitlines():
             assert run_command([*line.split()[1:], "--node", node.address]) == 0, line
         assert [event.version for event in client.group("billing").discarded()] == [1]
