@@ -65,7 +65,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Rejected, UpgradeRequired
 from allsource.storage.model.packing import Natural
-from allsource.storage.model.pages import CachedSlices
+from allsource.storage.model.pages import CachedSlices, PackedStreamPage
 from allsource.storage.model.printable import pluralize
 
 TIMEOUT_MS_MAX = 3_600_000
@@ -157,6 +157,8 @@ RESULTS = (
     _result(Op.READ_TIMERS, TimersPage, required=4),
     _result(Op.READ_DELETED, DeletedPage, required=3),
 )
+PACKED_STREAM_PAGE = _result(Op.READ_STREAM, PackedStreamPage, required=8)
+"""Another way to read that result."""
 
 LAYOUTS = {layout.cls: layout for layout in (*REQUESTS, *RESULTS)}
 """By class."""
@@ -171,6 +173,9 @@ _AFTER_CLOCK = slice(_UP_TO_CLOCK.stop, None)
 _PLAIN_APPEND: Any = AppendRequest(())[_AFTER_CLOCK]
 """The last fields of most appends. One comparison with them is faster than `Layout.values`."""
 _SLICES_AT = list(LAYOUTS[StreamPage].fields).index("slices")
+_BEFORE_SLICES, _AFTER_SLICES = slice(_SLICES_AT), slice(_SLICES_AT + 1, None)
+_PLAIN_PAGE: Any = LAYOUTS[StreamPage].optional
+_READ_STREAM = int(Op.READ_STREAM)
 
 
 # -- requests
@@ -278,6 +283,10 @@ def encode_result(request_id: int, result: Result | Failure | AllsourceError) ->
     """One item of a RESULTS frame. Raises `InvalidRequest` if msgpack cannot encode it."""
     if type(result) is AppendResult and result.timestamp_us:  # the common case
         return pack((request_id, _APPEND, *result, result.timestamp_us))
+    if type(result) is StreamPage and type(cached := result.slices) is CachedSlices:
+        fields: Any = result
+        if fields[_AFTER_SLICES] == _PLAIN_PAGE:  # the most frequent read
+            return pack((request_id, _READ_STREAM) + fields[_BEFORE_SLICES] + (cached.packed,))
     layout = LAYOUTS.get(type(result))
     if layout is None:
         assert isinstance(result, AllsourceError)

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from allsource.cluster.protocol.codec import REQUESTS, RESULTS, RequestItem, ResultItem
+from allsource.cluster.protocol.codec import PACKED_STREAM_PAGE, REQUESTS, RESULTS, RequestItem, ResultItem
 from allsource.cluster.protocol.kinds import Kind
 from allsource.cluster.protocol.layout import Layout, exactly
 from allsource.cluster.protocol.payload import SMALL_ARRAY_MAX, SMALL_BYTES, check_bounds
@@ -44,6 +44,7 @@ def _batch_decoders(
 _REQUESTS_KIND = int(Kind.REQUESTS)
 _QUICK_REQUESTS = _batch_decoders(Kind.REQUESTS, REQUESTS)
 _QUICK_RESULTS = _batch_decoders(Kind.RESULTS, RESULTS)
+_PACKED_RESULTS = {**_QUICK_RESULTS, **_batch_decoders(Kind.RESULTS, (PACKED_STREAM_PAGE,))}
 
 
 def quick_requests(payload: bytes | memoryview) -> list[RequestItem] | None:
@@ -63,11 +64,13 @@ def quick_requests(payload: bytes | memoryview) -> list[RequestItem] | None:
     return [(item[0], item[1], new_tuple(cls, item[3:])) for item in items]
 
 
-def quick_results(payload: bytes | memoryview) -> list[ResultItem] | None:
-    """The results of a RESULTS frame of a single op; None to fall back to `codec`."""
+def quick_results(payload: bytes | memoryview, keeps_pages_packed: bool = False) -> list[ResultItem] | None:
+    """The results of a RESULTS frame of a single op; None to fall back to `codec`. With
+    `keeps_pages_packed`, a `StreamPage` is a `PackedStreamPage`, which refers to the payload."""
+    decoders = _PACKED_RESULTS if keeps_pages_packed else _QUICK_RESULTS
     try:
         id_at = _FIRST_ITEM_AT + _SIZES[payload[_FIRST_ITEM_AT]]
-        cls, decode = _QUICK_RESULTS[payload[id_at + _SIZES[payload[id_at]]]]
+        cls, decode = decoders[payload[id_at + _SIZES[payload[id_at]]]]
         items = decode(payload)[1]
     except _UNREADABLE:
         return None

@@ -155,11 +155,19 @@ class ClientSession(Session[DiallerEvent]):
     """The dialling side of a connection, for clients and nodes.
 
     `frame_bytes_max` limits incoming frames, unless WELCOME announces a higher limit. WELCOME's limit
-    applies to outgoing frames.
+    applies to outgoing frames. For `keeps_pages_packed`, see `quick_results`.
     """
 
-    def __init__(self, config: DiallerConfig, nonce: bytes, *, frame_bytes_max: int = 64 << 20) -> None:
+    def __init__(
+        self,
+        config: DiallerConfig,
+        nonce: bytes,
+        *,
+        frame_bytes_max: int = 64 << 20,
+        keeps_pages_packed: bool = False,
+    ) -> None:
         super().__init__(HANDSHAKE_BYTES_MAX, frame_bytes_max)
+        self._keeps_pages_packed = keeps_pages_packed
         self._handshake = DiallerHandshake(config, nonce)
         self._ready.append(encode_frame(self._handshake.start()))
         self._requests = Outbox(Kind.REQUESTS)
@@ -203,7 +211,7 @@ class ClientSession(Session[DiallerEvent]):
                 self._adapter = protocol_2.DiallerAdapter(welcome)
             self._frame_bytes_max = max(self._frame_bytes_max, welcome.limits.frame_bytes_max)
             return self._established(welcome)
-        results = quick_results(payload)
+        results = quick_results(payload, self._keeps_pages_packed and self._adapter is None)
         if results is None:
             frame = unpack(payload, answers=True)
             if frame[0] != Kind.RESULTS:

@@ -137,6 +137,8 @@ class Call(msgspec.Struct, eq=False):
     last_error: AllsourceError | None = None
     observed_us: int = 0
     """The timestamp after which the caller has asked, with `observe`, to order this append."""
+    takes_packed: bool = False
+    """Whether the caller can unpack a `PackedStreamPage`."""
 
     @property
     def writes(self) -> bool:

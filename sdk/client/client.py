@@ -554,7 +554,9 @@ class Client:
         )
         if limit is None:
             return await paging.collect(read, self._sender(timeout_s), unpacking.stream_events)
-        call = await self._start(read, arguments.timeout(timeout_s, self._timeout_s))
+        wait_s = self._timeout_s if timeout_s is None else queries.timeout_of(timeout_s)
+        call = self._start_at_once(read, wait_s) or await self._start(read, wait_s)
+        call.takes_packed = not (read.types or read.not_types)
         return unpacking.stream_events(await call.future, call)
 
     async def stream_info(
@@ -1007,12 +1009,21 @@ class Client:
         result: _T = await call.future
         return result
 
-    async def _start(self, request: ReadRequest | DescribeCluster, wait_s: float) -> Call:
-        """Send a read, as soon as the in-flight limit admits it."""
+    def _start_at_once(self, request: ReadRequest | DescribeCluster, wait_s: float) -> Call | None:
+        """Send a read, unless it has to wait for the in-flight limit."""
         dispatcher = self._open_dispatcher()
         partition, local = arguments.route_of(request, dispatcher.map.partitions)
         if not self._inflight.try_enter(_READ_BYTES):
-            wait_s = await self._wait_for_capacity(_READ_BYTES, wait_s)
+            return None
+        return dispatcher.start(request, partition, wait_s, _READ_BYTES, local=local)
+
+    async def _start(self, request: ReadRequest | DescribeCluster, wait_s: float) -> Call:
+        """Send a read, as soon as the in-flight limit admits it."""
+        if (call := self._start_at_once(request, wait_s)) is not None:
+            return call
+        dispatcher = self._open_dispatcher()
+        partition, local = arguments.route_of(request, dispatcher.map.partitions)
+        wait_s = await self._wait_for_capacity(_READ_BYTES, wait_s)
         return dispatcher.start(request, partition, wait_s, _READ_BYTES, local=local)
 
     def _send(self, request: ReadRequest) -> Awaitable[Call]:

@@ -17,6 +17,7 @@ from allsource.cluster.protocol.handshake import DiallerConfig, Welcome
 from allsource.cluster.protocol.requests import Result
 from allsource.cluster.protocol.session import ClientSession, DiallerEvent, Results
 from allsource.cluster.sockets.connection import Connection
+from allsource.storage.kernels import IS_NATIVE
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 
 try:
@@ -83,7 +84,7 @@ class NodeConnection(Connection[DiallerEvent]):
     holds the long polls."""
 
     def __init__(self, config: DiallerConfig, listener: ConnectionObserver, owner: ConnectionOwner) -> None:
-        session = ClientSession(config, os.urandom(32))
+        session = ClientSession(config, os.urandom(32), keeps_pages_packed=IS_NATIVE)
         super().__init__(asyncio.get_running_loop(), session)
         self._session = session
         self._listener = listener

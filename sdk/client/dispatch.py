@@ -11,6 +11,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Iterable, Mapping
+from typing import Any
 
 from allsource.client.calls import ANSWER_OF, Call, RetryAction, asked_to_wait_s, error_at_deadline, judge
 from allsource.client.cluster_map import Address, LeaderCache, Routes, members_in
@@ -21,9 +22,11 @@ from allsource.client.monitor import ClusterMonitor
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Welcome
 from allsource.cluster.protocol.requests import ClusterView, PageRead, Request, Result
+from allsource.storage.kernels.twins import UNREADABLE
 from allsource.storage.model.append_results import unknown_because
 from allsource.storage.model.clock import GIVEN_UP, HybridClock, newest_timestamp
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotOwner, UpgradeRequired
+from allsource.storage.model.pages import PackedStreamPage, StreamPage
 
 SWEEP_S = 0.02
 """The accuracy of deadlines and retry delays."""
@@ -206,25 +209,28 @@ class Dispatcher:
         self._monitor.refresh_now()
         self._on_members(welcome.addresses)
 
-    def answered(
-        self, connection: NodeConnection, results: list[tuple[int, Result | AllsourceError]]
-    ) -> None:
+    def answered(self, connection: NodeConnection, results: list[tuple[int, Any]]) -> None:
         pending, clock = connection.pending, self._clock
         ended = size = 0
         try:
             for id_, outcome in results:
                 call = pending.get(id_)
-                if (
-                    call is None
-                    or call.may_have_happened
-                    or type(outcome) is not ANSWER_OF[type(call.request)]
-                ):
-                    self._answered(connection, id_, outcome)
-                    continue
+                if type(outcome) is PackedStreamPage and call is not None and call.takes_packed:
+                    timestamp_us = outcome.updated_us
+                else:
+                    outcome = _decoded(outcome) if type(outcome) is PackedStreamPage else outcome
+                    if (
+                        call is None
+                        or call.may_have_happened
+                        or type(outcome) is not ANSWER_OF[type(call.request)]
+                    ):
+                        self._answered(connection, id_, outcome)
+                        continue
+                    timestamp_us = newest_timestamp(outcome)
                 del pending[id_]  # the common case: a success that needs no interpretation
                 ended += 1
                 size += call.size
-                if (timestamp_us := newest_timestamp(outcome)) > clock.seen_us:
+                if timestamp_us > clock.seen_us:
                     clock.advance(timestamp_us)
                 if not call.future.done():
                     call.future.set_result(outcome)
@@ -415,3 +421,10 @@ class Dispatcher:
 def _over(calls: Iterable[Call], now: float) -> list[Call]:
     """The calls that have timed out or were cancelled."""
     return [call for call in calls if call.deadline <= now or call.future.done()]
+
+
+def _decoded(page: PackedStreamPage) -> StreamPage:
+    try:
+        return page.decoded()
+    except UNREADABLE as error:
+        raise ProtocolError("malformed", f"invalid StreamPage: {error}") from None

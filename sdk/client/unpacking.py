@@ -23,11 +23,14 @@ from allsource.cluster.protocol.requests import (
     TagPage,
     of_types,
 )
+from allsource.storage.kernels import page_events
+from allsource.storage.kernels.twins import UNREADABLE
 from allsource.storage.model.answers import StreamInfo, with_removals
 from allsource.storage.model.chunks import CHUNK_EVENTS_MAX, CHUNK_RAW_MAX, ZSTD
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import Event
 from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.pages import PackedStreamPage
 from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted
 from allsource.storage.model.printable import pluralize
 
@@ -88,8 +91,20 @@ class PartitionEvents:
     deleted: int = 0
 
 
-def stream_events(page: StreamPage, call: Call) -> StreamEvents:
-    """A page of a stream, unpacked."""
+def stream_events(page: StreamPage | PackedStreamPage, call: Call) -> StreamEvents:
+    """A page of a stream, unpacked. Only a read without a filter may take a packed one."""
+    if isinstance(page, PackedStreamPage):
+        try:
+            events = (
+                None
+                if page.labels
+                else page_events(Event, bytes(page.slices), page.partition, page.forward)
+            )
+            if events is not None:
+                return StreamEvents(info_of(page), events, page.next_from, page.deleted)
+            page = page.decoded()
+        except UNREADABLE as error:
+            raise _unreadable(error, call) from error
     return StreamEvents(info_of(page), wanted_of(page, call), page.next_from, page.deleted)
 
 
@@ -126,7 +141,7 @@ def _without_records(page: PartitionPage, call: Call) -> PartitionPage:
     return page if len(slices) == len(page.slices) else page._replace(slices=tuple(slices))
 
 
-def info_of(page: StreamPage) -> StreamInfo:
+def info_of(page: StreamPage | PackedStreamPage) -> StreamInfo:
     """The stream metadata in a page."""
     info: StreamInfo = new_tuple(StreamInfo, page[:5])
     if page.removals is not None:

@@ -2,7 +2,7 @@
 
     twins.py    each function in Python; it is the reference
     json.c      the validation of JSON text
-    chunks.c    packing, checking and decoding the events of a chunk
+    chunks.c    packing, checking and decoding the events of a chunk or a page
     module.c    the extension module `_native`, for the stable ABI
 
 The C code handles only valid, ordinary input. For anything else it calls the twin, so both raise the same
@@ -45,7 +45,9 @@ if TYPE_CHECKING:
     from allsource.storage.kernels.twins import events_of as events_of
     from allsource.storage.kernels.twins import is_json as is_json
     from allsource.storage.kernels.twins import pack_columns as pack_columns
+    from allsource.storage.kernels.twins import page_events as page_events
     from allsource.storage.kernels.twins import summarize as summarize
 else:
     all_distinct, all_json, events_of = _module.all_distinct, _module.all_json, _module.events_of
     is_json, pack_columns, summarize = _module.is_json, _module.pack_columns, _module.summarize
+    page_events = _module.page_events

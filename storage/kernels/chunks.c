@@ -1,6 +1,6 @@
 /* Packs and reads chunks: msgpack arrays of [id: bin 16, type: str, data: bin, metadata: bin, 0 | 1].
  *
- * Chunks are untrusted. Only `take_bytes` advances through one, and it checks the end. */
+ * Chunks and pages are untrusted. Only `take_bytes` advances through one, and it checks the end. */
 
 #include "chunks.h"
 
@@ -11,7 +11,7 @@
 #define EVENTS_MAX 256 /* in a chunk */
 #define FIELDS 5       /* of a packed event */
 
-enum { FIXARRAY = 0x90, FIXSTR = 0xA0, BIN8 = 0xC4, BIN16, BIN32, STR8 = 0xD9, ARRAY16 = 0xDC };
+enum { FIXARRAY = 0x90, FIXSTR = 0xA0, BIN8 = 0xC4, BIN16, BIN32, UINT8 = 0xCC, UINT64 = 0xCF, STR8 = 0xD9, ARRAY16 = 0xDC };
 
 typedef struct {
     const uint8_t *at;
@@ -144,17 +144,24 @@ static inline bool take_bin(Span *rest, Span *value) {
            take_number(rest, (size_t)1 << (kind - BIN8), &size) && take_bytes(rest, size, value);
 }
 
-static inline bool take_type(Span *rest, Span *value) {
+static inline bool take_text(Span *rest, Span *value) {
     size_t kind, size;
     if (!take_number(rest, 1, &kind)) return false;
     if (kind >= FIXSTR && kind < FIXSTR + 32) return take_bytes(rest, kind - FIXSTR, value);
     return kind == STR8 && take_number(rest, 1, &size) && take_bytes(rest, size, value);
 }
 
+static inline bool take_array(Span *rest, size_t *count) {
+    size_t kind;
+    if (!take_number(rest, 1, &kind)) return false;
+    *count = kind - FIXARRAY;
+    return (kind >= FIXARRAY && kind < FIXARRAY + 16) || (kind == ARRAY16 && take_number(rest, 2, count));
+}
+
 static inline bool take_event(Span *rest, Packed *event) {
     size_t kind, encoding;
     if (!(take_number(rest, 1, &kind) && kind == FIXARRAY + FIELDS && take_bin(rest, &event->id) &&
-          event->id.size == ID_BYTES && take_type(rest, &event->type) && take_bin(rest, &event->data) &&
+          event->id.size == ID_BYTES && take_text(rest, &event->type) && take_bin(rest, &event->data) &&
           take_bin(rest, &event->metadata) && take_number(rest, 1, &encoding) && encoding <= 1)) {
         return false;
     }
@@ -200,12 +207,7 @@ static bool decode_types(Chunk *chunk) {
 static bool read_chunk(PyObject *raw, PyObject *declared, Chunk *chunk) {
     Span rest;
     size_t count;
-    if (!span_of(raw, &rest) || !take_number(&rest, 1, &count)) return false;
-    if (count >= FIXARRAY && count < FIXARRAY + 16) {
-        count -= FIXARRAY;
-    } else if (count != ARRAY16 || !take_number(&rest, 2, &count)) {
-        return false;
-    }
+    if (!span_of(raw, &rest) || !take_array(&rest, &count)) return false;
     if (count == 0 || (long long)count != natural_of(declared, EVENTS_MAX)) return false;
     chunk->count = (Py_ssize_t)count;
     chunk->type_count = 0;
@@ -255,13 +257,11 @@ static inline bool set_field(PyObject *fields, int field, PyObject *value) {
     return value != NULL && PyTuple_SetItem(fields, field, value) == 0;
 }
 
-static bool set_own_fields(PyObject *fields, const Chunk *chunk, Py_ssize_t row, Numbers first) {
-    const Packed *event = &chunk->events[row];
+static bool set_own_fields(PyObject *fields, const Packed *event, Py_ssize_t row, Numbers first) {
     return set_field(fields, VERSION, PyLong_FromLongLong(first.version + row)) &&
            set_field(fields, POSITION, PyLong_FromLongLong(first.position + row)) &&
-           set_field(fields, ID, bytes_of(event->id)) &&
-           set_field(fields, TYPE, Py_NewRef(PyTuple_GetItem(chunk->types, chunk->type_of[row]))) &&
-           set_field(fields, DATA, bytes_of(event->data)) && set_field(fields, METADATA, bytes_of(event->metadata)) &&
+           set_field(fields, ID, bytes_of(event->id)) && set_field(fields, DATA, bytes_of(event->data)) &&
+           set_field(fields, METADATA, bytes_of(event->metadata)) &&
            set_field(fields, ENCODING, PyLong_FromLong(event->encoding)) &&
            set_field(fields, TAG_NUMBER, PyLong_FromLongLong(first.tag_number ? first.tag_number + row : 0));
 }
@@ -273,25 +273,43 @@ static bool is_tuple_subclass(PyObject *kind) {
 
 /* Each event is made by `tuple.__new__(kind, fields)` from one reused tuple, because the stable ABI has no
  * other way that initializes every part of a tuple in every version of Python. */
+typedef struct {
+    PyObject *kind, *fields, *arguments; /* `arguments` owns `fields` */
+    newfunc new_tuple;
+} Maker;
+
+/* Even after a failure, the caller releases `maker->arguments`. */
+static bool begin_making(Maker *maker, PyObject *kind) {
+    void *slot = PyType_GetSlot(&PyTuple_Type, Py_tp_new);
+    memcpy(&maker->new_tuple, &slot, sizeof maker->new_tuple);
+    maker->kind = kind;
+    maker->fields = PyTuple_New(EVENT_FIELDS);
+    maker->arguments = maker->fields == NULL ? NULL : Py_BuildValue("(N)", maker->fields);
+    return maker->arguments != NULL;
+}
+
+/* Puts an event with the present fields into a new list. */
+static bool make_event(const Maker *maker, PyObject *events, Py_ssize_t at) {
+    PyObject *event = maker->new_tuple((PyTypeObject *)maker->kind, maker->arguments, NULL);
+    if (event == NULL) return false;
+    /* Numbers, bytes and strings cannot form a cycle. Python itself untracks only plain tuples. */
+    PyObject_GC_UnTrack(event);
+    return PyList_SetItem(events, at, event) == 0;
+}
+
 static bool fill_events(PyObject *events, PyObject *kind, PyObject *first, const Chunk *chunk, Py_ssize_t skip,
                         Numbers numbers) {
-    newfunc new_tuple;
-    void *slot = PyType_GetSlot(&PyTuple_Type, Py_tp_new);
-    memcpy(&new_tuple, &slot, sizeof new_tuple);
-    PyObject *fields = PyTuple_New(EVENT_FIELDS);
-    PyObject *arguments = fields == NULL ? NULL : Py_BuildValue("(N)", fields);
-    bool is_ok = arguments != NULL;
+    Maker maker;
+    bool is_ok = begin_making(&maker, kind);
     for (int field = STREAM; is_ok && field <= TIMESTAMP; field++) {
-        is_ok = set_field(fields, field, Py_NewRef(PyTuple_GetItem(first, field)));
+        is_ok = set_field(maker.fields, field, Py_NewRef(PyTuple_GetItem(first, field)));
     }
     for (Py_ssize_t at = 0, count = PyList_Size(events); is_ok && at < count; at++) {
-        is_ok = set_own_fields(fields, chunk, skip + at, numbers);
-        PyObject *event = is_ok ? new_tuple((PyTypeObject *)kind, arguments, NULL) : NULL;
-        /* Numbers, bytes and strings cannot form a cycle. Python itself untracks only plain tuples. */
-        if (event != NULL) PyObject_GC_UnTrack(event);
-        is_ok = event != NULL && PyList_SetItem(events, at, event) == 0;
+        Py_ssize_t row = skip + at;
+        is_ok = set_field(maker.fields, TYPE, Py_NewRef(PyTuple_GetItem(chunk->types, chunk->type_of[row]))) &&
+                set_own_fields(maker.fields, &chunk->events[row], row, numbers) && make_event(&maker, events, at);
     }
-    Py_XDECREF(arguments);
+    Py_XDECREF(maker.arguments);
     return is_ok;
 }
 
@@ -307,6 +325,109 @@ PyObject *chunks_events_of(PyObject *const *arguments) {
     if (events != NULL && !fill_events(events, kind, first, &chunk, (Py_ssize_t)skip, numbers)) Py_CLEAR(events);
     Py_DECREF(chunk.types);
     return events;
+}
+
+/* -- pages: arrays of [stream, version, position, tag number, timestamp, skip, take, [count, size, codec, chunk]] */
+
+typedef struct {
+    Span stream, chunk;
+    Numbers first;
+    long long timestamp, skip, take, count, codec;
+} Slice;
+
+static inline bool take_natural(Span *rest, long long *number) {
+    Span bytes;
+    size_t kind;
+    if (!take_number(rest, 1, &kind)) return false;
+    *number = (long long)kind;
+    if (kind < 0x80) return true;
+    if (kind < UINT8 || kind > UINT64 || !take_bytes(rest, (size_t)1 << (kind - UINT8), &bytes)) return false;
+    uint64_t value = 0;
+    for (size_t at = 0; at < bytes.size; at++) value = value << 8 | bytes.at[at];
+    if (value > INT64_MAX - EVENTS_MAX) return false;
+    *number = (long long)value;
+    return true;
+}
+
+static inline bool take_slice(Span *rest, Slice *slice) {
+    size_t fields, chunk_fields;
+    long long size;
+    return take_array(rest, &fields) && fields == 8 && take_text(rest, &slice->stream) &&
+           take_natural(rest, &slice->first.version) && take_natural(rest, &slice->first.position) &&
+           take_natural(rest, &slice->first.tag_number) && take_natural(rest, &slice->timestamp) &&
+           take_natural(rest, &slice->skip) && take_natural(rest, &slice->take) && take_array(rest, &chunk_fields) &&
+           chunk_fields == 4 && take_natural(rest, &slice->count) && take_natural(rest, &size) &&
+           take_natural(rest, &slice->codec) && take_bin(rest, &slice->chunk) && slice->count <= EVENTS_MAX &&
+           slice->take >= 1 && slice->take <= slice->count && slice->skip <= slice->count - slice->take;
+}
+
+/* Sets a field to a text, unless `known` shows that it has that text. Neighbours mostly share theirs. */
+static inline bool set_text(PyObject *fields, int field, Span text, Span *known) {
+    if (known->at != NULL && known->size == text.size && memcmp(known->at, text.at, text.size) == 0) return true;
+    *known = text;
+    return set_field(fields, field, PyUnicode_DecodeUTF8((const char *)text.at, (Py_ssize_t)text.size, NULL));
+}
+
+typedef struct {
+    Maker maker;
+    PyObject *events;
+    Py_ssize_t made;
+    bool is_forward;
+    Span stream, type; /* those in the maker's fields */
+} Page;
+
+static bool add_events(Page *page, const Slice *slice) {
+    PyObject *fields = page->maker.fields;
+    Span rest = slice->chunk;
+    size_t count;
+    if (!take_array(&rest, &count) || (long long)count != slice->count ||
+        !set_text(fields, STREAM, slice->stream, &page->stream) ||
+        !set_field(fields, TIMESTAMP, PyLong_FromLongLong(slice->timestamp))) {
+        return false;
+    }
+    Py_ssize_t skip = (Py_ssize_t)slice->skip, take = (Py_ssize_t)slice->take;
+    for (Py_ssize_t row = 0; row < (Py_ssize_t)count; row++) {
+        Packed event;
+        if (!take_event(&rest, &event) || !set_text(fields, TYPE, event.type, &page->type)) return false;
+        if (row < skip || row >= skip + take) continue;
+        Py_ssize_t at = page->made + (page->is_forward ? row - skip : skip + take - 1 - row);
+        if (!set_own_fields(fields, &event, row, slice->first) || !make_event(&page->maker, page->events, at)) return false;
+    }
+    page->made += take;
+    return rest.size == 0;
+}
+
+/* Checks the slices, and counts their events. The count is -1 if a chunk is compressed. */
+static bool count_events(Span rest, size_t slices, Py_ssize_t *events) {
+    bool is_plain = true;
+    uint8_t name_bits = 0;
+    for (*events = 0; slices > 0; slices--) {
+        Slice slice;
+        if (!take_slice(&rest, &slice)) return false;
+        for (size_t at = 0; at < slice.stream.size; at++) name_bits |= slice.stream.at[at];
+        is_plain &= slice.codec == 0;
+        *events += (Py_ssize_t)slice.take;
+    }
+    if (!is_plain) *events = -1;
+    return rest.size == 0 && (is_plain || name_bits < 0x80); /* only `add_events` checks the UTF-8 of names */
+}
+
+PyObject *chunks_page_events(PyObject *const *arguments) {
+    Span rest;
+    size_t slices;
+    Py_ssize_t count;
+    if (!is_tuple_subclass(arguments[0]) || !PyLong_CheckExact(arguments[2]) || !PyBool_Check(arguments[3])) return NULL;
+    if (!span_of(arguments[1], &rest) || !take_array(&rest, &slices) || !count_events(rest, slices, &count)) return NULL;
+    if (count < 0) return Py_NewRef(Py_None);
+    Page page = {.is_forward = arguments[3] == Py_True};
+    bool is_ok = begin_making(&page.maker, arguments[0]) && (page.events = PyList_New(count)) != NULL &&
+                 set_field(page.maker.fields, PARTITION, Py_NewRef(arguments[2]));
+    for (Slice slice; is_ok && slices > 0; slices--) is_ok = take_slice(&rest, &slice) && add_events(&page, &slice);
+    Py_XDECREF(page.maker.arguments);
+    if (is_ok) return page.events;
+    Py_XDECREF(page.events);
+    if (PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_UnicodeDecodeError)) PyErr_Clear(); /* the twin raises it again */
+    return NULL;
 }
 
 /* -- ids */

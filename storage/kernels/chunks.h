@@ -15,6 +15,7 @@ typedef struct {
 PyObject *chunks_pack_columns(PyObject *const *arguments);
 PyObject *chunks_summarize(PyObject *const *arguments);
 PyObject *chunks_events_of(PyObject *const *arguments);
+PyObject *chunks_page_events(PyObject *const *arguments);
 PyObject *chunks_all_distinct(PyObject *const *arguments, const HashKey *key);
 
 #endif

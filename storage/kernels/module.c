@@ -5,7 +5,7 @@
 
 #include <string.h>
 
-#define INTERFACE 1 /* as in twins.py */
+#define INTERFACE 2 /* as in twins.py */
 
 typedef struct {
     PyObject *twins;
@@ -56,12 +56,13 @@ KERNEL(pack_columns, 5, chunks_pack_columns(arguments))
 KERNEL(summarize, 2, chunks_summarize(arguments))
 KERNEL(all_distinct, 1, chunks_all_distinct(arguments, &((State *)PyModule_GetState(module))->key))
 KERNEL(events_of, 6, chunks_events_of(arguments))
+KERNEL(page_events, 4, chunks_page_events(arguments))
 
 #define METHOD(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, "See its twin in twins.py."}
 
 static PyMethodDef methods[] = {
     METHOD(is_json),      METHOD(all_json),  METHOD(pack_columns), METHOD(summarize),
-    METHOD(all_distinct), METHOD(events_of), {NULL, NULL, 0, NULL},
+    METHOD(all_distinct), METHOD(events_of), METHOD(page_events),  {NULL, NULL, 0, NULL},
 };
 
 static int draw_key(HashKey *key) {

@@ -16,7 +16,7 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-INTERFACE = 1
+INTERFACE = 2
 """It rises when a function is added or changed, here and in module.c, so that an older build is ignored."""
 
 ID_BYTES = 16
@@ -28,9 +28,16 @@ PackedEvent = tuple[
     Annotated[int, msgspec.Meta(ge=0, le=1)],
 ]
 """The id, type, data, metadata and encoding of an event."""
+_EVENTS_MAX = 256
+_Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+_Chunk = tuple[_Natural, _Natural, _Natural, bytes]
+"""The count, the uncompressed size, the codec and the bytes."""
+_Slice = tuple[str, _Natural, _Natural, _Natural, _Natural, _Natural, _Natural, _Chunk]
+"""`storage.model.pages.ChunkSlice`."""
 UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError)
 
 decode_events = msgspec.msgpack.Decoder(list[PackedEvent]).decode
+_decode_slices = msgspec.msgpack.Decoder(list[_Slice]).decode
 _encode = msgspec.msgpack.Encoder().encode
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
 _new_tuple = tuple.__new__
@@ -125,6 +132,21 @@ def events_of(
         )
         for version, (id_, type_, data, metadata, encoding) in enumerate(rows, first_version + skip)
     ]
+
+
+def page_events(kind: type[_Event], packed: bytes, partition: int, forward: bool, /) -> list[_Event] | None:
+    """The events of a page's packed slices, in reading order. None if one of their chunks is compressed."""
+    slices = _decode_slices(packed)
+    if any(codec for *_, (_, _, codec, _) in slices):
+        return None
+    events: list[_Event] = []
+    for stream, version, position, tag_number, timestamp_us, skip, take, (count, _, _, raw) in slices:
+        if take < 1 or not skip + take <= count <= _EVENTS_MAX:
+            raise msgspec.DecodeError(f"a slice has {take} events behind {skip} in a chunk of {count}")
+        first = stream, version, partition, position, timestamp_us, tag_number
+        some = events_of(kind, raw, count, skip, take, first)
+        events += some if forward else reversed(some)
+    return events
 
 
 def _decoded(raw: bytes, count: int) -> list[PackedEvent]:

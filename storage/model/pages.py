@@ -13,9 +13,18 @@ from typing import Annotated, NamedTuple
 from msgspec import DecodeError, Meta, Raw, msgpack
 
 from allsource.config import compat
+from allsource.storage import kernels
+from allsource.storage.kernels.twins import UNREADABLE
 from allsource.storage.model.answers import Removals
 from allsource.storage.model.batches import RowOrigin, StoredBatch
-from allsource.storage.model.chunks import PLAIN, Chunk, PackedEvent, decode_chunk, unpack_chunk
+from allsource.storage.model.chunks import (
+    COMPRESS_FROM,
+    PLAIN,
+    Chunk,
+    PackedEvent,
+    decode_chunk,
+    unpack_chunk,
+)
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import HISTORY_MAX
 from allsource.storage.model.labels import Labels, Query
@@ -195,6 +204,31 @@ class StreamPage(NamedTuple):
         return events_in(self.slices, self.partition, self.forward, self.labels)
 
 
+class PackedStreamPage(NamedTuple):
+    """A `StreamPage` as a client receives it: its slices are still msgpack, and not validated."""
+
+    stream: str
+    partition: Natural
+    current_version: Natural
+    created_us: Natural
+    updated_us: Natural
+    next_from: Natural
+    forward: bool
+    slices: Raw
+    deleted: Natural = 0
+    first_version: Natural = 1
+    removals: Removals | None = None
+    labels: SliceLabels = ()
+
+    def decoded(self) -> StreamPage:
+        """Raises one of `UNREADABLE`."""
+        page: StreamPage = new_tuple(StreamPage, (*self[:7], _decode_slices(self.slices), *self[8:]))
+        return page
+
+
+_decode_slices = msgpack.Decoder(Slices).decode
+
+
 class PartitionPage(NamedTuple):
     """A page of a partition's events by position; `last_position` is the newest committed one.
 
@@ -281,6 +315,8 @@ def _origins(slices: Sequence[ChunkSlice], partition: int, labels: SliceLabels) 
     ]
 
 
+_KERNEL_FROM = 10
+"""Fewer slices are decoded as fast without packing them."""
 _decode_one = msgpack.Decoder(tuple[PackedEvent]).decode
 
 
@@ -288,6 +324,33 @@ def events_in(
     slices: Sequence[ChunkSlice], partition: int, forward: bool, labels: SliceLabels = ()
 ) -> list[Event]:
     """The events of a page's slices, in reading order. Raises `Corrupt`."""
+    collected = _of_small_chunks(slices, partition, forward) or _of_each_chunk(slices, partition, forward)
+    if labels:
+        labels_at, start = dict(labels), 0
+        for piece in slices:
+            if shared := labels_at.get(piece.first_position):
+                for at in range(start, start + piece.take):
+                    collected[at] = collected[at].with_labels(shared)
+            start += piece.take
+    return collected
+
+
+def _of_small_chunks(slices: Sequence[ChunkSlice], partition: int, forward: bool) -> list[Event] | None:
+    """The events by one call of the kernel, if that is worth packing the slices. None leaves them, and any
+    error, to `_of_each_chunk`."""
+    if (
+        len(slices) < _KERNEL_FROM
+        or not kernels.IS_NATIVE
+        or max(slices[0].chunk.raw_size, slices[-1].chunk.raw_size) >= COMPRESS_FROM
+    ):
+        return None
+    try:
+        return kernels.page_events(Event, pack(slices), partition, forward)
+    except UNREADABLE:
+        return None
+
+
+def _of_each_chunk(slices: Sequence[ChunkSlice], partition: int, forward: bool) -> list[Event]:
     collected: list[Event] = []
     for piece in slices:
         stream, version, position, number, time_us, _, take, (count, _, codec, packed) = piece
@@ -314,13 +377,6 @@ def events_in(
                 continue
         events = piece.events(partition)
         collected += events if forward else reversed(events)
-    if labels:
-        labels_at, start = dict(labels), 0
-        for piece in slices:
-            if shared := labels_at.get(piece.first_position):
-                for at in range(start, start + piece.take):
-                    collected[at] = collected[at].with_labels(shared)
-            start += piece.take
     return collected
 
 

@@ -45,6 +45,7 @@ CHUNK_PIECES = [
     ),
     *(b"\xcc\0", b"\xda\0\1", b"\xdd\0\0\0\1", b"\xc6\xff\xff\xff\xff", b"\xc5\xff\xff", b"\xdc\1\1"),
 ]
+PAGE_PIECES = [*CHUNK_PIECES, b"\x98", b"\x7f", b"\x80", b"\xcd\1\1", b"\xcf\x7f" + b"\xff" * 7, b"\xd0\1"]
 
 
 def text(random: Random) -> str:
@@ -148,6 +149,45 @@ def chunks_are_read_alike(native: ModuleType, random: Random) -> None:
     agree(native, "events_of", Event, valid, count, odd, odd, first)
 
 
+def pages_are_read_alike(native: ModuleType, random: Random) -> None:
+    def piece() -> list:
+        events = rows(random)[: random.choice((1, 1, 3, 256))]
+        events = [(*each[:2], each[2][:300], each[3][:300], each[4]) for each in events]
+        numbers = [random.choice((0, 1, 127, 128, 300, 1 << 16, 1 << 32, 1 << 62)) for _ in range(4)]
+        skip, raw = random.randrange(len(events)), msgpack.packb(events)
+        window = skip, random.randint(1, len(events) - skip)
+        return [
+            random.choice(("s", "s", "t" * 40, "é")),
+            *numbers,
+            *window,
+            [len(events), len(raw), 0, raw],
+        ]
+
+    slices, forward = [piece() for _ in range(random.choice((0, 1, 1, 2, 3, 17)))], random.random() < 0.5
+    valid = msgpack.packb(slices)
+    events = agree(native, "page_events", Event, valid, 3, forward, is_ordinary=True)
+    assert len(events) == sum(each[6] for each in slices)
+    assert all(type(event) is Event and not gc.is_tracked(event) for event in events)
+    for _ in range(20 if len(valid) < 2000 else 2):
+        agree(native, "page_events", Event, damaged(random, valid, PAGE_PIECES), 3, forward)
+    for each in random.sample(slices, min(1, len(slices))):
+        fields = random.choice((each, each[7]))
+        at = random.randrange(len(fields))
+        fields[at] = random.choice((0, 1, 2, 257, -1, (1 << 63) - 1, 1 << 63, True, None, b"", "", []))
+        odd = msgpack.packb(slices)
+        for raw in (odd, damaged(random, odd, PAGE_PIECES)):
+            agree(native, "page_events", Event, raw, 3, forward)
+    agree(native, "page_events", random.choice((tuple, int, None)), valid, 3, forward)
+    agree(
+        native,
+        "page_events",
+        Event,
+        random.choice((valid, bytearray(valid))),
+        None,
+        random.choice((0, True)),
+    )
+
+
 def columns_are_packed_alike(native: ModuleType, random: Random) -> None:
     events = rows(random)
     ids, *columns = zip(*events, strict=True)
@@ -173,6 +213,7 @@ PROPERTIES = {
     for each in (
         json_is_validated_alike,
         chunks_are_read_alike,
+        pages_are_read_alike,
         columns_are_packed_alike,
         ids_are_compared_alike,
     )
