@@ -35,6 +35,7 @@ from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.kinds import Kind
 from allsource.cluster.protocol.layout import Layout, exactly, fields_of
 from allsource.cluster.protocol.payload import batch, malformed
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.entry import CONFIG, Configuration, Entry, decode_entry
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.packing import PARTITION_MAX, pack
@@ -83,7 +84,9 @@ def _check_numbers(entry: Entry) -> None:
 
 _APPEND = 3
 _APPEND_REPLY = 4
-"""Nearly all messages are of these two types, so the functions below handle them without the table."""
+_READ_ROUND = 7
+_READ_ROUND_REPLY = 8
+"""Nearly all messages are of these types, so the functions below handle them without the table."""
 
 
 def _layout(number: int, cls: Any, optional: tuple[Any, ...] = ()) -> Layout:
@@ -101,8 +104,8 @@ MESSAGES = (
     _layout(_APPEND_REPLY, AppendReply),
     _layout(5, CommitNotice),
     _layout(6, TimeoutNow),
-    _layout(7, ReadRound),
-    _layout(8, ReadRoundReply),
+    _layout(_READ_ROUND, ReadRound),
+    _layout(_READ_ROUND_REPLY, ReadRoundReply),
     _layout(9, Echo),
     _layout(10, EchoReply),
 )
@@ -142,6 +145,10 @@ def encode_message(message: Message) -> bytes:
                 message.replica_generation,
             ]
         )
+    if isinstance(message, ReadRound):
+        return pack([_READ_ROUND, message.round, message.groups])
+    if isinstance(message, ReadRoundReply):
+        return pack([_READ_ROUND_REPLY, message.round, message.groups])
     layout = _BY_CLASS[type(message)]
     return pack((layout.number, *layout.values(message)))
 
@@ -157,7 +164,7 @@ def decode_messages(frame: list[Any]) -> list[Message]:
 
 
 def _message(item: list[Any]) -> Message:
-    """Decode one message. The table handles everything except a well-formed append or its reply."""
+    """Decode one message. The table handles everything except the frequent ones, if well-formed."""
     number: int = item[0]
     if number == _APPEND and len(item) == 7 and _are_numbers(item, 2, 6) and _are_records(item[6]):
         return _append(item[1], item[2], item[3], item[4], item[5], item[6])
@@ -169,7 +176,26 @@ def _message(item: list[Any]) -> Message:
         and _are_numbers(item, 4, 8)
     ):
         return AppendReply(item[1], item[2], item[3], item[4], item[5], item[6], item[7])
+    if number == _READ_ROUND and _is_round(item, 2):
+        return ReadRound(item[1], [(row[0], row[1]) for row in item[2]])
+    if number == _READ_ROUND_REPLY and _is_round(item, 3):
+        return ReadRoundReply(item[1], [(row[0], row[1], row[2]) for row in item[2]])
     return read_by_layout(item)
+
+
+def _is_round(item: list[Any], columns: int) -> bool:
+    """Whether the item has a number, and rows of so many numbers."""
+    if len(item) != 3 or not _is_number(item[1], NUMBER_MAX) or type(item[2]) is not list:
+        return False
+    rows: list[Any] = item[2]
+    for row in rows:
+        if type(row) is not list or len(row) != columns:
+            return False
+        values: list[Any] = row
+        for value in values:
+            if not _is_number(value, INDEX_MAX):
+                return False
+    return True
 
 
 def read_by_layout(item: list[Any]) -> Message:

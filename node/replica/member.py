@@ -200,8 +200,8 @@ class ServingNode:
             service.changed(change)
         for partition, commit in committed:
             service.committed(partition, commit)
-        for result in outcome.reads:
-            service.read_ended(result)
+        if outcome.reads:
+            service.reads_ended(outcome.reads)
         for partition, _ in damaged:
             service.damaged(partition)
         for partition in released:

@@ -25,6 +25,7 @@ from allsource.cluster.protocol.requests import (
     FindEvents,
     PageRead,
     ReadRequest,
+    ReadStream,
     ReadTag,
     Result,
 )
@@ -236,7 +237,7 @@ class RequestContext:
                 self.size += held_bytes(request)
         else:
             self.local = request.local
-            if isinstance(request, PageRead):
+            if type(request) is ReadStream or isinstance(request, PageRead):  # the former is faster
                 self.waits = request.waits
                 if request.history is not None:
                     self.history, self.follows = request.history, True

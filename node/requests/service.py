@@ -52,7 +52,7 @@ from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import Deadlines, Reply, RequestContext, RequestSource, respond
 from allsource.node.requests.read.long_polls import TICK_US, LongPolls
-from allsource.node.requests.read.reads import Barrier, Reads
+from allsource.node.requests.read.reads import Reads
 from allsource.node.requests.routing.forwarding import Forwarding
 from allsource.node.requests.routing.wait_queue import RetryQueue, WaitQueue, leaving
 from allsource.node.requests.write.batcher import Batcher
@@ -337,10 +337,9 @@ class Service:
         """Handle the loss of this node's replica of a partition."""
         self._reads.damaged(partition)
 
-    def read_ended(self, result: ReadResult) -> None:
-        """Handle the result of a read barrier."""
-        waiting: Barrier = result.context  # type: ignore[assignment]  # the core hands back what it was given
-        waiting.confirmed(result.index, ok=result.ok)
+    def reads_ended(self, results: Sequence[ReadResult]) -> None:
+        """Handle the results of read barriers."""
+        self._reads.barriers_ended(results)
 
     @property
     def groups(self) -> GroupHost:
@@ -390,7 +389,7 @@ def system_stream_of(request: AppendRequest) -> str:
 
 def partition_of_read(request: ReadRequest, partition_count: int) -> int:  # noqa: C901
     """The partition that a read addresses. Raises `InvalidRequest`."""
-    if isinstance(request, PageRead):
+    if type(request) is ReadStream or isinstance(request, PageRead):  # the former is faster
         if request.waits and not request.local:
             raise InvalidRequest("only a local read can wait for new events; a linearizable read cannot")
         if request.history is not None and request.token:

@@ -299,7 +299,7 @@ class NodeCode(RequestHandler):
         self._real.committed(partition, commit)
 
     def read_confirmed(self, result: ReadResult) -> None:
-        self._real.read_ended(result)
+        self._real.reads_ended([result])
 
     def hosts_no_more(self, partition: int) -> None:
         self._real.damaged(partition)

@@ -6,12 +6,12 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock
 
-from allsource.cluster.consensus.messages import RoleChange
+from allsource.cluster.consensus.messages import ReadResult, RoleChange
 from allsource.cluster.protocol.requests import ReadRequest
 from allsource.node.replica.driver import Driver
 from allsource.node.requests import context as contexts
 from allsource.node.requests.context import RequestContext
-from allsource.node.requests.read.reads import Barrier, Reads, _BarrierRead
+from allsource.node.requests.read.reads import Barrier, Reads
 from allsource.node.requests.write.batcher import Batcher, _Rejection
 from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder
 from allsource.storage.model import decision
@@ -40,11 +40,9 @@ def _reject_at_once(self: Driver, partition: int, context: Barrier, min_index: i
         _read(self, partition, context, min_index)
 
 
-def _read_at_once(self: Driver, partition: int, context: Barrier, min_index: int) -> None:
-    if isinstance(context, _BarrierRead):
-        context.confirmed(self.replica.commit_index(partition), ok=True)
-    else:
-        _read(self, partition, context, min_index)
+def _read_at_once(self: Reads, context: RequestContext) -> None:
+    commit = self._replica.commit_index(context.partition)
+    self.barriers_ended([ReadResult(context, context.partition, commit, True)])
 
 
 def _serve_everything(self: Reads, context: RequestContext, bound: int) -> None:
@@ -141,7 +139,7 @@ NODE_MUTANTS = {
     "node-rejects-at-once": ("A deposed owner rejects", lambda: _patched(Driver, "read", _reject_at_once)),
     "node-reads-at-once": (
         "An owner reads without asking whether it still leads",
-        lambda: _patched(Driver, "read", _read_at_once),
+        lambda: _patched(Reads, "linearizable", _read_at_once),
     ),
     "node-reads-uncommitted": (
         "A read shows what is not committed",

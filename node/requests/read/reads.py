@@ -25,10 +25,11 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Callable
-from typing import NamedTuple, Protocol, TypeGuard
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, Protocol, TypeGuard
 
 from allsource.cluster.budgets.time_slices import Scheduler
+from allsource.cluster.consensus.messages import ReadResult
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     FindEvents,
@@ -92,7 +93,7 @@ BEHIND_MAX = 8192
 
 
 class Barrier(Protocol):
-    """Something that waits for a read barrier. On a node, this is the type of `ReadResult.context`."""
+    """Something else than a read that waits for a read barrier, as a `ReadResult.context`."""
 
     def confirmed(self, index: int, *, ok: bool) -> None:
         """Receive the barrier's result. `ok` means that everything up to `index` is committed, and that
@@ -143,12 +144,14 @@ class Reads:
         self._waiting: dict[int, list[_WaitingRead]] = {}
         self._waiting_count = 0
         self._order = 0
+        self._confirmed: dict[_ReadQueue, None] | None = None
+        """While `barriers_ended` runs, the queues that have got reads."""
 
     # -- incoming reads
 
     def linearizable(self, context: RequestContext) -> None:
         """Serve a read at the leader, once its leadership is confirmed."""
-        self._driver.read(context.partition, _BarrierRead(self, context), context.min_index)
+        self._driver.read(context.partition, context, context.min_index)
 
     def local(self, context: RequestContext) -> None:
         """Serve a read from this replica, after waiting for the token's entry if necessary.
@@ -212,7 +215,24 @@ class Reads:
 
     # -- serving
 
-    def barrier_ended(self, context: RequestContext, index: int, *, ok: bool) -> None:
+    def barriers_ended(self, results: Sequence[ReadResult]) -> None:
+        """Handle the results of one round. All its reads are queued first, so that each caller's are served
+        in one go."""
+        confirmed: dict[_ReadQueue, None] = {}
+        outer, self._confirmed = self._confirmed, confirmed
+        try:
+            for result in results:
+                waiting: Any = result.context  # the core hands back what it was given
+                if type(waiting) is RequestContext:
+                    self._barrier_ended(waiting, result.index, ok=result.ok)
+                else:
+                    waiting.confirmed(result.index, ok=result.ok)
+        finally:
+            self._confirmed = outer
+        for queue in confirmed:
+            self._scheduler.add(queue, queue.user)
+
+    def _barrier_ended(self, context: RequestContext, index: int, *, ok: bool) -> None:
         """Handle the result of a linearizable read's barrier."""
         if not ok:
             self._retry(context)
@@ -242,7 +262,10 @@ class Reads:
         queue.contexts.append((context, bound))
         context.stage = Stage.READ
         self._ready_count += 1
-        self._scheduler.add(queue, queue.user)
+        if self._confirmed is None:
+            self._scheduler.add(queue, queue.user)
+        else:
+            self._confirmed[queue] = None
 
     def on_drain(self, source: RequestSource) -> None:
         """Handle a connection that can accept responses again, or has closed."""
@@ -469,20 +492,6 @@ class _ReadQueue:
             assert context.continuation is not None
             context.continuation = Continuation(context.continuation.end_us)
             self.paused.append((context, bound))
-
-
-class _BarrierRead:
-    """A linearizable read that is waiting for its read barrier."""
-
-    __slots__ = ("_context", "_reads")
-
-    def __init__(self, reads: Reads, context: RequestContext) -> None:
-        self._reads = reads
-        self._context = context
-
-    def confirmed(self, index: int, *, ok: bool) -> None:
-        """Receive the barrier's result."""
-        self._reads.barrier_ended(self._context, index, ok=ok)
 
 
 def _may_pause(request: ReadRequest, has_deletions: bool) -> bool:

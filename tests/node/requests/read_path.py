@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from allsource.cluster.budgets.time_slices import Scheduler
+from allsource.cluster.consensus.messages import ReadResult
 from allsource.cluster.protocol.requests import (
     PartitionPage,
     ReadMark,
@@ -22,7 +23,7 @@ from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.read.pages import Pages
-from allsource.node.requests.read.reads import Barrier, Reads
+from allsource.node.requests.read.reads import Reads
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.entry import EVENTS, NOOP, Mark, NewAppend, make_entry
@@ -47,7 +48,7 @@ class Core:
         self.complete_at = 0
         self.quarantined: list[int] = []
         self.forks: Lineage = ()
-        self.barriers: list[tuple[Barrier, int]] = []
+        self.barriers: list[tuple[RequestContext, int]] = []
 
     def read(self, partition: int, context: Any, min_index: int) -> None:
         self.barriers.append((context, min_index))
@@ -91,6 +92,11 @@ class Log:
         self.index = 0
         self.versions: dict[str, int] = {}
         self.numbers: dict[str, int] = {}
+
+    def confirm(self, index: int, *, ok: bool = True) -> None:
+        """End all barriers in one round."""
+        barriers, self.core.barriers = self.core.barriers, []
+        self.reads.barriers_ended([ReadResult(context, 0, index, ok) for context, _ in barriers])
 
     def time_us(self, index: int) -> int:
         """The time of the entry at an index."""

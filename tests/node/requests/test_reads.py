@@ -158,17 +158,17 @@ def test_the_nodes_own_limit_bounds_the_callers() -> None:
 def test_a_linearizable_read_waits_for_its_barrier(log: Log) -> None:
     answers = log.ask(ReadStream("a"), local=False)
     assert answers == []
-    ((barrier, min_index),) = log.core.barriers
+    ((_, min_index),) = log.core.barriers
     assert min_index == 0
     log.core.commit = 2
-    barrier.confirmed(2, ok=True)
+    log.confirm(2)
     assert answers[0].current_version == 3
     assert log.metrics.snapshot().queries == 1
 
 
 def test_a_failed_barrier_sends_the_read_elsewhere(log: Log) -> None:
     answers = log.ask(ReadStream("a"), local=False)
-    log.core.barriers[0][0].confirmed(0, ok=False)
+    log.confirm(0, ok=False)
     assert answers == []
     assert len(log.retried) == 1
 
@@ -209,7 +209,7 @@ def test_a_replica_that_may_hold_a_gap_for_a_token_passes_the_read_to_the_leader
 
 def test_a_token_beyond_the_confirmed_log_is_rejected_definitely(log: Log) -> None:
     answers = log.ask(ReadStream("a", token="0:99"), local=False)
-    log.core.barriers[0][0].confirmed(6, ok=True)
+    log.confirm(6)
     (error,) = answers
     assert type(error) is InvalidRequest
     assert error.details["reason"] == "token_from_the_future"
@@ -320,8 +320,7 @@ def test_reads_released_by_one_barrier_are_also_spread_over_iterations() -> None
     for _ in range(100):
         context = RequestContext(ReadStream("a"), 0, 0, 0, False, caller.answers.append, 0, caller)
         slow.log.reads.linearizable(context)
-    for barrier, _ in slow.log.core.barriers:
-        barrier.confirmed(1, ok=True)
+    slow.log.confirm(1)
     assert slow.served == 2
 
 
@@ -666,10 +665,10 @@ def test_tags_and_marks_use_the_same_read_path() -> None:
     for request in (ReadTag("t"), ReadMark(0, "m")):
         answers = log.ask(request, local=False)
         assert answers == []
-        log.core.barriers.pop()[0].confirmed(0, ok=True)
+        log.confirm(0)
         assert len(answers) == 1
     answers = log.ask(ReadMark(0, "m", token="0:99"), local=False)
-    log.core.barriers[0][0].confirmed(1, ok=True)
+    log.confirm(1)
     assert answers[0].details["reason"] == "token_from_the_future"
 
 
