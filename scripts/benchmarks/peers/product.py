@@ -20,8 +20,8 @@ class Allsource(System):
         self.description = (
             f"Three {'compiled' if loading.usable() else 'pure-Python'} nodes with 32 partitions. An append"
             " is acknowledged after an fsync on a majority, and a retry is deduplicated. Reads are"
-            " linearizable. Batches and scans use `EventBatch`. The killed node leads a third of the"
-            " partitions."
+            " linearizable, or `local` in the row without a quorum. Batches and scans use `EventBatch`. The"
+            " killed node leads a third of the partitions."
         )
 
     async def start(self, directory: Path, stack: AsyncExitStack) -> None:
@@ -43,6 +43,9 @@ class Allsource(System):
 
     async def read(self, worker: int, stream: str, limit: int) -> Sequence[Event]:
         return (await self._client.read_stream(stream, limit=limit)).events
+
+    async def read_without_quorum(self, worker: int, stream: str, limit: int) -> Sequence[Event]:
+        return (await self._client.read_stream(stream, limit=limit, consistency="local")).events
 
     def data_of(self, event: Event) -> bytes:
         return event.data

@@ -65,6 +65,10 @@ class System(ABC):
     async def read(self, worker: int, stream: str, limit: int) -> Sequence[Any]:
         """The first events of a stream, as the client library returns them."""
 
+    def read_without_quorum(self, worker: int, stream: str, limit: int) -> Awaitable[Sequence[Any]]:
+        """Like `read`, which in most systems asks no quorum either."""
+        return self.read(worker, stream, limit)
+
     @abstractmethod
     def data_of(self, event: Any) -> bytes:
         """The data of an event from `read`."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from random import Random
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from allsource.cli.bench.events import Events
 from allsource.cli.bench.measure import Operation, closed_loop
@@ -100,8 +100,16 @@ class Round:
         return await self._rate(8, append)
 
     async def reads(self) -> float:
+        return await self._reads("read", self._system.read)
+
+    async def local_reads(self) -> float:
+        return await self._reads("local", self._system.read_without_quorum)
+
+    async def _reads(
+        self, name: str, read_with: Callable[[int, str, int], Awaitable[Sequence[Any]]]
+    ) -> float:
         """Reads of streams that ten single appends have written."""
-        streams, random = [f"read-{number}" for number in range(READ_STREAMS)], Random(1)
+        streams, random = [f"{name}-{number}" for number in range(READ_STREAMS)], Random(1)
 
         async def prepare(worker: int) -> None:
             for stream in streams[worker::WRITERS]:
@@ -109,7 +117,7 @@ class Round:
                 await self._verify(worker, stream, written, READ_EVENTS)
 
         async def read(worker: int) -> int:
-            events = await self._system.read(worker, stream := random.choice(streams), READ_EVENTS)
+            events = await read_with(worker, stream := random.choice(streams), READ_EVENTS)
             if len(events) != READ_EVENTS:
                 raise WrongResult(f"a read of {stream} returned {len(events)} of {READ_EVENTS} events")
             return 1
@@ -181,6 +189,7 @@ WORKLOADS = {
     "in-flight": Workload("1024 in flight", "appends/s", lambda one: one.appends(WORKERS_MAX)),
     "batches": Workload("batches of 1000", "events/s", Round.batches),
     "readers": Workload("64 readers of ten events", "reads/s", Round.reads),
+    "local-readers": Workload("64 readers, without a quorum", "reads/s", Round.local_reads),
     "scan": Workload("scan", "events/s", Round.scan),
     "failover": Workload("failover", "ms, lower is better", Round.failover),
 }
