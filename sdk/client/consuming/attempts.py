@@ -558,12 +558,12 @@ async def _stored_text(error: BaseException, event: Event) -> str:
 
 
 def _follows_cancellation(error: BaseException) -> bool:
-    """Whether it is a `CancelledError`, or was raised while handling one. The task's count of cancellations
-    does not tell: before Python 3.13, a `TaskGroup` whose child fails leaves it raised."""
+    """Whether it is a `CancelledError`, or was raised while handling one that no timeout has caused. The
+    task's count of cancellations does not tell: before Python 3.13, a failed `TaskGroup` raises it too."""
     cause: BaseException | None = error
-    while cause is not None and not isinstance(cause, asyncio.CancelledError):
+    while cause is not None and not isinstance(cause, asyncio.CancelledError | TimeoutError):
         cause = cause.__context__
-    return cause is not None
+    return isinstance(cause, asyncio.CancelledError)
 
 
 async def redact(text: str, *events: Event) -> str:

@@ -4,7 +4,7 @@ import asyncio
 import sqlite3
 import threading
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
@@ -76,11 +76,11 @@ async def test_the_failure_of_a_task_group_is_an_attempt_like_any_other(client):
     @client.consumer("g", retry=QUICK, poison="park")
     async def handle(event, context):
         calls.append(context.attempt)
-        if context.attempt == 2:
-            async with asyncio.timeout(0):
-                await asyncio.Event().wait()
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(fail())
+        with suppress(*[ExceptionGroup] * (context.attempt == 2)):
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(fail())
+        async with asyncio.timeout(0):
+            await asyncio.Event().wait()
 
     calls = []
     await client.append("a", NewEvent.json("T"))
