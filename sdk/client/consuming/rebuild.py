@@ -25,6 +25,7 @@ from allsource.storage.model.notices import Notice
 from allsource.storage.model.partition import SYSTEM_PREFIX, deletions_stream
 from allsource.storage.model.snapshots import SNAPSHOT, is_scoped_snapshot
 from allsource.storage.subscriptions.group_control import ABOVE_CLAIMS
+from allsource.storage.subscriptions.group_records import read_definition
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
 
 _POLL_S = 0.05
@@ -40,7 +41,7 @@ async def rebuild(
     if on_deleted == "raise":
         for partition in partitions:
             await _check_nothing_deleted(access, options, partition)
-    group, was_paused = ConsumerGroup(access, name), (await access.beat(name)).paused
+    group, share = ConsumerGroup(access, name), await access.beat(name)
     before = await table.generation(name)
     await group.pause()
     with suppress(TimeoutError):
@@ -54,10 +55,13 @@ async def rebuild(
     try:
         await table.rebuild(name, len(partitions), generation, clear)
     except Exception:
-        if not was_paused and await table.generation(name) < generation:  # it was rolled back
+        if not share.paused and await table.generation(name) < generation:  # it was rolled back
             await group.resume()
         raise
     await group._forget(above=generation, has_table=True)
+    stored = (await read_definition(access.store, name)).filter
+    if not share.holders and stored is not None and not stored.covers(options.filter):
+        await group.reset_filter()  # or a wait would pass over the events that only the new one selects
     await group.resume()
 
 

@@ -5,7 +5,7 @@ import asyncio
 import asyncpg
 import pytest
 
-from allsource.client import Client, EventsDeleted, InvalidRequest, NewEvent, PostgresTable
+from allsource.client import Client, EventsDeleted, InvalidRequest, NewEvent, PostgresTable, WaitTimeout
 from allsource.client.consuming import consumer, partition_worker
 from allsource.client.consuming.group import ConsumerGroup
 from allsource.node.consumer_groups import coordinator
@@ -55,6 +55,17 @@ async def test_a_rebuild_starts_at_the_beginning_whatever_the_start_is(client, m
     assert await client.group("g").has_table()
     async with running(member):
         await until(lambda: model.names == ALL)
+
+
+async def test_a_wait_after_a_rebuild_does_not_go_by_the_former_filter(client, model):
+    async with running(model.member(client, types=["Misspelled"])):
+        await caught_up(client)
+    await model.member(client).rebuild(clear)
+    with pytest.raises(WaitTimeout):
+        await client.group("g").caught_up(timeout_s=0.5)
+    async with running(model.member(client)):
+        await client.group("g").caught_up()
+        assert model.names == ALL
 
 
 async def test_a_clear_that_fails_changes_nothing(client, model):
