@@ -22,14 +22,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from functools import partial
 
 from allsource.client.client import Client, partition_count, send_append
 from allsource.client.errors import ConnectionRefused
 from allsource.outbox.rows import Row, without_cancellations
 from allsource.outbox.table import OutboxTable
+from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -161,7 +161,10 @@ class Term:
 
     async def _send(self, row: Row, request: AppendRequest) -> None:
         timeout_s = min(600.0, _TIMEOUT_S + len(row.content) / _SLOWEST_BYTES_PER_S)
-        send = partial(send_append, self._client, timeout_s=timeout_s)
+
+        def send(some: AppendRequest) -> Awaitable[AppendResult]:
+            return send_append(self._client, some, timeout_s)
+
         while True:
             try:
                 await send_in_any_context(request, None, send, self._client.read_stream)
