@@ -110,10 +110,11 @@ def test_nothing_is_stored_after_a_rejected_row(start, monkeypatch, streams):
 
 def test_another_writer_cannot_take_the_place_of_a_row(start, monkeypatch):
     async def write(number):
-        if number == 10 and len(cluster.data("s")) <= 10:
+        if number in pending:
+            pending.remove(number)
             await asyncio.to_thread(cluster.db.append, "s", NewEvent.json("T", "other"))
 
-    cluster = start(1)
+    cluster, pending = start(1), {10}
     cluster.write(history("s" * 30))
     intercept(monkeypatch, write)
     assert "--new-times" in cluster.load("--keep-times", status=1)
