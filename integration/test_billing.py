@@ -56,7 +56,10 @@ class Customers:
         send, own = self._caller.send, f"/customers/{customer}"
         self._twice("PUT", own, {"email": f"{customer}@example.com"})
         self._twice("POST", f"{own}/subscriptions", {"plan": "basic", "since": months_ago(MONTHS - 1)})
-        first = until(lambda: send("GET", f"{own}/invoices"), "the first invoice")[0]
+        (first,) = until(  # the months are in different partitions, so they arrive in any order
+            lambda: [each for each in send("GET", f"{own}/invoices") if each["month"] == 1],
+            "the first invoice",
+        )
         self._twice("PUT", f"/invoices/{first['invoice']}/payment", {"reference": customer})
 
     def _twice(self, *request: Any) -> None:
