@@ -554,7 +554,7 @@ class Client:
         )
         if limit is None:
             return await paging.collect(read, self._sender(timeout_s), unpacking.stream_events)
-        wait_s = self._timeout_s if timeout_s is None else queries.timeout_of(timeout_s)
+        wait_s = arguments.timeout(timeout_s, self._timeout_s)
         call = self._start_at_once(read, wait_s) or await self._start(read, wait_s)
         call.takes_packed = not (read.types or read.not_types)
         return unpacking.stream_events(await call.future, call)

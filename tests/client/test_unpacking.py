@@ -224,6 +224,11 @@ def packed_page(slices: Any, *, forward: bool = True, labels: Any = ()) -> Packe
     return PackedStreamPage("s", 3, 9, 1, 2, 0, forward, msgspec.Raw(pack(slices)), labels=labels)
 
 
+def test_a_packed_page_has_the_fields_of_a_stream_page() -> None:
+    assert PackedStreamPage._fields == StreamPage._fields
+    assert PackedStreamPage._field_defaults == StreamPage._field_defaults
+
+
 @pytest.mark.parametrize("forward", [True, False])
 @pytest.mark.parametrize("labels", [(), ((1, ("a",)),)])
 @pytest.mark.parametrize("size", [1, 60_000], ids=["plain", "compressed"])
