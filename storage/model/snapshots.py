@@ -3,34 +3,70 @@
 A snapshot stream has no `{tag}`, whose numbers it would use up. Its usual name begins with `snapshots-`,
 apart from the application's streams. A user whose grants cover only a prefix cannot use that name, and uses
 a *scoped* name, which begins like the stream itself.
+
+Each *kind* of state has its own snapshot stream, so that two programs never replace each other's snapshots.
+The names of one stream's snapshot streams share a prefix, so that an erasure can list them all.
 """
 
 from __future__ import annotations
 
+import re
 from hashlib import blake2b
 
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX
 
 SNAPSHOT = "Snapshot"
 """The event type of all snapshots. A subscription can exclude them with `not_types`."""
+_USUAL = "snapshots-"
 _SCOPED = "~snapshots-"
+_DIGITS = 12
+"""The length of a stream's hash, and of a kind's."""
+_NAME = re.compile(
+    rf"(.*{_SCOPED}|{_USUAL}.*~)[0-9a-f]{{{2 * _DIGITS}}}"
+    rf"|{_USUAL}([0-9a-f]{{64}}|[\w.]+\.[\w.<>]+(\[.*\])?\.\d+-.+)"  # the usual names up to release 0.6
+)
+
+
+def snapshots_prefix(stream: str, *, is_scoped: bool) -> str:
+    """What the names of all snapshot streams of `stream` begin with."""
+    start, end = ("", _SCOPED) if is_scoped else (_USUAL, "~")
+    return _shortened(start + stream, len(end) + 2 * _DIGITS) + end + _hash(stream, _DIGITS)
+
+
+def stream_of_snapshots(stream: str, kind: str, *, is_scoped: bool) -> str:
+    """The stream for the snapshots of `stream` of this kind, which is any text that describes the state."""
+    return snapshots_prefix(stream, is_scoped=is_scoped) + _hash(kind, _DIGITS)
 
 
 def snapshot_stream(kind: str, stream: str) -> str:
-    """The usual stream for the snapshots of `stream`. `kind` names the state's class and its version."""
-    name = f"snapshots-{kind}-{stream}"
+    """The usual name up to release 0.6. `kind` names the state's class and its version."""
+    name = f"{_USUAL}{kind}-{stream}"
     if "{" not in stream and len(name.encode()) <= STREAM_ID_BYTES_MAX:
         return name
-    return f"snapshots-{blake2b(name.encode(), digest_size=32).hexdigest()}"
+    return _USUAL + _hash(name, 64)
 
 
 def scoped_snapshot_stream(kind: str, stream: str) -> str:
-    """The stream for the same snapshots that a grant on a prefix of `stream` covers."""
-    suffix = _SCOPED + blake2b(f"{kind}-{stream}".encode(), digest_size=12).hexdigest()
-    start = stream.replace("{", "(").replace("}", ")").encode()[: STREAM_ID_BYTES_MAX - len(suffix)]
-    return start.decode(errors="ignore") + suffix
+    """The scoped name up to release 0.6."""
+    suffix = _SCOPED + _hash(f"{kind}-{stream}", 2 * _DIGITS)
+    return _shortened(stream, len(suffix)) + suffix
+
+
+def is_snapshot_stream(stream: str) -> bool:
+    """Whether any release gives this name to a snapshot stream. A deleted event has no type to decide by."""
+    return _NAME.fullmatch(stream) is not None
 
 
 def is_scoped_snapshot(stream: str, event_type: str) -> bool:
     """Whether this event is a snapshot among the application's streams."""
     return event_type == SNAPSHOT and _SCOPED in stream
+
+
+def _shortened(name: str, reserved: int) -> str:
+    """As much of the name as leaves `reserved` bytes free, without a tag."""
+    start = name.replace("{", "(").replace("}", ")").encode()[: STREAM_ID_BYTES_MAX - reserved]
+    return start.decode(errors="ignore")
+
+
+def _hash(text: str, digits: int) -> str:
+    return blake2b(text.encode(), digest_size=digits // 2).hexdigest()
