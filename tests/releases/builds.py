@@ -33,8 +33,10 @@ FORMAT_3 = "74fe1e89"
 FORMAT_4 = "ba217a2f"
 """The release with log format 4 and protocol 3."""
 FORMAT_5 = "a15e9f0e"
-"""The release with log format 5 and protocol 3."""
-RELEASES = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5)
+"""The first release with log format 5 and protocol 3."""
+RELEASE_0_6 = "f6e622ea"
+"""The second release with log format 5 and protocol 3."""
+RELEASES = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, RELEASE_0_6)
 WITH_TABLES = RELEASES[RELEASES.index(FORMAT_5) :]
 """The releases that have an outbox."""
 
