@@ -1,4 +1,4 @@
-# The quick part of scripts/test, before each commit, with the versions that scripts/requirements.lock pins.
+# The quick part of scripts/test, before each commit, with the versions that scripts/locks/requirements.lock pins.
 repos:
   - repo: local
     hooks:

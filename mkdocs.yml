@@ -6,7 +6,7 @@ use_directory_urls: false
 strict: true
 theme: readthedocs
 hooks:
-  - scripts/mkdocs_hooks.py
+  - scripts/generators/mkdocs_hooks.py
 validation:
   omitted_files: warn
   unrecognized_links: warn

@@ -17,7 +17,7 @@ from packaging.version import Version
 pytestmark = pytest.mark.tooling
 
 ROOT = Path(__file__).resolve().parent.parent
-LOCK = ROOT / "scripts" / "lower-bounds.lock"
+LOCK = ROOT / "scripts/locks/lower-bounds.lock"
 
 SMOKE_TESTS = (
     "integration/test_any_node.py::test_append_conflict_retry_read_and_map_through_each_node",

@@ -13,7 +13,7 @@ import pytest
 from allsource.config.version import VERSION
 from allsource.testing.node import MemoryNode
 from integration.harness import Clusters, enable_tls, shell
-from scripts.typescript_types import TYPES, served_document, types
+from scripts.generators.typescript_types import TYPES, served_document, types
 from tests.examples import fenced, page, replaced
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.toolchains import node, run

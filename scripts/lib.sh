@@ -65,7 +65,7 @@ find_python() {
 # The inputs of .venv: the lock file with this name, the package metadata with the source of the C extension,
 # and the checkout's path.
 wanted_stamp() {
-    cksum <"$ROOT/scripts/$1.lock"
+    cksum <"$ROOT/scripts/locks/$1.lock"
     cat "$ROOT/pyproject.toml" "$ROOT"/storage/kernels/*.[ch] | cksum
     printf '%s\n' "$ROOT"
 }
@@ -80,8 +80,8 @@ venv_has() {
 # run the same versions. They also run the same files: the lock file has a hash for each, and pip rejects a
 # file without one.
 install_locked() {
-    "$1/bin/python" -m pip install --quiet --no-deps --require-hashes -r "$ROOT/scripts/$2.lock" "${@:3}" ||
-        fail "cannot install what scripts/$2.lock pins; pip's message is above"
+    "$1/bin/python" -m pip install --quiet --no-deps --require-hashes -r "$ROOT/scripts/locks/$2.lock" "${@:3}" ||
+        fail "cannot install what scripts/locks/$2.lock pins; pip's message is above"
 }
 
 create_environment() {

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from scripts import bill_of_materials
-from scripts.bill_of_materials import Material, main, pinned
+from scripts.generators import bill_of_materials
+from scripts.generators.bill_of_materials import Material, main, pinned
 
 
 def run(monkeypatch: pytest.MonkeyPatch, out: Path) -> int:

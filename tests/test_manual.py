@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from allsource.cli.app import cli
-from scripts import cli_reference
+from scripts.generators import cli_reference
 from tests.examples import DOCS, README, fenced, page
 
 ROOT = README.parent
@@ -128,10 +128,10 @@ def test_the_commands_that_pages_name_exist() -> None:
 @pytest.mark.process
 def test_the_command_line_reference_is_current() -> None:
     """A new process builds it, because click caches a command's help option when a test first calls it."""
-    program = "from scripts.cli_reference import PAGE, reference; print(PAGE.read_text() == reference())"
+    program = f"import {cli_reference.__name__} as cli; print(cli.PAGE.read_text() == cli.reference())"
     root = cli_reference.PAGE.parents[2]
     is_current = subprocess.check_output([sys.executable, "-c", program], cwd=root, text=True) == "True\n"
-    assert is_current, "run: .venv/bin/python scripts/cli_reference.py"
+    assert is_current, "run: .venv/bin/python scripts/generators/cli_reference.py"
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ import allsource
 from allsource.client import BlockingClient, Client
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.repository import ADDRESSES
-from scripts import python_reference
-from scripts.python_reference import INTERNAL, PAGE_OF, lookup, markdown
+from scripts.generators import python_reference
+from scripts.generators.python_reference import INTERNAL, PAGE_OF, lookup, markdown
 from tests.examples import page
 
 EXPORTED = set(allsource.__all__)
@@ -29,7 +29,7 @@ def first_cells(text: str) -> list[str]:
 def test_the_pages_are_current() -> None:
     stored = {path: path.read_text() for path in python_reference.FOLDER.iterdir()}
     is_current = stored == python_reference.reference()
-    assert is_current, "run: .venv/bin/python scripts/python_reference.py"
+    assert is_current, "run: .venv/bin/python scripts/generators/python_reference.py"
 
 
 def test_every_exported_name_has_an_entry() -> None:

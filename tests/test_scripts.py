@@ -26,7 +26,7 @@ from tests.support.samples import ALL_VARIABLE
 pytestmark = pytest.mark.process
 
 INSTALL = [
-    "-m pip install --quiet --no-deps --require-hashes -r ROOT/scripts/runtime.lock --no-compile",
+    "-m pip install --quiet --no-deps --require-hashes -r ROOT/scripts/locks/runtime.lock --no-compile",
     "-m pip install --quiet --no-deps --no-build-isolation -e ROOT",
 ]
 MAKE = ["-m venv --clear ROOT/.venv", *INSTALL]
@@ -50,7 +50,9 @@ def test_the_first_call_sets_up_and_the_second_starts_at_once(checkout: Checkout
     assert checkout.calls() == []
 
 
-@pytest.mark.parametrize("changed", ["pyproject.toml", "scripts/runtime.lock", "storage/kernels/json.c"])
+@pytest.mark.parametrize(
+    "changed", ["pyproject.toml", "scripts/locks/runtime.lock", "storage/kernels/json.c"]
+)
 def test_what_changed_is_installed_again(checkout: Checkout, changed: str) -> None:
     checkout.launch(checkout.python())
     checkout.calls()
@@ -70,7 +72,7 @@ def test_the_tests_add_the_development_tools_and_launch_keeps_them(checkout: Che
     checkout.run("tool", checkout.python(), "ruff")
     assert checkout.calls() == []
 
-    with (checkout.root / "scripts/requirements.lock").open("a") as file:
+    with (checkout.root / "scripts/locks/requirements.lock").open("a") as file:
         file.write("# more\n")
     checkout.launch(checkout.python())
     checkout.run("tool", checkout.python(), "ruff")
@@ -92,7 +94,7 @@ def test_compiling_installs_its_tools_once_and_outside_the_venv(checkout: Checko
     assert checkout.calls() == [*MAKE, build], "there is nothing to compile"
     checkout.log.with_suffix(".pending").write_text("digest")
     checkout.run("compile", python)
-    tools = "-r ROOT/scripts/compile.lock --no-compile --target ROOT/build/compile/tools"
+    tools = "-r ROOT/scripts/locks/compile.lock --no-compile --target ROOT/build/compile/tools"
     assert checkout.calls() == [f"-m pip install --quiet --no-deps --require-hashes {tools}", build]
     checkout.run("compile", python)
     assert checkout.calls() == [build]
@@ -408,7 +410,7 @@ def test_scripts_can_be_run(name: str) -> None:
 
 def locked(name: str = "requirements") -> dict[str, tuple[str, int]]:
     """The version and the number of hashes of each package in the lock."""
-    text = (ROOT / "scripts" / f"{name}.lock").read_text().replace("\\\n", " ")
+    text = (ROOT / "scripts/locks" / f"{name}.lock").read_text().replace("\\\n", " ")
     lines = [line for line in text.splitlines() if line and not line.startswith("#")]
     requirements = [Requirement(line.split(" --hash=")[0]) for line in lines]
     return {

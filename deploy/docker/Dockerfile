@@ -11,7 +11,8 @@ WORKDIR /src
 COPY . .
 RUN scripts/wheel /wheels
 RUN python -m venv /opt/allsource \
-    && /opt/allsource/bin/pip install --no-deps --require-hashes -r scripts/runtime.lock -r scripts/image.lock \
+    && /opt/allsource/bin/pip install --no-deps --require-hashes \
+        -r scripts/locks/runtime.lock -r scripts/locks/image.lock \
     && /opt/allsource/bin/pip install --no-deps /wheels/allsource-*.whl
 
 FROM ${BASE}

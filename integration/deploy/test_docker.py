@@ -48,7 +48,7 @@ def test_the_image_has_the_libraries_of_every_feature_in_the_tested_versions() -
     features = extras.keys() - {"all", "compile", "dev"}
     features -= {"django", "sqlalchemy"}  # only an application uses them, and no command
     assert {Requirement(text).name for extra in features for text in extras[extra]} <= installed.keys()
-    assert installed.items() <= pins("scripts/requirements.lock").items()
+    assert installed.items() <= pins("scripts/locks/requirements.lock").items()
 
 
 def test_the_compose_cluster_survives_late_names_and_a_new_address(network: Network) -> None:

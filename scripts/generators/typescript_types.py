@@ -18,7 +18,7 @@ from urllib.request import ProxyHandler, build_opener
 from allsource.node.http.openapi.document import ON_REQUEST
 from allsource.testing.node import MemoryNode
 
-CLIENT = Path(__file__).resolve().parents[1] / "clients" / "typescript"
+CLIENT = Path(__file__).resolve().parents[2] / "clients" / "typescript"
 TYPES = CLIENT / "src" / "api.ts"
 
 _HEADER = "// Generated from the OpenAPI document by `npm run generate`. Do not edit.\n\n"

@@ -26,7 +26,7 @@ from packaging.utils import canonicalize_name
 
 from allsource.config.version import VERSION
 
-LOCK = Path(__file__).with_name("requirements.lock")
+LOCK = Path(__file__).resolve().parents[1] / "locks" / "requirements.lock"
 ALLOWED = frozenset(
     {
         *("Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "MIT", "MIT-0", "PSF-2.0", "Unlicense"),
