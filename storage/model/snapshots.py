@@ -53,7 +53,7 @@ def scoped_snapshot_stream(kind: str, stream: str) -> str:
 
 
 def is_snapshot_stream(stream: str) -> bool:
-    """Whether any release gives this name to a snapshot stream. A deleted event has no type to decide by."""
+    """Whether any release gives this name to a snapshot stream. A deleted event has no type."""
     return _NAME.fullmatch(stream) is not None
 
 
