@@ -1,6 +1,7 @@
 """Events as instances of an application's classes, over a client or a repository.
 
 registry   `EventTypes`, which maps classes to event types, and upcasts old events (pure)
+renames    applies filters and queries to the former names of types (pure)
 codecs     encodes pydantic, msgspec, attrs and dataclass values (pure)
 store      `Typed`, which appends and reads values, and `TypedSubscription`
 aggregate  `Aggregate`, which loads the state that a stream's events fold to, and runs commands

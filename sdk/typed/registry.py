@@ -16,6 +16,7 @@ import functools
 import json
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from itertools import groupby
 from typing import Annotated, Any, Generic, NamedTuple, TypeVar, cast
 from uuid import UUID
 
@@ -27,6 +28,7 @@ from allsource.storage.model.events import JSON, Event, NewEvent, check_event_ty
 from allsource.storage.model.json_text import json_of
 from allsource.storage.model.notices import Notice
 from allsource.typed.codecs import Codec, codec_for, encoded, fault
+from allsource.typed.renames import Names, Renames
 
 SCHEMA_VERSION = "schema_version"
 """The key in an event's metadata."""
@@ -346,6 +348,28 @@ class EventTypes(Generic[V]):
         former = [old.type for old, way in self._upcast_chains.items() if way.to.type in wanted]
         return tuple(sorted({*wanted, *former}))
 
+    @functools.cached_property
+    def _renames(self) -> Renames:
+        self.close()
+        names: dict[str, dict[int, Names]] = {
+            type_: {each.schema.version: (type_,)} for type_, each in self._registered.items()
+        }
+        for old, way in self._upcast_chains.items():
+            passed, at = [old.type], old
+            while (at := self._steps[at].to) != way.to:
+                if at.type not in self._registered:  # otherwise the name now stands for another class
+                    passed.append(at.type)
+            names.setdefault(old.type, {})[old.version] = tuple(
+                name for name, _ in groupby([*passed, at.type])
+            )
+        return Renames(names, self._known_version)
+
+    def _known_version(self, event: Event) -> int | None:
+        try:
+            return None if event.erased else _stored_version(event) or self._missing_version(event)
+        except UnreadableEvent:
+            return None
+
     def knows(self, value: object) -> bool:
         """Whether this is a value of a registered class."""
         return type(value) in self._types
@@ -436,6 +460,9 @@ class EventTypes(Generic[V]):
 
         With `batch` it takes a list of them. For a blocking client it is a plain function. An event that
         cannot be decoded counts as a failure of the handler. With `notices`, a value can be a `Notice`.
+
+        The consumer's `types` and `not_types` also apply to the former names of those types. A consumer
+        with either closes the registry when it starts to run or rebuild.
         """
 
         def values_of(given: Event | list[Event]) -> Any:
@@ -443,19 +470,17 @@ class EventTypes(Generic[V]):
                 return [self.recorded(event) for event in given]
             return self.recorded(given)
 
-        if is_async(handle):
-
-            @functools.wraps(handle)
-            async def recorded(given: Event | list[Event], context: X) -> None:
-                await handle(values_of(given), context)
-
-            return recorded
+        @functools.wraps(handle)
+        async def recorded(given: Event | list[Event], context: X) -> None:
+            await handle(values_of(given), context)
 
         @functools.wraps(handle)
         def recorded_blocking(given: Event | list[Event], context: X) -> None:
             handle(values_of(given), context)
 
-        return recorded_blocking
+        handler = recorded if is_async(handle) else recorded_blocking
+        vars(handler)["__type_names__"] = lambda: self._renames  # see `TypeNames` in the client
+        return handler
 
     def _missing_version(self, event: Event | NewEvent) -> int:
         """The schema version of an event that has none."""

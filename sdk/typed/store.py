@@ -11,7 +11,7 @@ from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest, UpgradeRequired
-from allsource.storage.model.events import NewEvent
+from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.labels import Condition, Match, query_of
 from allsource.storage.model.notices import Notice
@@ -49,6 +49,13 @@ class _TypedBatchWithDeleted(TypedBatch[V]):
     _deleted: int
 
 
+def _is_of(types: EventTypes[V], classes: Iterable[type[V]]) -> Callable[[Event], bool]:
+    """Checks an event that was selected by `types.event_types(*classes)`. Another version of its type may
+    belong to another class."""
+    wanted, renames = {types._type_of(cls) for cls in classes}, types._renames
+    return lambda event: not wanted or renames.is_read_as(event, wanted)
+
+
 class TypedSubscription(Generic[V]):
     """The result of `Typed.subscribe`. It is used like `base`, the underlying `Subscription`.
 
@@ -56,9 +63,10 @@ class TypedSubscription(Generic[V]):
     event, so resuming from it skips the event.
     """
 
-    def __init__(self, base: Subscription, types: EventTypes[V]) -> None:
+    def __init__(self, base: Subscription, types: EventTypes[V], classes: Iterable[type[V]] = ()) -> None:
         self.base = base
         self._types = types
+        self._is_wanted = _is_of(types, classes)
         self._unreported = 0
         """The deleted events that no batch has counted yet."""
 
@@ -88,7 +96,8 @@ class TypedSubscription(Generic[V]):
     async def __aiter__(self) -> AsyncGenerator[Recorded[V], None]:
         async with aclosing(aiter(self.base)) as events:
             async for event in events:
-                yield self._types.recorded(event)
+                if self._is_wanted(event):
+                    yield self._types.recorded(event)
 
     async def batches(self) -> AsyncGenerator[TypedBatch[V], None]:
         """Yield batches of events, each with the cursor after it."""
@@ -96,16 +105,18 @@ class TypedSubscription(Generic[V]):
         while delivery := await base.next_delivery():
             self._unreported += delivery.deleted
             values: list[Recorded[V]] = []
+            is_whole = True
             for event in delivery.events:
                 try:
-                    values.append(self._types.recorded(event))
+                    if self._is_wanted(event):
+                        values.append(self._types.recorded(event))
                 except UnreadableEvent:
                     if not values:
                         base.passed_event(event)
                         raise
+                    is_whole = False
                     break  # yield the events before it first
                 base.passed_event(event)
-            is_whole = len(values) == len(delivery.events)
             if is_whole:
                 base.passed_all(delivery)
             batch = TypedBatch(values, base.cursor, is_whole and base.is_caught_up)
@@ -157,7 +168,8 @@ class Typed(Generic[V]):
         cancel_timers: Iterable[str] = (),
     ) -> AppendResult:
         """Append one or more values to a stream atomically, each with `metadata`. The other arguments are
-        those of `Client.append`. `types.to_event` creates the event of a timer.
+        those of `Client.append`. `types.to_event` creates the event of a timer. A type in `fail_if`
+        includes its former names.
 
         After `OutcomeUnknown` it is safe to append the same *events* again, but not the same values,
         because each call gives them new ids. To retry, create the events once with `types.to_event` and
@@ -196,6 +208,8 @@ class Typed(Generic[V]):
         fail_if: Condition | None,
     ) -> AppendResult:
         """A context adds `metadata` to `NewEvent`s and timers too. A retry may have other values in it."""
+        if isinstance(fail_if, Condition):  # the store rejects anything else
+            fail_if = fail_if._replace(query=self.types._renames.widened(fail_if.query))
         with context(metadata=self._metadata()) if self._metadata else nullcontext():
             return await append(self.base, parts, expected_tag, marks, fail_if)
 
@@ -208,7 +222,8 @@ class Typed(Generic[V]):
         attempts: int = ATTEMPTS,
     ) -> AppendResult | None:
         """Read the values that match `query` under the stream's `{tag}`, pass them to `decide`, and append
-        its result to the stream unless another event has matched meanwhile. Otherwise start again.
+        its result to the stream unless another event has matched meanwhile. Otherwise start again. A type
+        in `query` includes its former names.
 
         `decide` and the result are as in `Aggregate.update`. The last of `attempts` conflicts raises
         `ConditionFailed`.
@@ -217,11 +232,14 @@ class Typed(Generic[V]):
         tag, items = tag_of(stream), query_of("query", query)
         if not tag:
             raise InvalidRequest(f"a query applies under a {{tag}}, and stream {stream!r} has none")
+        renames = self.types._renames
+        widened = renames.widened(items)
 
         async def load() -> tuple[list[V], Condition]:
-            page = await self.base.read_tag(tag, query=items, limit=None)
+            page = await self.base.read_tag(tag, query=widened, limit=None)
             condition = Condition(items, page.last_number, history=page.history)
-            return [self.types.to_value(event) for event in page.events], condition
+            events = [event for event in page.events if renames.matches(event, items)]
+            return [self.types.to_value(event) for event in events], condition
 
         async def store(decision: Decision[V], condition: Condition) -> AppendResult:
             try:
@@ -277,10 +295,11 @@ class Typed(Generic[V]):
     ) -> AsyncGenerator[Recorded[V], None]:
         """Iterate over the events of these classes (by default all registered ones) that have all the
         `labels`, as the store's `find` does."""
-        types = self.types.event_types(*classes)
+        types, is_wanted = self.types.event_types(*classes), _is_of(self.types, classes)
         async with aclosing(self.base.find(labels, types=types, tag=tag)) as events:
             async for event in events:
-                yield self.types.recorded(event)
+                if is_wanted(event):
+                    yield self.types.recorded(event)
 
     @overload
     def subscribe(
@@ -355,4 +374,4 @@ class Typed(Generic[V]):
             notices=notices,
             **options,
         )
-        return TypedSubscription(base, self.types)
+        return TypedSubscription(base, self.types, classes)

@@ -36,5 +36,6 @@ PURE = (
     "allsource.storage.rocksdb.keys",
     "allsource.typed.codecs",
     "allsource.typed.registry",
+    "allsource.typed.renames",
 )
 """Code that can be tested and simulated without a socket, a clock or randomness."""

@@ -95,6 +95,7 @@ class FilterCheck:
     ) -> None:
         self._store, self._member, self._stop = store, member, stop
         self._group, self._own, self._is_ordered = options.group, options.filter, options.ordered
+        self._former_types = options.former_types
         self._vacant_s, self._fence = vacant_s, fence
         self._vacant_at: float | None = None
         self._stored = Definition()
@@ -173,6 +174,12 @@ class FilterCheck:
                 LOG.get().info("%s", change)
             else:
                 LOG.get().warning("%s; events that only the old one selects are no longer handled", change)
+            if missed := [type_ for type_ in self._former_types if not old.matches_type(type_)]:
+                LOG.get().warning(
+                    "group %s now also gets the former types %s, but only from its position on. If it needs"
+                    " their earlier events, rebuild or reset it",
+                    *(self._group, missed),
+                )
             await self._fence()
         return True
 
@@ -261,6 +268,7 @@ class Consumer(Generic[_H]):
         If it is interrupted, the group may stay paused: call it again. If events of the group's streams
         were deleted, it raises `EventsDeleted` and changes nothing, unless `on_deleted` is `"skip"`.
         """
+        self._options = self._options.for_handler(self.handler)
         await rebuild(self._access, self._options, clear, on_deleted, RELEASE_BEATS * BEAT_S)
 
     def stop(self) -> None:
@@ -277,6 +285,8 @@ class Consumer(Generic[_H]):
         """
         if self._is_running:
             raise InvalidRequest("this consumer is already running")
+        # Not when the consumer is declared: the program may register more event types after that.
+        self._options = self._options.for_handler(self.handler)
         self._is_running = True
         self.member = self.member or _new_name()
         self._vitals = Vitals(self._options, self._probed)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from allsource.client.consuming.prefetch import PREFETCH_BYTES
@@ -11,7 +11,7 @@ from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.groups import check_group
+from allsource.storage.model.groups import check_group, is_bookkeeping
 from allsource.storage.model.prefixes import prefix_fields
 from allsource.storage.model.subscriptions import Selection
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, check_on_deleted, check_start
@@ -97,6 +97,19 @@ class ParkingTable(Protocol):
         ...
 
 
+class TypeNames(Protocol):
+    """What a handler knows about renamed event types. Such a handler has the attribute `__type_names__`,
+    which `functools.wraps` copies: a function that returns this object."""
+
+    def former(self, types: Collection[str], not_types: Collection[str]) -> tuple[str, ...]:
+        """The other stored names whose events can pass this filter."""
+        ...
+
+    def passes(self, event: Event, types: Collection[str], not_types: Collection[str]) -> bool:
+        """Whether an event that was selected by its stored name passes this filter."""
+        ...
+
+
 class Options(NamedTuple):
     """The validated options of a consumer."""
 
@@ -115,6 +128,32 @@ class Options(NamedTuple):
     ordered: bool = False
     on_empty_table: OnEmptyTable = "replay"
     causation: bool = False
+    names: TypeNames | None = None
+    former_types: tuple[str, ...] = ()
+    """The types that `names` has added to the selection."""
+
+    def for_handler(self, handler: object) -> Options:
+        """The options with the former names that the handler knows. Raises `InvalidRequest`.
+
+        They widen `types`, and so the group's stored filter, which keeps a member without them from
+        skipping their events. `not_types` stays as it is, because a narrower filter could not replace the
+        stored one while other members work. `wanted` applies it.
+        """
+        selection, find_names = self.selection, getattr(handler, "__type_names__", None)
+        if self.names is not None or find_names is None or not (selection.types or selection.not_types):
+            return self
+        names: TypeNames = find_names()
+        former = names.former(selection.types, selection.not_types)
+        widened = selection._replace(types=selection.types + former)
+        return self._replace(selection=widened, names=names, former_types=former)
+
+    def wanted(self, events: list[Event]) -> list[Event]:
+        """Those of the selected events that the handler gets."""
+        events = [event for event in events if not is_bookkeeping(event.stream, event.type)]
+        if self.names is None:
+            return events
+        types, not_types = set(self.selection.types) - set(self.former_types), self.selection.not_types
+        return [event for event in events if self.names.passes(event, types, not_types)]
 
     @property
     def filter(self) -> GroupFilter:

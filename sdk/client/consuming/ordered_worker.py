@@ -32,7 +32,7 @@ from allsource.client.errors import PartitionLost
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, EventsDeleted, MarkRefused
 from allsource.storage.model.events import Event
-from allsource.storage.model.groups import cut_mark, is_bookkeeping, skip_mark
+from allsource.storage.model.groups import cut_mark, skip_mark
 from allsource.storage.model.history import current_history
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Delivery, write_cursor
@@ -192,7 +192,7 @@ class OrderedWorker:
         if delivery.deleted:
             count = pluralize(delivery.deleted, "deleted event")
             LOG.get().warning("group %s: passing over %s", self._options.group, count)
-        wanted = [event for event in delivery.events if not is_bookkeeping(event.stream, event.type)]
+        wanted = self._options.wanted(delivery.events)
         size = max(self._options.batch, 1)
         for at in range(0, len(wanted), size):
             if not await self._handle(wanted[at : at + size]):

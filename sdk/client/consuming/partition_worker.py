@@ -65,7 +65,6 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import Event
 from allsource.storage.model.groups import (
     REPLAY_ASKED,
-    is_bookkeeping,
     mark_of_group,
     parked_stream,
     stream_of_group,
@@ -451,7 +450,7 @@ class PartitionWorker:
                         pluralize(span.deleted, "deleted event"),
                         *(span.first, span.next - 1, source),
                     )
-                wanted = [event for event in span.events if not is_bookkeeping(event.stream, event.type)]
+                wanted = self._options.wanted(span.events)
                 is_concurrent = self._options.concurrency > 1
                 if not await (
                     self._side_by_side(wanted, work) if is_concurrent else self.handle_in_turn(wanted)

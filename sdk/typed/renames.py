@@ -1,0 +1,108 @@
+"""`Renames`: applies filters and queries to events that were stored under a former name of their type.
+
+A store selects by the stored name alone, so it is asked for the former names too. The versions of one name
+can be upcast to different types, so the reader then checks each event that it gets.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+
+from allsource.storage.model.errors import TooLarge
+from allsource.storage.model.events import Event
+from allsource.storage.model.labels import MATCH_TYPES_MAX, MATCHES_MAX, Match
+from allsource.storage.model.matching import matches
+
+Names = tuple[str, ...]
+"""The names that an event has while it is upcast: the stored one first, and that of its class last."""
+
+_log = logging.getLogger("allsource.typed")
+
+
+class Renames:
+    """The renamed types of a closed registry. It is a consumer's `TypeNames`."""
+
+    def __init__(
+        self, names: Mapping[str, Mapping[int, Names]], version_of: Callable[[Event], int | None]
+    ) -> None:
+        """`names` has the names of each known version of each type. `version_of` returns an event's schema
+        version, or None if it cannot be told."""
+        self._renamed = {
+            type_: versions
+            for type_, versions in names.items()
+            if any(len(each) > 1 for each in versions.values())
+        }
+        self._version_of = version_of
+        self._reported: set[str] = set()
+
+    def former(self, types: Collection[str], not_types: Collection[str] = ()) -> tuple[str, ...]:
+        """The other stored names whose events can pass this filter. Warns once about a former name that the
+        filter has without its current one."""
+        if not types:
+            return ()
+        former = []
+        for type_, versions in self._renamed.items():
+            current = {names[-1] for names in versions.values()}
+            if type_ not in types:
+                if any(_passes(names, types, not_types) for names in versions.values()):
+                    former.append(type_)
+            elif type_ not in self._reported and current.isdisjoint([*types, *not_types]):
+                self._reported.add(type_)
+                _log.warning(
+                    "a filter or query names the former type %r, so it misses the events that are stored as"
+                    " %s. Name the current type to get both",
+                    *(type_, " or ".join(map(repr, sorted(current)))),
+                )
+        return tuple(sorted(former))
+
+    def passes(self, event: Event, types: Collection[str], not_types: Collection[str]) -> bool:
+        """Whether an event that the store has selected passes this filter."""
+        return event.type not in self._renamed or any(
+            _passes(names, types, not_types) for names in self._names_of(event)
+        )
+
+    def is_read_as(self, event: Event, types: Collection[str]) -> bool:
+        """Whether an event that the store has selected is upcast to one of these current types."""
+        return event.type not in self._renamed or any(names[-1] in types for names in self._names_of(event))
+
+    def widened(self, query: Iterable[Match]) -> tuple[Match, ...]:
+        """The query with the former names. An item with too many types is divided. Raises `TooLarge`."""
+        items = []
+        for item in query:
+            types = (*item.types, *self.former(item.types))
+            if len(types) == len(item.types):
+                items.append(item)
+                continue
+            starts = range(0, len(types), MATCH_TYPES_MAX)
+            items += [Match(item.labels, types[at : at + MATCH_TYPES_MAX]) for at in starts]
+        if len(items) > MATCHES_MAX:
+            raise TooLarge(
+                f"with the former names of its types, the query needs more than {MATCHES_MAX} items of"
+                f" {MATCH_TYPES_MAX} types. Name fewer types",
+                limit=MATCHES_MAX,
+                actual=len(items),
+            )
+        return tuple(items)
+
+    def matches(self, event: Event, query: Sequence[Match]) -> bool:
+        """Whether an event that the store has selected with the `widened` query matches this one."""
+        return event.type not in self._renamed or any(
+            matches(query, event.labels, name) for names in self._names_of(event) for name in names
+        )
+
+    def _names_of(self, event: Event) -> Iterable[Names]:
+        """An unknown version counts as any version, so that the reader gets the event and reports it."""
+        versions = self._renamed[event.type]
+        version = self._version_of(event) if len(versions) > 1 else None
+        return [versions[version]] if version and version in versions else versions.values()
+
+
+def _passes(names: Names, types: Collection[str], not_types: Collection[str]) -> bool:
+    """The oldest name that the filter mentions decides."""
+    for name in names:
+        if name in not_types:
+            return False
+        if name in types:
+            return True
+    return not types
