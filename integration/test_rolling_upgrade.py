@@ -1,4 +1,4 @@
-"""The releases of protocol 2 and today's code work together: their nodes in one cluster with today's, and
+"""The releases since 0.2 and today's code work together: their nodes in one cluster with today's, and
 their client libraries and commands against both. The releases are built from git history."""
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ import pytest
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end, faults, written_to
-from tests.releases.builds import FORMAT_2, FORMAT_3, FORMAT_5, ROOT, Build, build_of, upgrade
+from tests.releases.builds import FORMAT_2, FORMAT_3, FORMAT_5, RELEASES, ROOT, Build, build_of, upgrade
 
 pytestmark = pytest.mark.tooling
 
 LOAD = ROOT / "tests" / "releases" / "programs" / "load_103af6a.py"
 
 
-@pytest.fixture(params=[FORMAT_2, FORMAT_3, FORMAT_5])
+@pytest.fixture(params=[FORMAT_2, FORMAT_3, pytest.param(FORMAT_5, marks=pytest.mark.slow), RELEASES[-1]])
 def release(request: pytest.FixtureRequest) -> Build:
     return build_of(request.param)
 
@@ -81,7 +81,9 @@ async def test_a_cluster_of_the_release_is_upgraded_node_by_node_under_load(
             async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
                 state = await client.group("old-workers").state()  # old nodes cannot count a lag
             assert len(state.partitions) == 8
-            assert (state.filter is None) == (release.commit != FORMAT_5), "older members store no filter"
+            assert (state.filter is None) == (release.commit in (FORMAT_2, FORMAT_3)), (
+                "they store no filter"
+            )
             if node_id == "n2":  # the last old node crashes, then reopens data sent by new leaders
                 cluster.kill("n3")
                 await progress()

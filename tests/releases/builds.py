@@ -39,6 +39,8 @@ RELEASE_0_6 = "f6e622ea"
 RELEASES = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, RELEASE_0_6)
 WITH_TABLES = RELEASES[RELEASES.index(FORMAT_5) :]
 """The releases that have an outbox."""
+WITH_COMMANDS = RELEASES[RELEASES.index(RELEASE_0_6) :]
+"""The releases that have idempotency keys and contexts."""
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = Path(__file__).with_name("programs")

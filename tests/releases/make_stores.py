@@ -15,6 +15,11 @@ Since log format 5, it also holds:
     features/, postgres-features.sql     a repository with labels, timers and each kind of deletion
     application/, postgres-application/  a node, and the database of an application with an outbox and a
                                          read model (`programs/use_tables.py`)
+
+Since release 0.6, it also holds:
+
+    commands/, postgres-commands.sql     a repository with snapshots, keys and contexts (`programs/bank.py`)
+    node-commands/                       a node with the same, and with scoped snapshots and causes
 """
 
 from __future__ import annotations
@@ -31,8 +36,16 @@ from pathlib import Path
 
 from allsource.cli.control.cluster import ClusterProcess, write_config
 from allsource.storage.model.partition import partition_of
-from tests.releases.builds import FORMAT_1, PROGRAMS, WITH_TABLES, Build, build_of
-from tests.releases.stores import ARCHIVES, CLUSTERS, SETTINGS, UNACKNOWLEDGED
+from tests.releases.builds import FORMAT_1, PROGRAMS, ROOT, WITH_COMMANDS, WITH_TABLES, Build, build_of
+from tests.releases.stores import (
+    ARCHIVES,
+    BRANCH_TOKEN,
+    CLUSTERS,
+    SETTINGS,
+    UNACKNOWLEDGED,
+    config_with_users,
+    reach,
+)
 from tests.storage.postgres_server import PostgresServer, find_binaries
 
 PROGRAM = PROGRAMS / "write_store.py"
@@ -56,6 +69,8 @@ async def make(build: Build, out: Path) -> None:
         (out / "postgres-cluster.sql").write_text(dump(server, "nodes_*"))
         if build.commit in WITH_TABLES:
             await make_features(build, server, out)
+        if build.commit in WITH_COMMANDS:
+            await make_commands(build, server, out)
 
 
 async def make_features(build: Build, server: PostgresServer, out: Path) -> None:
@@ -66,6 +81,24 @@ async def make_features(build: Build, server: PostgresServer, out: Path) -> None
     await run_application(build, out / "application", f"sqlite:///{out}/application/shop.db")
     await run_application(build, out / "postgres-application", server.dsn)
     (out / "postgres-application/shop.sql").write_text(dump(server, "public.*", "--table"))
+
+
+async def make_commands(build: Build, server: PostgresServer, out: Path) -> None:
+    def fill(name: str, *arguments: str) -> None:
+        program = "import sys; from tests.releases.programs.bank import main; main(*sys.argv[1:])"
+        (out / f"{name}.json").write_text(build.run("-c", program, *arguments, cwd=ROOT))
+
+    fill("commands", f"rocksdb://{out}/commands")
+    fill("postgres-commands", f"{server.dsn}&schema=commands")
+    (out / "postgres-commands.sql").write_text(dump(server, "commands"))
+    with tempfile.TemporaryDirectory() as scratch:
+        async with ClusterProcess(config_with_users(Path(scratch))) as cluster:
+            build.put_into(cluster)
+            cluster.start()
+            await cluster.ready(timeout_s=120)
+            fill("node-commands", *reach(cluster.settings), BRANCH_TOKEN)
+            cluster.kill()
+        shutil.move(cluster.settings.nodes[0].data_dir, out / "node-commands" / CLUSTERS[1][0])
 
 
 async def run_application(build: Build, out: Path, url: str) -> None:

@@ -8,14 +8,17 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from urllib.parse import urlencode
 
 import asyncpg
 
+from allsource.cli.control.cluster import write_config
 from allsource.client import Client, Event, NewEvent
 from allsource.config.load import load_settings
-from allsource.config.schema import default_cluster_id
+from allsource.config.schema import Settings, default_cluster_id
 from allsource.storage.interface import Storage
 from allsource.storage.open import open_storage
+from tests.node.users import grant, listed, token_of, write_users
 from tests.support.nodes import Nodes
 
 ARCHIVES = Path(__file__).with_name("archives")
@@ -25,6 +28,8 @@ CLUSTERS = {1: ["a"], 2: ["b", "a"], 3: ["c", "a", "b"], 5: ["d", "b", "e", "a",
 """Node ids by cluster size. They are not sorted: format 1 placed replicas in the order of the file."""
 UNACKNOWLEDGED = "unacknowledged-"
 """The prefix of a stream with one append that only its leader stored."""
+BRANCH_TOKEN = token_of("branch").text
+"""The token of the user in `config_with_users`."""
 
 TAGS = {
     "cart-{anna}": "anna",
@@ -115,6 +120,20 @@ def contents(directory: Path) -> dict[Path, bytes]:
     """All files below a directory, except the lock."""
     files = [path for path in directory.rglob("*") if path.is_file() and path.name != "LOCK"]
     return {path.relative_to(directory): path.read_bytes() for path in files}
+
+
+def config_with_users(directory: Path) -> Path:
+    """The config file of one node, with a user whose grants cover only the streams `branch-*`."""
+    user = listed("branch", [grant("read", "append", streams="branch-*")])
+    users_file = write_users(directory / "users.yaml", user)
+    return write_config(directory, CLUSTERS[1], **SETTINGS, auth={"users_file": str(users_file)})
+
+
+def reach(settings: Settings) -> tuple[str, str, str]:
+    """The repository URL, the address and the client secret of a cluster of one node."""
+    (node,), secret = settings.nodes, settings.client_secret
+    address = f"{node.host}:{node.port}"
+    return f"allsource://{address}?{urlencode({'secret': secret})}", address, secret
 
 
 @asynccontextmanager
