@@ -13,6 +13,7 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history, lineage_in
 from allsource.storage.model.pages import Page as Page
 from allsource.storage.model.pages import newest_of as newest_of
+from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.prefixes import prefix_fields
 from allsource.storage.model.subscriptions import EventSource, Selection, Span
 
@@ -95,6 +96,12 @@ def read_of(
         notices=selection.notices,
         ordered=selection.ordered,
     )
+
+
+def read_of_records(partition: int, partitions: int, version: int, limit: int, history: int) -> PageRead:
+    """The read for `Feed.deletion_records`. The role `read` allows only this direction, and no filter."""
+    source = EventSource("stream", partition, deletions_stream(partition, partitions))
+    return source.read(version, limit, forward=False)._replace(local=False, history=history)
 
 
 async def fetch(ask: Callable[[PageRead], Awaitable[_T]], read: PageRead) -> _T:

@@ -124,6 +124,7 @@ class LogRoutes(ServiceRoutes):
             feed, selection, after=after, page=self._share_of(limit), prefetch_bytes=feed.prefetch_bytes
         )
         reader.separates_deleted = True  # so that a page counts only those that it passes
+        reader.counts_all_deleted = True  # as every other read does
         reader.on_waiting = lambda partitions: None
         events: list[Event] = []
         size, is_last = 0, False

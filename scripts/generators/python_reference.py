@@ -139,7 +139,7 @@ INTERNAL = {
     "StreamInfo": "beginning_at",
     "Subscription": "__init__ pause resume rest go_on batch_of history_of passed next_unless_closed "
     "next_unpassed next_span next_delivery passed_event passed_events passed_all on_waiting "
-    "separates_deleted trusts_cursor held_bytes_max",
+    "separates_deleted counts_all_deleted trusts_cursor held_bytes_max",
     "TypedSubscription": "__init__",
     "UnreadableEvent": "__init__",
 }

@@ -18,10 +18,12 @@ from allsource.cluster.protocol.subscriptions import (
     Page,
     fetch,
     read_of,
+    read_of_records,
     span_of,
     span_of_missing,
 )
 from allsource.storage.model.errors import NotFound, Unavailable
+from allsource.storage.model.events import Event
 from allsource.storage.model.pages import TYPES_MAX
 from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.subscriptions import EventSource, Selection, Span
@@ -78,6 +80,13 @@ class ClientFeed(ClusterFeed):
         except NotFound as missing:
             return span_of_missing(missing, first)
         return self._span_of(page, call, first, selection)
+
+    async def deletion_records(
+        self, partition: int, version: int, limit: int, history: int
+    ) -> tuple[list[Event], int]:
+        read = read_of_records(partition, self.partition_count, version, limit, history)
+        page, call = await self._poll(partition, read)
+        return events_of(page, call), page.next_from
 
     def _span_of(self, page: Page, call: Call, first: int, selection: Selection) -> Span:
         return span_of(page, events_of(page, call), first, selection)

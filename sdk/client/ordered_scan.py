@@ -83,6 +83,7 @@ class OrderedScan(OrderedSubscription):
         )
         packed = feed.among(selection.prefix, _PackedFeed)
         super().__init__(packed, selection, page=read.limit, prefetch_bytes=prefetch_bytes)
+        self.counts_all_deleted = True  # a scan reports none, so it need not tell them apart
         self._chosen = partitions
 
     def _select_sources(self) -> list[EventSource]:

@@ -9,6 +9,8 @@ from typing import Literal
 from allsource.storage.model.deletions import record_of
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import DELETIONS, POLICY_STREAM, deletions_stream
+from allsource.storage.model.prefixes import Prefix
+from allsource.storage.model.snapshots import is_snapshot_stream
 
 _stream_of = attrgetter("stream")
 
@@ -48,6 +50,15 @@ class Notice:
 def is_record(event: Event) -> bool:
     """Whether the event is a deletion record."""
     return event.stream.startswith(DELETIONS)
+
+
+def loss_in(record: Event, prefix: Prefix) -> Notice | None:
+    """The record's notice, if it says that a stream with this prefix has lost events. Snapshots are a
+    cache, so their removal is no loss."""
+    notice = Notice.of(record)
+    if notice is None or notice.first_version == 1 or not notice.stream.startswith(prefix):
+        return None
+    return None if is_snapshot_stream(notice.stream) else notice
 
 
 def only_notices(events: list[Event]) -> list[Event]:

@@ -14,9 +14,10 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.errors import HistoryChanged, Unavailable
+from allsource.storage.model.errors import HistoryChanged, NotFound, Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history
+from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.subscriptions import EventSource, Selection, Span
 
 WAIT_S = 30.0
@@ -48,8 +49,9 @@ class Sources(NamedTuple):
     """What the feed needs from a repository."""
 
     partition_count: Callable[[], int]
-    read: Callable[[EventSource, int, int], Awaitable[list[Event]]]
-    """Reads from a number on, up to a limit. Deletion records count as events."""
+    read: Callable[[EventSource, int, int, bool], Awaitable[list[Event]]]
+    """Reads from a number on, up to a limit, backward if the flag is set.
+    Deletion records count as events."""
     newest: Callable[[EventSource], Awaitable[int]]
     """The newest number, even if that event is deleted."""
     lineage: Callable[[EventSource], Lineage]
@@ -93,7 +95,7 @@ class RepositoryFeed:
             raise Unavailable(f"this standby has {source} up to event {newest}, and not yet {first - 1}")
         if newest < first:  # the subscriber must learn if the source ends before `first`
             return Span(first, first, newest, [])
-        events = await self._sources.read(source, first, limit)
+        events = await self._sources.read(source, first, limit, False)
         last = source.number_of(events[-1]) if events else 0
         newest = max(newest, last)
         following = (newest if len(events) < limit else last) + 1
@@ -109,6 +111,17 @@ class RepositoryFeed:
     async def lineage(self, source: EventSource, known: Lineage = ()) -> Lineage:
         return self._sources.lineage(source)
 
+    async def deletion_records(
+        self, partition: int, version: int, limit: int, history: int
+    ) -> tuple[list[Event], int]:
+        source = EventSource("stream", partition, deletions_stream(partition, self.partition_count))
+        records = await self._sources.read(source, version, limit, True)
+        if history != current_history(self._sources.lineage(EventSource("partition", partition))):
+            raise HistoryChanged(f"{source} continues in another history")
+        if not (records or version):
+            raise NotFound(f"partition {partition} has no deletion records")
+        return records, records[-1].version - 1 if len(records) == limit else 0
+
     async def time_at(self, source: EventSource, number: int) -> int:
-        events = await self._sources.read(source, number, 1)
+        events = await self._sources.read(source, number, 1, False)
         return events[0].timestamp_us if events else NUMBER_MAX

@@ -11,6 +11,7 @@ one that is past the end of its source.
 
 Deleted events are covered and counted like any others (`Span.deleted`). Feeds supply deletion records as
 events, so that coverage stays exact; the subscription removes them unless its selection asks for notices.
+It reports no deleted events where it can tell that none of them is a loss (`losses`).
 
 Backpressure: sources stop fetching while more than `HELD_BYTES_MAX` is buffered. Each may still have one
 page in flight.
@@ -23,6 +24,7 @@ import random
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from datetime import datetime
+from functools import partial
 from types import TracebackType
 from typing import Literal, NamedTuple, Protocol, Self, TypeAlias
 
@@ -34,6 +36,7 @@ from allsource.storage.model.errors import (
     EventsDeleted,
     HistoryChanged,
     InvalidRequest,
+    Overloaded,
     Unavailable,
 )
 from allsource.storage.model.events import Event
@@ -46,6 +49,8 @@ from allsource.storage.model.history import (
     lineage_in,
 )
 from allsource.storage.model.notices import only_notices, without_records
+from allsource.storage.model.partition import SYSTEM_PREFIX
+from allsource.storage.model.prefixes import each_prefix
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import (
     Cursor,
@@ -60,6 +65,7 @@ from allsource.storage.model.subscriptions import (
     write_cursors,
 )
 from allsource.storage.model.times import as_microseconds
+from allsource.storage.subscriptions.losses import Losses
 
 Start: TypeAlias = Literal["beginning", "end"] | datetime
 OnDeleted: TypeAlias = Literal["skip", "raise"]
@@ -115,6 +121,14 @@ class Feed(Protocol):
     async def time_at(self, source: EventSource, number: int) -> int:
         """When the first event from this number on that is not deleted was appended, in microseconds since
         1970. `NUMBER_MAX` if there is none."""
+        ...
+
+    async def deletion_records(
+        self, partition: int, version: int, limit: int, history: int
+    ) -> tuple[list[Event], int]:
+        """A linearizable page of the partition's deletion records, backward from `version` (0: the newest),
+        and the version at which the next page starts (0: none). It omits the records of streams that the
+        user may not read. Raises `HistoryChanged` like `follow`, and `NotFound` if there never was one."""
         ...
 
 
@@ -189,6 +203,11 @@ class Subscription:
         """The sources in which `_span` has located deleted events."""
         self.separates_deleted = self._raises_on_deleted
         """Set it before opening to get spans that have either events or deleted events."""
+        self.counts_all_deleted = any(
+            each.startswith(SYSTEM_PREFIX) for each in each_prefix(selection.prefix)
+        )
+        """Set it before opening to count every deleted position, even that of a snapshot."""
+        self._losses: dict[EventSource, Losses] = {}
         self._reported: Span | None = None
         """The span for which `EventsDeleted` was raised last."""
         self.deleted = 0
@@ -506,6 +525,8 @@ class Subscription:
                 span.check(source, first, self._selection)
                 if first > span.newest + 1 and first > (newest := await self._feed.newest(source)) + 1:
                     raise _ahead_of_store(source, first - 1, newest)  # and not only of a lagging replica
+                if span.deleted and not await self._may_have_lost(source, first):
+                    span = span._replace(deleted=0)
             except (Unavailable, Corrupt) as error:
                 unreadable += isinstance(error, Corrupt)
                 if self._feed.is_closed or unreadable > _UNREADABLE_MAX:
@@ -519,6 +540,20 @@ class Subscription:
                 continue
             failures += 1
             await asyncio.sleep(backoff_s(failures, _BACKOFF_S, _BACKOFF_MAX_S, random.random()))
+
+    async def _may_have_lost(self, source: EventSource, first: int) -> bool:
+        """Whether the deleted events of a span that starts at `first` must be reported."""
+        if self.counts_all_deleted or source.kind != "partition":
+            return True
+        if source not in self._losses:
+            read = partial(self._feed.deletion_records, source.partition)
+            self._losses[source] = Losses(read, self._selection.prefix)
+        try:
+            return await self._losses[source].are_possible(first, self._lineages.get(source, ()))
+        except Unavailable as error:
+            if self._raises_on_deleted or isinstance(error, Overloaded):
+                raise  # the span is read again, so that an election does not stop the subscriber
+            return True  # a count that is too high is better than no events without a leader
 
     async def _follow(
         self, source: EventSource, first: int, limit: int, *, waits: bool, trusted: bool

@@ -29,6 +29,7 @@ from allsource.storage.model.events import BINARY, Event, NewEvent
 from allsource.storage.model.notices import Notice
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.retention import RetentionPolicy
+from allsource.storage.model.snapshots import stream_of_snapshots
 from allsource.storage.repository import EventStreamRepository
 from allsource.storage.subscriptions.outputs import batch_handler
 from allsource.storage.subscriptions.subscription import Subscription
@@ -529,6 +530,18 @@ class DeletionContract:
         assert versions(await events.read_stream(A)) == [8, 9]
 
     # -- subscriptions
+
+    async def test_removed_snapshots_are_no_loss(self, store: Store) -> None:
+        events, snapshots = store.events, stream_of_snapshots(A, "State", is_scoped=False)
+        await store.fill(A, 2)
+        await store.fill(snapshots, 1, 1, 1)
+        for before in (2, 3):
+            await events.truncate(snapshots, before)
+        await store.settle()
+        for ordered in (False, True):
+            found, deleted = await catch_up(events.subscribe(ordered=ordered, on_deleted="raise"))
+            assert (len(found), deleted) == (3, 0)
+        assert (await catch_up(events.subscribe(stream=snapshots)))[1] == 2
 
     async def test_subscribers_are_told_what_they_missed(self, store: Store) -> None:
         events = store.events

@@ -25,8 +25,9 @@ from allsource.storage.subscriptions.subscription import Start
 def subscribed(
     client: Client, selection: Selection, *, after: str = "", start: Start = "beginning"
 ) -> Subscription:
-    """A subscription to the selected events."""
-    return client.subscribe(
+    """A subscription to the selected events. It counts every deleted position, because an export keeps the
+    ids of all deleted events."""
+    events = client.subscribe(
         stream=selection.stream or None,
         tag=selection.tag or None,
         partition=None if selection.partition < 0 else selection.partition,
@@ -37,6 +38,8 @@ def subscribed(
         start=start,
         ordered=selection.ordered,
     )
+    events.counts_all_deleted = True
+    return events
 
 
 class EndPositions:

@@ -149,6 +149,7 @@ class Tail:
     async def _continue(self, client: Client, begin: Begin, now: EndPositions) -> None:
         """Print events from `begin` up to `now`, or indefinitely when following."""
         events = subscribed(client, self._selection, after=begin.after, start=begin.start)
+        events.counts_all_deleted = False
         events.trusts_cursor = begin.last is not None and self._selection.ordered  # it names no history
         async with events:
             self.cursor = events.cursor

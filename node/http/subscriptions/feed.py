@@ -19,6 +19,7 @@ from allsource.cluster.protocol.subscriptions import (
     Page,
     fetch,
     read_of,
+    read_of_records,
     span_of,
     span_of_missing,
 )
@@ -154,6 +155,14 @@ class ServiceFeed(ClusterFeed):
         if self._is_charged and span.events:
             self._read_at.setdefault((source, span.next), read_at)
         return span
+
+    async def deletion_records(
+        self, partition: int, version: int, limit: int, history: int
+    ) -> tuple[list[Event], int]:
+        read = read_of_records(partition, self.partition_count, version, limit, history)
+        page = await self._ask(read, FIND_MS)
+        assert isinstance(page, Page)
+        return await self._context.work(size_of(page), page.events), page.next_from
 
     def sent(self, ends: Mapping[int, int]) -> None:
         """Release the memory of the pages that start before the `ends` of a delivery."""

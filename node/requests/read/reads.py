@@ -373,7 +373,7 @@ class Reads:
         self._respond(context, answer)
 
     def _respond(self, context: RequestContext, answer: Answer | AllsourceError) -> None:
-        if context.follows and isinstance(answer, Page) and answer.deleted:
+        if context.follows and isinstance(answer, Page) and answer.deleted and answer.forward:
             self._instruments.passed_over(answer.deleted)
         if context.source is None and isinstance(answer, Page | FoundPage):
             self._scheduler.charge(RENDERING_US_PER_EVENT * sum(piece.take for piece in answer.slices))

@@ -48,6 +48,11 @@ class BoundedFeed:
     async def lineage(self, source: EventSource, known: Lineage = ()) -> Lineage:
         return await self._feed.lineage(source, known)
 
+    async def deletion_records(
+        self, partition: int, version: int, limit: int, history: int
+    ) -> tuple[list[Event], int]:
+        return await self._feed.deletion_records(partition, version, limit, history)
+
     async def follow(
         self,
         source: EventSource,

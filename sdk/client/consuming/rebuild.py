@@ -21,9 +21,8 @@ from allsource.client.consuming.tables import SqlTable
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import EventsDeleted, InvalidRequest, NotFound
 from allsource.storage.model.groups import mark_of_group
-from allsource.storage.model.notices import Notice
+from allsource.storage.model.notices import loss_in
 from allsource.storage.model.partition import SYSTEM_PREFIX, deletions_stream
-from allsource.storage.model.snapshots import SNAPSHOT, is_scoped_snapshot
 from allsource.storage.subscriptions.group_control import ABOVE_CLAIMS
 from allsource.storage.subscriptions.group_records import read_definition
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
@@ -88,8 +87,8 @@ async def _check_nothing_deleted(access: Access, options: Options, partition: in
     with suppress(NotFound):
         async with aclosing(records):
             async for record in records:
-                notice = Notice.of(record)
-                if notice and notice.first_version > 1 and _is_handled(notice.stream, options):
+                notice = loss_in(record, options.selection.prefix)  # deleted events have no known types
+                if notice and not notice.stream.startswith(SYSTEM_PREFIX):
                     raise EventsDeleted(
                         f"group {options.group!r}: events of stream {notice.stream!r} were deleted, so a"
                         " rebuild may lack their effects. Nothing was changed. To rebuild from the"
@@ -98,9 +97,3 @@ async def _check_nothing_deleted(access: Access, options: Options, partition: in
                         partition=partition,
                         count=notice.first_version - 1,
                     )
-
-
-def _is_handled(stream: str, options: Options) -> bool:
-    """Whether the stream's events can reach the handler. Deleted events have no known types."""
-    is_internal = stream.startswith(SYSTEM_PREFIX) or is_scoped_snapshot(stream, SNAPSHOT)
-    return stream.startswith(options.selection.prefix) and not is_internal
