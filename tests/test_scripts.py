@@ -273,6 +273,21 @@ def test_each_stage_can_fail_a_full_run_and_the_others_still_run(checkout: Check
     assert "FAILED\n    a.py::test[b c]\n" in done.stderr
 
 
+def test_the_summary_counts_the_skipped_tests_by_reason(checkout: Checkout) -> None:
+    python = checkout.python()
+    checkout.run("tool", python, "ruff")
+    with (checkout.root / ".venv/bin/pytest").open("a") as script:
+        script.write("""
+            echo 'SKIPPED [2] a.py:7: needs a server: install one'
+            echo 'SKIPPED [1] a.py:9: needs Go'
+            echo 'SKIPPED [10] b.py: needs a server: install one'
+        """)
+    done = checkout.run("test", python, "--stage", "unit")
+    assert (done.returncode, results(done)) == (0, {"unit": "passed"})
+    assert "    12 skipped: needs a server: install one\n" in done.stderr
+    assert "    1 skipped: needs Go\n" in done.stderr
+
+
 @pytest.mark.parametrize(
     ("names", "parts"),
     [

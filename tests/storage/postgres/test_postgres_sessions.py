@@ -91,8 +91,8 @@ def test_a_node_reconnects_and_holds_its_lock_again(own_url: str, durability: st
 
 @pytest.fixture
 def impatient_url(database: tuple, own_url: str) -> str:
-    """The URL of a database in which each timeout that the server has is half a second. The locked version
-    of the tests' server has them all; `transaction_timeout` is new in PostgreSQL 17."""
+    """The URL of a database in which each timeout that the server has is half a second. The server
+    in CI has them all; `transaction_timeout` is new in PostgreSQL 17."""
     url, alter = database
     for name in ("statement", "lock", "transaction", "idle_in_transaction_session", "idle_session"):
         if sql(own_url, f"SELECT current_setting('{name}_timeout', true)") is not None:

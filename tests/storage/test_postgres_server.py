@@ -1,0 +1,91 @@
+"""Which installation of PostgreSQL the tests use, and what happens without one."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.storage import postgres_server
+from tests.storage.postgres_server import BIN_VARIABLE, PostgresServer, find_binaries
+
+
+@pytest.fixture
+def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """The root of a machine without PostgreSQL. Unlike `tmp_path`, every user can read it."""
+    with tempfile.TemporaryDirectory() as name:
+        root = Path(name).resolve()
+        root.chmod(0o755)
+        monkeypatch.setattr(postgres_server, "INSTALLED", root / "opt")
+        monkeypatch.setattr(postgres_server, "DEBIAN", root / "debian")
+        monkeypatch.setenv("PATH", str(root / "path"))
+        for variable in (BIN_VARIABLE, "CI_TOOLS_REQUIRED"):
+            monkeypatch.delenv(variable, raising=False)
+        yield root
+
+
+def install(machine: Path, folder: str, programs: str = "postgres initdb psql") -> Path:
+    binaries = machine
+    for name in Path(folder).parts:
+        binaries /= name
+        binaries.mkdir(exist_ok=True)
+        binaries.chmod(0o755)
+    for program in programs.split():
+        (binaries / program).touch(0o755)
+    return binaries
+
+
+def found() -> Path | str:
+    """The directory, or the reason for a skip, which would otherwise skip the calling test."""
+    try:
+        return find_binaries()
+    except pytest.skip.Exception as skipped:
+        return str(skipped)
+
+
+def test_the_order_of_preference(machine, monkeypatch):
+    for folder in ("debian/9/bin", "debian/15/bin", "path", "opt/18/bin"):
+        binaries = install(machine, folder)
+        assert found() == binaries
+    monkeypatch.setenv(BIN_VARIABLE, str(install(machine, "named")))
+    assert found() == machine / "named"
+
+
+def test_a_link_on_the_path_leads_to_the_installation(machine):
+    binaries = install(machine, "elsewhere")
+    (install(machine, "path", "") / "postgres").symlink_to(binaries / "postgres")
+    assert found() == binaries
+
+
+def test_a_newer_client_does_not_hide_a_server(machine):
+    install(machine, "debian/17/bin", "psql")
+    binaries = install(machine, "debian/15/bin")
+    assert found() == binaries
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only under root does the server run as another user")
+def test_programs_that_only_root_can_read_are_not_used(machine):
+    install(machine, "path").chmod(0o700)
+    assert f"cannot enter {machine / 'path'}" in found()
+    binaries = install(machine, "debian/15/bin")
+    assert found() == binaries
+
+
+def test_a_wrong_directory_in_the_variable_is_an_error(machine, monkeypatch):
+    install(machine, "debian/15/bin")
+    monkeypatch.setenv(BIN_VARIABLE, str(machine))
+    with pytest.raises(ValueError, match=BIN_VARIABLE):
+        found()
+
+
+@pytest.mark.parametrize(("in_ci", "outcome"), [("", pytest.skip), ("1", pytest.fail)])
+def test_a_missing_server_skips_a_test_but_fails_it_in_ci(machine, monkeypatch, in_ci, outcome):
+    monkeypatch.setenv("CI_TOOLS_REQUIRED", in_ci)
+    monkeypatch.setattr(tempfile, "tempdir", str(machine))
+    with pytest.raises((pytest.skip.Exception, pytest.fail.Exception), match="PostgreSQL") as raised:
+        PostgresServer()
+    assert raised.type is outcome.Exception
+    assert list(machine.iterdir()) == []
