@@ -28,6 +28,7 @@ from allsource.storage.model.events import JSON, Event, NewEvent, check_event_ty
 from allsource.storage.model.json_text import json_of
 from allsource.storage.model.notices import Notice
 from allsource.typed.codecs import Codec, codec_for, encoded, fault
+from allsource.typed.comparison import other_value
 from allsource.typed.renames import Names, Renames
 
 SCHEMA_VERSION = "schema_version"
@@ -387,14 +388,10 @@ class EventTypes(Generic[V]):
         packed = self._metadata(registration.write_version, metadata)
         raw_id = id.bytes if isinstance(id, UUID) else id
         event = NewEvent(type_, encoded(codec, value), packed, codec.encoding, raw_id)
-        return (
-            event
-            if registration.write_version == registration.schema.version
-            else self._downcast(event, value)
-        )
+        return event if registration.write_version == registration.schema.version else self._downcast(event)
 
-    def _downcast(self, event: NewEvent, value: V) -> NewEvent:
-        """The event of this value, with its data in the `write_version`. Raises `InvalidRequest`."""
+    def _downcast(self, event: NewEvent) -> NewEvent:
+        """The event with its data in the `write_version`. Raises `InvalidRequest`."""
         registration, codec = self._registered[event.type], self._codecs[event.type]
         data = json.loads(event.data)
         for schema in _downcast_from(registration):
@@ -409,11 +406,11 @@ class EventTypes(Generic[V]):
             raise InvalidRequest(
                 f"what the downcasters made cannot be read again: {error.message}"
             ) from error
-        if not (_equals(restored, value) or _has_same_json(codec, restored, event.data)):
+        lost = other_value(codec.decode(event.data), restored)
+        if lost and not _has_same_json(codec, restored, event.data):
             raise InvalidRequest(
                 f"this {registration.cls.__name__} cannot be written as version"
-                f" {registration.write_version}: it would be read as another value. Use such values once"
-                " write_version is raised"
+                f" {registration.write_version}: {lost}. Use such values once write_version is raised"
             )
         return old
 
@@ -556,15 +553,8 @@ def _downcast_from(registration: _Registered) -> list[Schema]:
     return [Schema(type_, each) for each in range(version, registration.write_version, -1)]
 
 
-def _equals(one: object, other: object) -> bool:
-    try:
-        return bool(one == other)
-    except Exception:  # for example numpy arrays
-        return False
-
-
 def _has_same_json(codec: Codec[Any], value: object, data: bytes) -> bool:
-    """For a class without `==`, and for a value that its codec changes, as from a tuple to a list."""
+    """For a value with parts that cannot be compared."""
     return bool(json.loads(codec.encode(value)) == json.loads(data))
 
 

@@ -194,7 +194,9 @@ class Holding:
 
 def test_a_value_that_would_lose_data_is_not_stored() -> None:
     types = types_of(Holding)
-    with pytest.raises(InvalidRequest, match="this Holding cannot be stored: a part of it would be lost"):
+    with pytest.raises(
+        InvalidRequest, match="this Holding cannot be stored: data has the class Discounted"
+    ):
         types.to_event(Holding(Discounted(5, None, 2)))
     assert types.to_value(types.to_event(Holding(Data(5)))) == Holding(Data(5))
 
@@ -213,9 +215,7 @@ class StoredLogin(Login):
 def test_a_secret_is_not_stored_as_asterisks() -> None:
     types = types_of(Login, StoredLogin)
     token = pydantic.SecretStr("hunter2")
-    with pytest.raises(
-        InvalidRequest, match="this Login cannot be stored: a SecretStr is serialized as asterisks"
-    ) as caught:
+    with pytest.raises(InvalidRequest, match="this Login cannot be stored: token is a secret") as caught:
         types.to_event(Login(user="ada", token=token))
     assert "hunter2" not in caught.value.message
     for value in (

@@ -1,0 +1,327 @@
+"""Compares a value with what its encoding decodes to, by structure.
+
+A class's own `==` may ignore fields, and a second encoding omits what the first one omitted, so neither
+shows a loss. There is one comparison, with three standards:
+
+* `other_value`: all fields have equal values. A downcast must meet it.
+* `lost_field`: less than that, for events. A value may be converted to its field's type.
+* `other_state`: more than that, for snapshots. No code may be able to tell the two apart.
+
+A difference names a place and classes, but no value or key, because it ends up in logs.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Iterable, Mapping
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from enum import Enum
+from typing import Any, NamedTuple
+from uuid import UUID
+
+import msgspec
+
+from allsource.typed.fields import Field, are_other_members, attributes_of, fields_of, is_frozen
+
+_PLAIN = frozenset((str, int, bool, bytes, date, timedelta, UUID))
+"""The classes whose `==` compares all that an instance holds."""
+_NUMBERS = (int, float, Decimal)
+_SETS = (set, frozenset)
+_COLLECTIONS = (list, tuple, deque, *_SETS)
+_PRINTED = ("pathlib", "ipaddress", "fractions", "pydantic.networks", "pydantic_core")
+"""The modules of the immutable classes whose `repr` shows all that an instance holds."""
+_ASTERISKS = "*" * 10
+"""What pydantic writes in the place of a secret."""
+_MISSING = object()
+_NO_FIELD = Field("", "", Any, None)
+
+
+class Difference(NamedTuple):
+    """The first place at which two values differ."""
+
+    what: str
+    path: str = ""
+    may_be_intended: bool = True
+    """Whether a class's own serializer can have asked for it."""
+
+    def within(self, step: str) -> Difference:
+        return self._replace(path=step + self.path)
+
+    def __str__(self) -> str:
+        return f"{self.path.removeprefix('.') or 'it'} {self.what}"
+
+
+_CHANGED = Difference("would come back with another value")
+_LOST = Difference("would be lost")
+
+
+class _Comparison:
+    """Compares the values of all fields."""
+
+    def compare(self, value: Any, back: Any, field: Field) -> Difference | None:
+        """`field` is the innermost field that holds the value."""
+        cls = type(value)
+        if value is back:
+            return None
+        if cls is not type(back):
+            return self._converted(value, back, field)
+        if cls in _PLAIN:
+            return None if value == back else _CHANGED
+        return self._alike(value, back, field)
+
+    def _alike(self, value: Any, back: Any, field: Field) -> Difference | None:
+        """Compare two instances of one class."""
+        if (fields := fields_of(type(value))) is not None:
+            return self._records(value, back, fields)
+        if isinstance(value, Mapping):
+            return self._mappings(value, back, field)
+        if isinstance(value, _COLLECTIONS):
+            return self._collections(value, back, field)
+        return self._scalars(value, back)
+
+    def _converted(self, value: Any, back: Any, field: Field) -> Difference | None:
+        """Compare instances of two classes."""
+        if type(value) in _NUMBERS and type(back) in _NUMBERS:
+            return self._scalars(value, back)
+        return _other_class(value, back)
+
+    def _records(self, value: Any, back: Any, fields: tuple[Field, ...]) -> Difference | None:
+        for field in fields:
+            one, other = getattr(value, field.name, _MISSING), getattr(back, field.name, _MISSING)
+            if found := self._fields(one, other, field):
+                return found.within(f".{field.name}")
+        if extra := getattr(value, "__pydantic_extra__", None):
+            return self._named(extra, back.__pydantic_extra__ or {})
+        return None
+
+    def _fields(self, value: Any, back: Any, field: Field) -> Difference | None:
+        return self.compare(value, back, field)
+
+    def _named(self, value: Mapping[str, Any], back: Mapping[str, Any]) -> Difference | None:
+        for name, held in value.items():
+            if found := self.compare(held, back.get(name, _MISSING), _NO_FIELD):
+                return found.within(f".{name}")
+        return None
+
+    def _mappings(
+        self, value: Mapping[Any, Any], back: Mapping[Any, Any], field: Field
+    ) -> Difference | None:
+        if len(value) != len(back):
+            return Difference("would come back with other keys")
+        for key, key_back in self._paired_keys(value, back):
+            if found := self.compare(key, key_back, field):
+                return found.within(".keys()")
+            if found := self.compare(value[key], back[key_back], field):
+                return found.within("[...]")
+        return None
+
+    def _paired_keys(self, value: Collection[Any], back: Collection[Any]) -> Iterable[tuple[Any, Any]]:
+        keys = {key: key for key in back}
+        if all(key in keys for key in value):
+            return [(key, keys[key]) for key in value]
+        return zip(value, back, strict=True)  # JSON has converted the keys
+
+    def _collections(
+        self, value: Collection[Any], back: Collection[Any], field: Field
+    ) -> Difference | None:
+        if len(value) != len(back):
+            return Difference("would come back with other items")
+        if isinstance(back, _SETS):
+            return self._sets(value, back, field)
+        for index, (item, item_back) in enumerate(zip(value, back, strict=True)):
+            if found := self.compare(item, item_back, field):
+                return found.within(f"[{index}]")
+        return None
+
+    def _sets(self, value: Iterable[Any], back: Iterable[Any], field: Field) -> Difference | None:
+        left, unpaired = {item: item for item in back}, []
+        for item in value:
+            if type(item).__hash__ is None or item not in left:
+                unpaired.append(item)
+            elif found := self.compare(item, left.pop(item), field):
+                return found.within("{...}")
+        for item in unpaired:  # converted, or without an `==`
+            for candidate in left:
+                if not (found := self._tried(item, candidate, field)):
+                    del left[candidate]
+                    break
+            else:
+                return (found or _LOST).within("{...}")
+        return None
+
+    def _tried(self, value: Any, back: Any, field: Field) -> Difference | None:
+        """Compare two values that may not belong together."""
+        return self.compare(value, back, field)
+
+    def _scalars(self, value: Any, back: Any) -> Difference | None:
+        try:
+            if isinstance(value, datetime):  # across zones, `==` fails in the hour that is repeated
+                return _CHANGED if value - back else None
+            return None if value == back or (value != value and back != back) else _CHANGED
+        except Exception:  # for example numpy arrays
+            return _CHANGED
+
+
+class _OfEvents(_Comparison):
+    """Allows what loses no field, such as a tuple in a list's field, or a time in a field of type `Any`."""
+
+    def _fields(self, value: Any, back: Any, field: Field) -> Difference | None:
+        found = self.compare(value, back, field)
+        return None if found and found.may_be_intended and field.has_serializer else found
+
+    def _converted(self, value: Any, back: Any, field: Field) -> Difference | None:
+        if value is _MISSING or value is msgspec.UNSET:
+            return None
+        if back is None and isinstance(value, float):
+            return Difference("is NaN or infinite, and would come back as None", may_be_intended=False)
+        if back is None or back is _MISSING:
+            return _other_class(value, back)
+        if are_other_members(field.annotation, type(value), type(back)):
+            return _other_class(value, back, ", another member of its union")
+        if (fields := fields_of(type(value))) is not None:
+            return self._converted_record(value, back, fields, field)
+        if isinstance(value, Mapping) and isinstance(back, Mapping):
+            return self._mappings(value, back, field)
+        if isinstance(value, _COLLECTIONS) and isinstance(back, _COLLECTIONS):
+            return self._collections(value, back, field)
+        if isinstance(value, _NUMBERS) and isinstance(back, _NUMBERS):
+            return self._scalars(value, back)
+        return _hidden_secret(value, back)
+
+    def _converted_record(
+        self, value: Any, back: Any, fields: tuple[Field, ...], field: Field
+    ) -> Difference | None:
+        if _unparametrized(type(value)) is _unparametrized(type(back)):
+            return self._records(value, back, fields)
+        if fields_of(type(back)) is not None:
+            advice = ": name its class in the field's type, with a tag or discriminator if that is a union"
+            return _other_class(value, back, advice)._replace(may_be_intended=False)
+        if getattr(value, "__pydantic_root_model__", False):
+            return self._fields(value.root, back, fields[0])
+        if isinstance(value, tuple) and isinstance(back, _COLLECTIONS):
+            return self._collections(value, back, field)
+        if isinstance(value, msgspec.Struct):  # msgspec writes all fields, but may omit defaults
+            fields = tuple(each for each in fields if isinstance(back, Mapping) and each.key in back)
+        for each in fields:  # in a field of type `Any`, a record comes back as a dict
+            held = back.get(each.key, _MISSING) if isinstance(back, Mapping) else _MISSING
+            untyped = each._replace(annotation=Any)
+            if found := self._fields(getattr(value, each.name, _MISSING), held, untyped):
+                return found.within(f".{each.name}")
+        return None
+
+    def _scalars(self, value: Any, back: Any) -> Difference | None:
+        if isinstance(value, (*_NUMBERS, datetime, time, Enum, str, bytes)):
+            return super()._scalars(value, back)
+        return _hidden_secret(value, back)  # any other class brings its own serializer
+
+
+class _OfStates(_Comparison):
+    """Also compares classes, all attributes, the order of keys, and which objects are shared."""
+
+    def __init__(self) -> None:
+        self._counterparts: dict[int, int] = {}
+        """The ids of the objects that were compared, in both directions."""
+
+    def _converted(self, value: Any, back: Any, field: Field) -> Difference | None:
+        return _other_class(value, back)
+
+    def _alike(self, value: Any, back: Any, field: Field) -> Difference | None:
+        cls = type(value)
+        is_record = fields_of(cls) is not None
+        if not (is_record or isinstance(value, (dict, *_COLLECTIONS))):
+            return self._scalars(value, back)
+        if not (is_frozen(cls) if is_record else isinstance(value, tuple | frozenset)):
+            known = self._counterparts.get(id(value)), self._counterparts.get(id(back))
+            if known == (id(back), id(value)):
+                return None
+            if known != (None, None):  # a change of one would no longer change the other
+                return Difference("is the same object as another part of the state, and would be a copy")
+            self._counterparts.update({id(value): id(back), id(back): id(value)})
+        if cls not in (dict, *_COLLECTIONS) and (found := self._attributes(value, back)):
+            return found
+        if isinstance(value, deque) and value.maxlen != back.maxlen:
+            return _CHANGED.within(".maxlen")
+        if isinstance(value, dict):
+            return self._mappings(value, back, field)
+        return self._collections(value, back, field) if isinstance(value, _COLLECTIONS) else None
+
+    def _attributes(self, value: Any, back: Any) -> Difference | None:
+        held, held_back = attributes_of(value), attributes_of(back)
+        for name in held_back.keys() - held.keys():
+            return Difference("would be added", f".{name}")
+        return self._named(held, held_back)
+
+    def _paired_keys(self, value: Collection[Any], back: Collection[Any]) -> Iterable[tuple[Any, Any]]:
+        return zip(value, back, strict=True)
+
+    def _tried(self, value: Any, back: Any, field: Field) -> Difference | None:
+        return _OfStates().compare(value, back, field)
+
+    def _scalars(self, value: Any, back: Any) -> Difference | None:
+        cls = type(value)
+        if cls in (datetime, time):
+            if _zone(value) != _zone(back):
+                return Difference("would come back in another time zone")
+            return _CHANGED if repr(value.replace(tzinfo=None)) != repr(back.replace(tzinfo=None)) else None
+        if _is_secret(value):
+            return self.compare(value.get_secret_value(), back.get_secret_value(), _NO_FIELD)
+        if (
+            cls in (float, Decimal, complex)
+            or isinstance(value, Enum)
+            or cls.__module__.startswith(_PRINTED)
+        ):
+            return _CHANGED if repr(value) != repr(back) else None
+        return Difference(f"is a {cls.__name__}, which cannot be compared")
+
+
+def _other_class(value: object, back: object, more: str = "") -> Difference:
+    if back is _MISSING:
+        return _LOST
+    name = "None" if back is None else type(back).__name__
+    return Difference(f"has the class {type(value).__name__}, and would come back as {name}{more}")
+
+
+def _unparametrized(cls: type[Any]) -> Any:
+    """pydantic makes a class of its own for `Cart[int]`."""
+    return getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
+
+
+def _is_secret(value: object) -> bool:
+    return hasattr(value, "get_secret_value")
+
+
+def _hidden_secret(value: Any, back: Any) -> Difference | None:
+    if not _is_secret(value):
+        return None
+    stored = back.get_secret_value() if _is_secret(back) else back
+    if stored in (_ASTERISKS, _ASTERISKS.encode()) and stored != value.get_secret_value():
+        what = "is a secret, which pydantic stores as asterisks: give its field a serializer"
+        return Difference(what, may_be_intended=False)
+    return None
+
+
+def _zone(moment: datetime | time) -> object:
+    """pydantic has its own class for a fixed offset, which counts as the standard one."""
+    zone = moment.tzinfo
+    if isinstance(zone, timezone) or type(zone).__module__.startswith("pydantic_core"):
+        return moment.utcoffset(), (moment.tzname() or "").removeprefix("UTC")
+    return zone
+
+
+_VALUES, _EVENTS = _Comparison(), _OfEvents()
+
+
+def other_value(value: object, back: object) -> Difference | None:
+    """Where two decoded values differ."""
+    return _VALUES.compare(value, back, _NO_FIELD)
+
+
+def lost_field(value: object, back: object) -> Difference | None:
+    """Where an event would lose a field, its value, or the class of a record or of a union's member."""
+    return _EVENTS.compare(value, back, _NO_FIELD)
+
+
+def other_state(value: object, back: object) -> Difference | None:
+    """Where a state and its copy differ in any way. An object of an unknown kind is a difference."""
+    return _OfStates().compare(value, back, _NO_FIELD)

@@ -1,0 +1,204 @@
+"""Describes the fields of dataclasses, NamedTuples, msgspec Structs, and attrs and pydantic classes alike.
+
+This module calls all five *records*. It imports neither pydantic nor attrs.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from collections.abc import Callable, Iterator
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache
+from types import NoneType, UnionType
+from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
+
+import msgspec
+
+_CONSTANTS = (NoneType, bool, int, float, str, bytes, Decimal, Enum)
+"""The defaults whose `repr` is the same in every process."""
+_SERIALIZERS = ("PlainSerializer", "WrapSerializer")
+
+
+class Field(NamedTuple):
+    """A field of a record."""
+
+    name: str
+    key: str
+    """Its name in JSON."""
+    annotation: Any
+    default: Any
+    has_serializer: bool = False
+    """Whether the class decides itself what is stored for it."""
+
+
+def _find_fields(cls: Any) -> tuple[Field, ...] | None:
+    found: dict[str, Any]
+    if hasattr(cls, "__pydantic_validator__"):
+        return _pydantic_fields(cls)
+    if issubclass(cls, msgspec.Struct):
+        names, defaults = cls.__struct_fields__, cls.__struct_defaults__
+        found = dict.fromkeys(names, ...) | dict(zip(names[::-1], defaults[::-1], strict=False))
+    elif dataclasses.is_dataclass(cls):
+        found = {field.name: field.default for field in dataclasses.fields(cls)}
+    elif hasattr(cls, "__attrs_attrs__"):
+        found = {field.name: field.default for field in cls.__attrs_attrs__}
+    elif issubclass(cls, tuple) and hasattr(cls, "_fields"):
+        found = dict.fromkeys(cls._fields, ...) | getattr(cls, "_field_defaults", {})
+    else:
+        return None
+    keys, hints = getattr(cls, "__struct_encode_fields__", found), _hints(cls)
+    return tuple(
+        Field(name, key, hints.get(name, Any), default, _names_serializer(hints.get(name)))
+        for key, (name, default) in zip(keys, found.items(), strict=True)
+    )
+
+
+fields_of: Callable[[Any], tuple[Field, ...] | None] = lru_cache(4096)(_find_fields)
+"""The fields of a record class, and None for any other class."""
+
+
+def _pydantic_fields(cls: Any) -> tuple[Field, ...]:
+    declared = cls.__pydantic_decorators__
+    config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
+    serialized = {name for each in declared.field_serializers.values() for name in each.info.fields}
+    serializes_all = bool("*" in serialized or declared.model_serializers or config.get("json_encoders"))
+    return tuple(
+        Field(
+            name,
+            info.serialization_alias or info.alias or name,
+            info.annotation,
+            info.default,
+            serializes_all or name in serialized or _names_serializer(info.annotation, *info.metadata),
+        )
+        for name, info in (getattr(cls, "__pydantic_fields__", None) or cls.model_fields).items()
+    )
+
+
+def _hints(cls: type[Any]) -> dict[str, Any]:
+    try:
+        return get_type_hints(cls, include_extras=True)
+    except NameError:  # a local class, or one that is imported only for type checkers
+        return {name: hint for base in cls.__mro__[::-1] for name, hint in _unresolved(base).items()}
+
+
+def _unresolved(cls: type[Any]) -> dict[str, Any]:
+    try:
+        return inspect.get_annotations(cls)
+    except NameError:  # from Python 3.14 on, reading annotations evaluates them
+        return {}
+
+
+def _names_serializer(*annotations: Any) -> bool:
+    return any(type(part).__name__ in _SERIALIZERS for each in annotations for part in _parts(each))
+
+
+def _parts(annotation: Any, seen: tuple[int, ...] = ()) -> Iterator[Any]:
+    """The annotation and all that it is made of, except the fields of records."""
+    if id(annotation) not in seen:
+        yield annotation
+        inner = [*get_args(annotation), *_aliased(annotation)]
+        if isinstance(annotation, type) and issubclass(annotation, dict):  # a TypedDict
+            inner += _hints(annotation).values()
+        for each in inner:
+            yield from _parts(each, (*seen, id(annotation)))
+
+
+def _aliased(annotation: Any) -> list[Any]:
+    """What a type alias, a `NewType` or a bounded `TypeVar` stands for."""
+    if isinstance(annotation, type):
+        return []
+    meanings = (getattr(annotation, name, None) for name in ("__value__", "__supertype__", "__bound__"))
+    return [meaning for meaning in meanings if meaning is not None]
+
+
+def are_other_members(annotation: Any, one: type[Any], other: type[Any]) -> bool:
+    """Whether the two classes are different members of a union in this annotation."""
+    for part in _parts(annotation):
+        if get_origin(part) in (Union, UnionType):
+            members = set(_classes(part))
+            found = {next((base for base in cls.__mro__ if base in members), None) for cls in (one, other)}
+            if len(found - {None}) == 2:
+                return True
+    return False
+
+
+def _classes(annotation: Any) -> Iterator[Any]:
+    """The classes of the values that an annotation allows."""
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if origin is Literal:
+        yield from map(type, arguments)
+    elif origin in (Union, UnionType, Annotated) or _aliased(annotation):
+        for each in _aliased(annotation) or (arguments[:1] if origin is Annotated else arguments):
+            yield from _classes(each)
+    elif isinstance(cls := origin or annotation, type):
+        yield dict if hasattr(cls, "__total__") else cls  # the value of a TypedDict is a dict
+
+
+def shape_of(annotation: Any) -> str:
+    """A text that changes with the names, types and constant defaults of all fields, at any depth. It is
+    the same in every process that runs the same code."""
+    return _shape(annotation, [])
+
+
+def _shape(annotation: Any, seen: list[Any]) -> str:
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if origin is Annotated:
+        return _shape(arguments[0], seen)
+    if origin is not None:
+        return f"{_shape(origin, seen)}[{','.join(_shape(each, seen) for each in arguments)}]"
+    if isinstance(annotation, _CONSTANTS):  # in a Literal, or a name that cannot be resolved
+        return repr(annotation)
+    name = str(getattr(annotation, "__name__", None) or getattr(annotation, "__forward_arg__", ""))
+    if any(annotation is each for each in seen):
+        return name
+    seen.append(annotation)
+    if not isinstance(annotation, type):
+        return name + "".join(f"={_shape(each, seen)}" for each in _aliased(annotation))
+    if issubclass(annotation, Enum):
+        return name + repr([(member.name, _constant(member.value)) for member in annotation])
+    fields = fields_of(annotation) or [
+        Field(key, key, hint, ...) for key, hint in _hints(annotation).items()
+    ]
+    shapes = [f"{f.name}/{f.key}:{_shape(f.annotation, seen)}={_constant(f.default)}" for f in fields]
+    return f"{name}({','.join([*shapes, *getattr(annotation, '__private_attributes__', ())])})"
+
+
+def _constant(value: object) -> str:
+    return repr(value) if isinstance(value, _CONSTANTS) else ""
+
+
+def is_frozen(cls: Any) -> bool:
+    """Whether the attributes of a record cannot be assigned."""
+    return bool(
+        issubclass(cls, tuple)
+        or getattr(getattr(cls, "__dataclass_params__", None), "frozen", False)
+        or getattr(getattr(cls, "__struct_config__", None), "frozen", False)
+        or getattr(cls, "model_config", {}).get("frozen")
+        or getattr(cls.__setattr__, "__name__", "") == "_frozen_setattrs"  # attrs
+    )
+
+
+def attributes_of(value: object) -> dict[str, Any]:
+    """Everything that an object holds by name: its fields, and its private and undeclared attributes."""
+    found = dict(getattr(value, "__dict__", ()))
+    for name in _slots(type(value)):  # type: ignore[arg-type]
+        held: Any = getattr(value, name, found)
+        if held is found:
+            continue
+        if name in ("__pydantic_private__", "__pydantic_extra__"):
+            found.update(held or ())
+        else:  # a frozen model may be shared, although it has this set
+            found[name] = frozenset(held) if name == "__pydantic_fields_set__" else held
+    return found
+
+
+@lru_cache(4096)
+def _slots(cls: type[Any]) -> tuple[str, ...]:
+    return tuple(
+        name
+        for base in cls.__mro__
+        for name, member in vars(base).items()
+        if inspect.ismemberdescriptor(member) and name not in ("__dict__", "__weakref__")
+    )
