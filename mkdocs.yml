@@ -46,6 +46,7 @@ nav:
       - Search and analytics: guides/analytics.md
       - Threads, forks and gevent: guides/threads-and-processes.md
       - Typed events: guides/typed-events.md
+      - Snapshots: guides/snapshots.md
       - Run commands: guides/commands.md
       - Find out why an event happened: guides/causes.md
       - FastAPI: guides/fastapi.md

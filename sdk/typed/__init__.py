@@ -1,22 +1,26 @@
 """Events as instances of an application's classes, over a client or a repository.
 
-registry   `EventTypes`, which maps classes to event types, and upcasts old events (pure)
-renames    applies filters and queries to the former names of types (pure)
-codecs     encodes pydantic, msgspec, attrs and dataclass values (pure)
-store      `Typed`, which appends and reads values, and `TypedSubscription`
-aggregate  `Aggregate`, which loads the state that a stream's events fold to, and runs commands
-blocking   `BlockingAggregate`
-commands   the idempotency keys of commands
-updates    the loop that loads, decides and appends, and its `Decision`
-bases      one interface to a client and a repository
+registry        `EventTypes`, which maps classes to event types, and upcasts old events (pure)
+renames         applies filters and queries to the former names of types (pure)
+codecs          encodes pydantic, msgspec, attrs and dataclass values (pure)
+fields          describes the fields of such classes, and their shape (pure)
+comparison      finds what a value would lose in its encoding (pure)
+states          encodes a state for a snapshot (pure)
+store           `Typed`, which appends and reads values, and `TypedSubscription`
+aggregate       `Aggregate`, which loads the state that a stream's events fold to, and runs commands
+snapshot_store  stores, finds and deletes snapshots
+blocking        `BlockingAggregate`
+commands        the idempotency keys of commands
+updates         the loop that loads, decides and appends, and its `Decision`
+bases           one interface to a client and a repository
 
 This package loads nothing that a client does not: no storage backend, and pydantic only for pydantic
 classes.
 
-A value is decoded again before it is stored, which costs microseconds and keeps unreadable events out of a
-permanent log. The schema version is stored in the metadata, so a filter by type also finds old events. The
-registry closes at its first use, so broken upcasters are found at start-up; every module that registers a
-type must be imported by then.
+A value is decoded and compared before it is stored, which costs microseconds and keeps incomplete events
+out of a permanent log. The schema version is stored in the metadata, so a filter by type also finds old
+events. The registry closes at its first use, so broken upcasters are found at start-up; every module that
+registers a type must be imported by then.
 """
 
 from allsource.typed.aggregate import Aggregate, Loaded, Snapshots

@@ -1,14 +1,9 @@
 """`Aggregate`: loads a stream's state without reading all its events each time, and runs commands on it.
 
-A snapshot is a `Snapshot` event in a separate stream, and holds the state at one version as JSON. That
-stream has no `{tag}`, whose numbers it would use up, so it is in another partition. A snapshot is only an
-optimization. It is ignored if it cannot be read, or if its last event is not in the stream, as after a
-restore. Each schema version has its own stream, so an old and a new program do not keep replacing each
-other's snapshots. If the user's grants do not cover that stream, one with a scoped name is used
-(`model.snapshots`).
-
-A snapshot also records what had been removed from its stream. It is ignored once more is removed, because
-its state may hold that data.
+A snapshot (`snapshot_store`) is a cache, so it must never change a result. It is stored only if the state
+comes back exactly (`states`). It is ignored if it cannot be read, or if its last event is not in the
+stream, as after a restore. It is also ignored once more is removed from the stream, because its state may
+hold that data.
 """
 
 from __future__ import annotations
@@ -18,36 +13,32 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar, get_args
+from typing import Any, Generic, NamedTuple, TypeVar, get_origin
+from weakref import WeakSet
 
-import msgspec
-
-from allsource.storage.model.answers import AppendResult, Removals, StreamAppend, removals_of
+from allsource.storage.model.answers import AppendResult, Removals, removals_of
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.errors import (
-    AccessDenied,
     AllsourceError,
     EventIdConflict,
     EventsDeleted,
-    InvalidRequest,
     NotFound,
     Rejected,
     StreamDeleted,
     WrongExpectedVersion,
     overtaken,
 )
-from allsource.storage.model.events import Event, NewEvent
+from allsource.storage.model.events import Event
 from allsource.storage.model.expected import Expectation, is_met, parse_expected, show_expected
-from allsource.storage.model.json_text import json_of
 from allsource.storage.model.partition import EntityId
 from allsource.storage.model.snapshots import SNAPSHOT as SNAPSHOT
-from allsource.storage.model.snapshots import scoped_snapshot_stream, snapshot_stream
-from allsource.storage.subscriptions.contexts import only
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
-from allsource.typed.bases import append, pages
-from allsource.typed.codecs import Codec, codec_for, encoded, fault, is_same
+from allsource.typed.bases import pages
+from allsource.typed.codecs import Codec
 from allsource.typed.commands import id_of_key, resolving, stored_result, with_first_id
 from allsource.typed.registry import UnreadableEvent
+from allsource.typed.snapshot_store import INTACT, Origin, SnapshotStore
+from allsource.typed.states import InexactState, StateCodec
 from allsource.typed.store import Typed
 from allsource.typed.updates import ATTEMPTS, Decide, Decision, update
 
@@ -56,7 +47,6 @@ S = TypeVar("S")
 _T = TypeVar("_T")
 _U = TypeVar("_U")
 
-_INTACT = Removals()
 _TRIES = 3
 """How often a load starts before it reports that deletions keep overtaking it."""
 
@@ -68,17 +58,6 @@ class Loaded(NamedTuple, Generic[S]):
     version: int
 
 
-class _SnapshotMetadata(msgspec.Struct, omit_defaults=True):
-    """The metadata of a snapshot."""
-
-    version: int
-    """The stream's version."""
-    event_id: str
-    """The id of the event with that version."""
-    removals: Removals = _INTACT
-    """What had been removed from the stream before the events were read."""
-
-
 class _Snapshot(NamedTuple):
     """The starting point of a load: a snapshot, or the initial state."""
 
@@ -88,7 +67,7 @@ class _Snapshot(NamedTuple):
     number: Expectation
     """The version of the snapshot stream, which the next snapshot must expect; "any" if it could not be
     read."""
-    removals: Removals = _INTACT
+    removals: Removals = INTACT
 
 
 class _Current(NamedTuple, Generic[S]):
@@ -124,23 +103,22 @@ class Aggregate(Generic[S, V]):
     ) -> None:
         """`evolve` returns the state after one more event. Use one `evolve` for each class, because two
         would share their snapshots. `initial` creates the empty state; the default is the class itself.
-        Raise `schema_version` when the class or `evolve` changes its meaning, so that older snapshots are
-        ignored. `every`: take a snapshot when this many events follow the newest one; 0 leaves it to
-        `take`. `codec`: as for an event class. With `on_deleted="skip"`, the state of a truncated stream
-        is the fold of its remaining events."""
+        Raise `schema_version` when `evolve` or `initial` changes, so that older snapshots are ignored; a
+        change of the class's fields needs nothing. `every`: take a snapshot when this many events follow
+        the newest one; 0 leaves it to `take`. `codec`: as for an event class. With `on_deleted="skip"`, the
+        state of a truncated stream is the fold of its remaining events."""
         check_on_deleted(on_deleted)
         self._folds_truncated = on_deleted == "skip"
         self._events = events
-        self._name = f"{state.__module__}.{state.__qualname__}"  # another module may have its own `Order`
-        if parameters := get_args(state):  # ... and `Cart[int]` is not `Cart[str]`
-            self._name += str(list(parameters))
         self._evolve = evolve
         self._initial = initial or state
-        self._schema_version = whole_number("schema_version", schema_version)
+        self._class = get_origin(state) or state
         self._every = whole_number("every", every, 0)
-        self._codec = codec or codec_for(state)
-        self._is_scoped = False
-        """Whether the grants required the scoped name last time, so that it is tried first."""
+        self._snapshots = SnapshotStore(
+            events.base,
+            StateCodec(state, self._initial, codec),
+            whole_number("schema_version", schema_version),
+        )
 
     async def load(self, stream: str) -> Loaded[S]:
         """Return the current state: the newest snapshot with the later events applied. A stream that does
@@ -154,9 +132,11 @@ class Aggregate(Generic[S, V]):
         is_due = 0 < self._every <= now.loaded.version - start
         if now.last is not None and is_due and now.snapshot.number != "any":
             try:
-                await self._save(stream, now.loaded, now.last, now.snapshot.number, now.snapshot.removals)
+                await self._save(stream, now)
             except WrongExpectedVersion:
                 pass  # another writer has just taken one
+            except InexactState as error:
+                self._warn_once(error)
             except AllsourceError as error:
                 _log.warning("no snapshot of %s was taken: %s", stream, error.message)
         return now.loaded
@@ -220,12 +200,18 @@ class Aggregate(Generic[S, V]):
 
     async def take(self, stream: str) -> Loaded[S]:
         """Like `load`, but always take a snapshot, unless the newest one has this version. Raises
-        `NotFound` if the stream does not exist, and the errors of an append."""
+        `NotFound` if the stream does not exist, `InvalidRequest` if the state would not come back equal,
+        and the errors of an append. A state that would differ in another way is only logged."""
         now = await self._current(stream)
         if now.last is None:
             raise NotFound(f"there is no stream {stream!r} to take a snapshot of", stream=stream)
         if now.loaded.version > now.snapshot.version:
-            await self._save(stream, now.loaded, now.last, now.snapshot.number, now.snapshot.removals)
+            try:
+                await self._save(stream, now)
+            except InexactState as error:
+                if not error.is_equal:
+                    raise
+                self._warn_once(error)
         return now.loaded
 
     # -- removing
@@ -252,19 +238,12 @@ class Aggregate(Generic[S, V]):
         return result
 
     async def discard(self, stream: str) -> None:
-        """Delete the stream's snapshots of this class, in this and all earlier schema versions.
+        """Delete the stream's snapshots, of every class and schema version. Of those from release 0.6 or
+        earlier, it finds only this class's.
 
         It skips those that the user may not read. Raises `AccessDenied` for one that it may only read.
         """
-        base = self._events.base
-        for version in range(1, self._schema_version + 1):
-            for naming in (snapshot_stream, scoped_snapshot_stream):
-                name = naming(f"{self._name}.{version}", str(EntityId(stream)))
-                try:
-                    await base.stream_info(name)
-                except (NotFound, StreamDeleted, AccessDenied):
-                    continue
-                await base.delete(name)
+        await self._snapshots.discard(stream)
 
     # -- within
 
@@ -311,47 +290,16 @@ class Aggregate(Generic[S, V]):
         with suppress(NotFound):
             info = await self._events.base.stream_info(stream)
             return removals_of(info), info.current_version
-        return _INTACT, 0
+        return INTACT, 0
 
-    def _beginning(self, number: Expectation, removals: Removals = _INTACT) -> _Snapshot:
+    def _beginning(self, number: Expectation, removals: Removals = INTACT) -> _Snapshot:
         return _Snapshot(self._initial(), 0, "", number, removals)
 
     async def _newest(self, stream: str) -> _Snapshot:
-        try:
-            event = await self._read_newest(stream)
-            if event is None:  # a retention policy has deleted them all
-                info = await self._events.base.stream_info(self.stream_of(stream))
-                return self._beginning(info.current_version)
-        except NotFound:
-            return self._beginning(0)
-        except AllsourceError as error:  # if the stream is unreadable too, its read raises
-            _log.warning("the newest snapshot of %s cannot be read: %s", stream, error.message)
-            return self._beginning("any")
-        try:
-            of = _decode(event.metadata)
-            return _Snapshot(
-                self._codec.decode(event.data), of.version, of.event_id, event.version, of.removals
-            )
-        except Exception as error:  # the class's own validation may raise anything
-            _log.warning("the newest snapshot of %s cannot be read: %s", stream, fault(error))
-        return self._beginning(event.version)
-
-    async def _read_newest(self, stream: str) -> Event | None:
-        async def read(name: str) -> Event | None:
-            async with aclosing(pages(self._events.base, name, None, True, 1)) as snapshot_pages:
-                return next(iter(await anext(snapshot_pages)), None)
-
-        is_scoped = self._is_scoped
-        try:
-            return await read(self._stream_of(stream, is_scoped=is_scoped))
-        except AccessDenied:
-            try:
-                event = await read(self._stream_of(stream, is_scoped=not is_scoped))
-            except NotFound:
-                self._is_scoped = not is_scoped
-                raise
-            self._is_scoped = not is_scoped
-            return event
+        number, origin, state = await self._snapshots.newest(stream)
+        if origin is None:
+            return self._beginning(number)
+        return _Snapshot(state, origin.version, origin.event_id, number, origin.removals)
 
     async def _replay(
         self, stream: str, snapshot: _Snapshot, version: int
@@ -372,41 +320,43 @@ class Aggregate(Generic[S, V]):
                     last = event
         return Loaded(state, last.version if last is not None else 0), last
 
-    async def _save(
-        self, stream: str, loaded: Loaded[S], last: Event, number: Expectation, removals: Removals = _INTACT
-    ) -> None:
-        of = _SnapshotMetadata(loaded.version, last.uuid.hex, removals)
-        data = encoded(self._codec, loaded.state)
-        if not is_same(
-            self._codec, loaded.state, data
-        ):  # otherwise decisions would depend on whether a snapshot was used
-            raise InvalidRequest(
-                f"this {type(loaded.state).__name__} cannot be kept: it would come back as another one, as "
-                "a tuple does where a field's type says Sequence"
+    async def _save(self, stream: str, now: _Current[S]) -> None:
+        assert now.last is not None
+        removals = now.snapshot.removals
+        origin = Origin(now.loaded.version, now.last.uuid.hex, removals)
+        await self._snapshots.save(stream, now.loaded.state, origin, now.snapshot.number)
+        try:  # an erasure since the read may have looked for snapshots before this one was stored
+            if await self._has_lost_data(stream, removals):
+                await self.discard(stream)
+        except AllsourceError as error:
+            _log.warning("the new snapshot of %s may hold erased data: %s", stream, error.message)
+
+    async def _has_lost_data(self, stream: str, before: Removals) -> bool:
+        """Whether the stream was deleted, or more of it erased. Retention alone does not count."""
+        try:
+            now, version = await self._extent(stream)
+        except StreamDeleted:
+            return True
+        return not version or now.erased > before.erased or (now != before and not now.is_truncated)
+
+    def _warn_once(self, error: InexactState) -> None:
+        if self._class not in _warned:
+            _warned.add(self._class)
+            _log.warning(
+                "%s. No snapshot was taken, so such states are loaded from their events, which is slower."
+                " Change the class, or give the Aggregate a codec",
+                error.message,
             )
-        metadata = json_of({"stream": stream, **msgspec.to_builtins(of)}, "metadata")
-        event = NewEvent(SNAPSHOT, data, metadata, self._codec.encoding)
-        base, is_scoped = self._events.base, self._is_scoped
-        with only(None):  # a snapshot is no effect of the command that happens to take it
-            try:
-                await append(base, [StreamAppend(self.stream_of(stream), event, number)], None, ())
-            except AccessDenied:  # the user may read more than it may append to
-                other = self._stream_of(stream, is_scoped=not is_scoped)
-                await append(base, [StreamAppend(other, event)], None, ())
-                self._is_scoped = not is_scoped
 
     def stream_of(self, stream: str) -> str:
         """The stream that has the snapshots of this one. It changes once the user's grants have required
         the scoped name."""
-        return self._stream_of(stream, is_scoped=self._is_scoped)
-
-    def _stream_of(self, stream: str, *, is_scoped: bool) -> str:
-        name = scoped_snapshot_stream if is_scoped else snapshot_stream
-        return name(f"{self._name}.{self._schema_version}", str(EntityId(stream)))
+        return self._snapshots.stream_of(stream)
 
 
 Snapshots = Aggregate
 """The old name of `Aggregate`."""
 
 _log = logging.getLogger("allsource.typed")
-_decode = msgspec.json.Decoder(_SnapshotMetadata).decode
+_warned: WeakSet[type[Any]] = WeakSet()
+"""The classes whose states were reported as unfit for a snapshot."""

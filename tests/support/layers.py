@@ -35,7 +35,10 @@ PURE = (
     "allsource.storage.reading",
     "allsource.storage.rocksdb.keys",
     "allsource.typed.codecs",
+    "allsource.typed.comparison",
+    "allsource.typed.fields",
     "allsource.typed.registry",
     "allsource.typed.renames",
+    "allsource.typed.states",
 )
 """Code that can be tested and simulated without a socket, a clock or randomness."""

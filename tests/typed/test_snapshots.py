@@ -72,7 +72,7 @@ async def test_a_snapshot_is_taken_only_once_per_version(orders: Typed[OrderEven
     await sums.take("s")
     assert now.last is not None
     with pytest.raises(WrongExpectedVersion):
-        await sums._save("s", now.loaded, now.last, now.snapshot.number)
+        await sums._save("s", now)
 
 
 async def test_a_snapshot_that_cannot_be_read_costs_only_time(
@@ -124,15 +124,18 @@ async def test_a_snapshot_of_lost_events_is_ignored() -> None:
 async def test_a_failed_snapshot_is_logged_and_the_state_still_loads(
     orders: Typed[OrderEvent], caplog: pytest.LogCaptureFixture
 ) -> None:
-    def wrongly(state: Sum, event: OrderEvent) -> Sum:
-        return Sum("a dataclass takes it")  # type: ignore[arg-type]
+    class Own(Sum):
+        """A class is reported once in a process."""
+
+    def wrongly(state: Own, event: OrderEvent) -> Own:
+        return Own("a dataclass takes it")  # type: ignore[arg-type]
 
     await orders.append("s", OrderPaid(1))
-    sums = Snapshots(orders, Sum, wrongly, every=1)
+    sums = Snapshots(orders, Own, wrongly, every=1)
     caplog.set_level(logging.WARNING)
     assert (await sums.load("s")).version == 1
-    assert "no snapshot of s was taken: this Sum cannot be stored" in caplog.text
-    with pytest.raises(InvalidRequest, match="this Sum cannot be stored"):
+    assert "this Own cannot be stored" in caplog.text
+    with pytest.raises(InvalidRequest, match="this Own cannot be stored"):
         await sums.take("s")
 
 
@@ -213,7 +216,7 @@ class Model(pydantic.BaseModel):
     _paid: int = pydantic.PrivateAttr(default=0)
 
     def after(self, event: OrderEvent) -> Model:
-        next_one = Model(count=self.count + 1)
+        next_one = type(self)(count=self.count + 1)
         next_one._paid = self._paid + (event.amount if isinstance(event, OrderPaid) else 0)
         return next_one
 
@@ -222,9 +225,13 @@ async def test_a_state_that_does_not_round_trip_is_not_stored(
     orders: Typed[OrderEvent], caplog: pytest.LogCaptureFixture
 ) -> None:
     await orders.append("s", [OrderPaid(1), OrderPaid(2)])
-    sums = Snapshots(orders, Model, Model.after, every=1)
+
+    class Own(Model):
+        """A class is reported once in a process."""
+
+    sums = Snapshots(orders, Own, Own.after, every=1)
     for _ in range(2):
         assert (await sums.load("s")).state._paid == 3
-    assert "no snapshot of s was taken: this Model cannot be kept" in caplog.text
-    with pytest.raises(InvalidRequest, match="come back as another one"):
+    assert "this Own cannot be stored: _paid" in caplog.text
+    with pytest.raises(InvalidRequest, match="_paid"):
         await sums.take("s")

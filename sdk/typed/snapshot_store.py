@@ -1,0 +1,156 @@
+"""Stores, finds and deletes the snapshots of one kind of state.
+
+A snapshot is a `Snapshot` event in a separate stream, and holds the state at one version. That stream has
+no `{tag}`, whose numbers it would use up, so it is in another partition. Its name depends on the state's
+class, shape and schema version (`model.snapshots`). So a program never reads a snapshot that was written
+for other fields, and an old and a new program do not replace each other's. If the user's grants do not
+cover that stream, one with a scoped name is used.
+
+Old snapshots are left to a retention policy. Deleting them here would need the role `delete`, and would
+stop a worker of release 0.6 that has `on_deleted="raise"`.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import aclosing, suppress
+from typing import Any, Generic, NamedTuple, TypeVar
+
+import msgspec
+
+from allsource.storage.model.answers import Removals, StreamAppend
+from allsource.storage.model.errors import AccessDenied, AllsourceError, NotFound, StreamDeleted
+from allsource.storage.model.events import Event, NewEvent
+from allsource.storage.model.expected import Expectation
+from allsource.storage.model.json_text import json_of
+from allsource.storage.model.partition import EntityId
+from allsource.storage.model.snapshots import (
+    SNAPSHOT,
+    scoped_snapshot_stream,
+    snapshot_stream,
+    snapshots_prefix,
+    stream_of_snapshots,
+)
+from allsource.storage.subscriptions.contexts import only
+from allsource.typed.bases import Base, append, pages
+from allsource.typed.codecs import fault
+from allsource.typed.states import StateCodec
+
+S = TypeVar("S")
+
+INTACT = Removals()
+
+
+class Origin(msgspec.Struct, omit_defaults=True):
+    """What a snapshot was taken of. It is the snapshot's metadata."""
+
+    version: int
+    """The stream's version."""
+    event_id: str
+    """The id of the event with that version."""
+    removals: Removals = INTACT
+    """What had been removed from the stream before the events were read."""
+    unset: tuple[int, ...] = ()
+    """See `states.Encoded`."""
+
+
+class Newest(NamedTuple):
+    """The end of a snapshot stream."""
+
+    number: Expectation
+    """Its version, which the next snapshot must expect; "any" if it could not be read."""
+    origin: Origin | None = None
+    """None if it has no usable snapshot."""
+    state: Any = None
+
+
+class SnapshotStore(Generic[S]):
+    """The snapshots of one class and schema version, for all streams."""
+
+    def __init__(self, base: Base, codec: StateCodec[S], schema_version: int) -> None:
+        self._base, self._codec, self._schema_version = base, codec, schema_version
+        self._is_scoped = False
+        """Whether the grants required the scoped name last time, so that it is tried first."""
+
+    def stream_of(self, stream: str, *, other: bool = False) -> str:
+        """The snapshot stream that is tried first, or the other one."""
+        kind = f"{self._codec.name}.{self._schema_version} {self._codec.shape}"
+        return stream_of_snapshots(str(EntityId(stream)), kind, is_scoped=self._is_scoped != other)
+
+    async def newest(self, stream: str) -> Newest:
+        """A failure is only logged."""
+        try:
+            event = await self._read_newest(stream)
+            if event is None:  # a retention policy has deleted them all
+                return Newest((await self._base.stream_info(self.stream_of(stream))).current_version)
+        except NotFound:
+            return Newest(0)
+        except AllsourceError as error:
+            _log.warning("the newest snapshot of %s cannot be read: %s", stream, error.message)
+            return Newest("any")
+        try:
+            origin = _decode(event.metadata)
+            return Newest(event.version, origin, self._codec.decode(event.data, origin.unset))
+        except Exception as error:  # the class's own validation may raise anything
+            _log.warning("the newest snapshot of %s cannot be read: %s", stream, fault(error))
+        return Newest(event.version)
+
+    async def _read_newest(self, stream: str) -> Event | None:
+        async def read(name: str) -> Event | None:
+            async with aclosing(pages(self._base, name, None, True, 1)) as snapshot_pages:
+                return next(iter(await anext(snapshot_pages)), None)
+
+        is_scoped, first, second = (
+            self._is_scoped,
+            self.stream_of(stream),
+            self.stream_of(stream, other=True),
+        )
+        try:
+            return await read(first)
+        except AccessDenied:
+            try:
+                event = await read(second)
+            except NotFound:
+                self._is_scoped = not is_scoped
+                raise
+            self._is_scoped = not is_scoped
+            return event
+
+    async def save(self, stream: str, state: S, origin: Origin, number: Expectation) -> None:
+        """Raises `InexactState`, and the errors of an append."""
+        data, unset = self._codec.encode(state)
+        noted = msgspec.to_builtins(msgspec.structs.replace(origin, unset=unset))
+        event = NewEvent(
+            SNAPSHOT, data, json_of({"stream": stream, **noted}, "metadata"), self._codec.encoding
+        )
+        is_scoped, first, second = (
+            self._is_scoped,
+            self.stream_of(stream),
+            self.stream_of(stream, other=True),
+        )
+        with only(None):  # a snapshot is no effect of the command that happens to take it
+            try:
+                await append(self._base, [StreamAppend(first, event, number)], None, ())
+            except AccessDenied:  # the user may read more than it may append to
+                await append(self._base, [StreamAppend(second, event)], None, ())
+                self._is_scoped = not is_scoped
+
+    async def discard(self, stream: str) -> None:
+        """See `Aggregate.discard`."""
+        stream, names = str(EntityId(stream)), []
+        for is_scoped in (False, True):
+            with suppress(AccessDenied):
+                prefix = snapshots_prefix(stream, is_scoped=is_scoped)
+                names += [each.stream for each in await self._base.list_streams(prefix=prefix, limit=None)]
+        for version in range(1, self._schema_version + 1):  # release 0.6 has no common prefix
+            for naming in (snapshot_stream, scoped_snapshot_stream):
+                with suppress(NotFound, StreamDeleted, AccessDenied):
+                    name = naming(f"{self._codec.name}.{version}", stream)
+                    await self._base.stream_info(name)
+                    names.append(name)
+        for name in names:
+            await self._base.delete(name)
+
+
+_log = logging.getLogger("allsource.typed")
+_decode = msgspec.json.Decoder(Origin).decode

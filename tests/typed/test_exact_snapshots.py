@@ -1,0 +1,240 @@
+"""A snapshot changes no result, also when the state's class changes, and no snapshot escapes an erasure."""
+
+import asyncio
+import dataclasses
+import subprocess
+import sys
+import threading
+from collections import defaultdict
+from datetime import UTC, datetime
+from enum import Enum
+from zoneinfo import ZoneInfo
+
+import pydantic
+import pytest
+
+from allsource import NewEvent, RetentionPolicy, open_repository
+from allsource.storage.model.snapshots import is_snapshot_stream, scoped_snapshot_stream, snapshot_stream
+from allsource.typed import Aggregate, Typed
+from tests.support.snapshots import Sum, counting
+from tests.typed.orders import OrderPaid, order_types
+from tests.waiting import DEADLINE_S
+
+
+@pytest.fixture
+async def orders():
+    async with open_repository("memory://") as store:
+        orders = Typed(store, order_types())
+        await orders.append("s", [OrderPaid(1), OrderPaid(2)])
+        yield orders
+
+
+async def snapshots_in(store):
+    return [event async for event in store.scan() if event.type == "Snapshot"]
+
+
+def holder(annotation, *, name="State", module="shop", default=None, more=()):
+    cls = dataclasses.make_dataclass(name, [("held", annotation, default), *more])
+    cls.__module__ = module
+    return cls
+
+
+def with_attribute(state, name, value):
+    setattr(state, name, value)
+    return state
+
+
+@pytest.mark.parametrize(
+    ("annotation", "make", "place"),
+    [
+        (int, lambda cls: with_attribute(cls(1), "_seen", {"a"}), "_seen"),
+        (int, lambda cls: with_attribute(cls(1), "lock", threading.Lock()), "lock"),
+        (dict[str, int], lambda cls: cls(defaultdict(int)), "held"),
+        (float, lambda cls: cls(0), "held"),
+        (datetime, lambda cls: cls(datetime(2026, 1, 1, tzinfo=ZoneInfo("Europe/Berlin"))), "held"),
+        (list[list[int]], lambda cls: cls([[1]] * 2), "held[1]"),
+    ],
+    ids=["undeclared", "unknown", "container", "number", "zone", "shared"],
+)
+async def test_an_inexact_state_is_loaded_from_its_events_with_one_warning(
+    orders, caplog, annotation, make, place
+):
+    cls = holder(annotation)
+    for _ in range(2):
+        states = Aggregate(orders, cls, lambda state, event: make(cls), every=1)
+        assert (await states.load("s")).version == (await states.take("s")).version == 2
+    assert await snapshots_in(orders.base) == []
+    [warning] = caplog.messages
+    assert f"State cannot be stored: {place} " in warning
+
+
+async def test_an_object_of_an_unknown_kind_counts_as_different(orders, caplog):
+    class Helper:
+        def __eq__(self, other):
+            return True
+
+    @dataclasses.dataclass
+    class State:
+        def __post_init__(self):
+            self.helper = Helper()
+
+    await Aggregate(orders, State, lambda state, event: state, every=1).load("s")
+    assert "helper is a Helper" in caplog.text
+
+
+class Line(pydantic.BaseModel, frozen=True):
+    count: int = 1
+    note: str = ""
+
+
+class Cart(pydantic.BaseModel):
+    lines: list[Line] = []
+    kinds: set[Line] = set()
+    coupon: str | None = None
+    at: datetime | None = None
+
+    def after(self, event):
+        self.lines.append(line := Line(count=event.amount))
+        self.kinds |= {line, Line(note="x")}
+        self.at = datetime(2026, 1, 1, tzinfo=UTC)
+        return self
+
+
+async def test_a_model_remembers_which_fields_were_set(orders):
+    carts = Aggregate(orders, Cart, Cart.after, every=1)
+    folded = (await carts.load("s")).state
+    with counting(orders) as seen:
+        cached = (await carts.load("s")).state
+    assert seen == []
+    assert cached.model_fields_set == folded.model_fields_set == {"kinds", "at"}
+    assert cached.lines[1].model_dump(exclude_unset=True) == {"count": 2}
+
+
+async def test_a_users_codec_is_trusted(orders):
+    class Codec:
+        encoding = 0
+
+        def encode(self, value):
+            return b"0"
+
+        def decode(self, data):
+            return cls(defaultdict(int))
+
+    cls = holder(dict[str, int])
+    await Aggregate(orders, cls, lambda state, event: cls({}), every=1, codec=Codec()).load("s")
+    assert len(await snapshots_in(orders.base)) == 1
+
+
+def nested(*fields):
+    return holder(list[dataclasses.make_dataclass("Item", fields)] | None)
+
+
+def with_post_init():
+    namespace = {"__post_init__": lambda self: setattr(self, "seen", set()), "__module__": "shop"}
+    cls = dataclasses.make_dataclass("State", [("held", int | None, None)], namespace=namespace)
+    cls.__module__ = "shop"
+    return cls
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (holder(int | None), holder(int | None, more=[("added", int, 0)])),
+        (holder(int | None), holder(float | None)),
+        (holder(int, default=100), holder(int, default=200)),
+        (holder(int | None), with_post_init()),
+        (nested(("a", int)), nested(("a", int), ("b", int, 0))),
+        (holder(Enum("Step", "A B") | None), holder(Enum("Step", "B A") | None)),
+    ],
+    ids=["field", "type", "default", "attribute", "nested", "enum"],
+)
+async def test_each_shape_has_its_own_snapshots(orders, before, after):
+    old, new = (Aggregate(orders, cls, lambda state, event: state, every=1) for cls in (before, after))
+    await old.load("s")
+    with counting(orders) as seen:
+        for states in (new, old, new, old):
+            await states.load("s")
+    assert seen == [1, 2]
+
+
+@pytest.mark.process
+def test_a_shape_is_the_same_in_every_process():
+    program = (
+        "import pydantic\n"
+        "from allsource.typed.fields import shape_of\n"
+        "from typing import Annotated\n"
+        "class State(pydantic.BaseModel):\n"
+        "    checked: Annotated[set[str], pydantic.AfterValidator(lambda v: v)] = {'a', 'b', 'c'}\n"
+        "    parent: 'State | None' = pydantic.Field(default_factory=object)\n"
+        "print(shape_of(State))"
+    )
+    first, second = (subprocess.check_output([sys.executable, "-c", program], text=True) for _ in range(2))
+    assert first == second
+    assert "parent" in first
+
+
+def of_release_0_6(naming=snapshot_stream):
+    return naming(f"{Sum.__module__}.Sum.1", "s")
+
+
+async def test_a_snapshot_of_an_earlier_release_is_ignored_and_left_alone(orders):
+    last = (await orders.base.read_stream("s"))[-1]
+    wrong = NewEvent.json("Snapshot", {"paid": 0}, {"stream": "s", "version": 2, "event_id": last.uuid.hex})
+    await orders.base.append(of_release_0_6(), wrong)
+    assert (await Aggregate(orders, Sum, Sum.after, every=1).load("s")).state == Sum(3)
+    assert [event.id for event in await orders.base.read_stream(of_release_0_6())] == [wrong.id]
+
+
+@pytest.mark.parametrize("operation", ["erase", "delete"])
+@pytest.mark.parametrize("stream", ["s", "{c7}s", "é" * 63])
+async def test_a_removal_finds_the_snapshots_of_every_class_and_no_others(base, operation, stream):
+    orders, neighbour = Typed(base, order_types()), stream + "~"
+    classes = [holder(int | None), holder(int | None, module="moved"), holder(str | None, name="Other")]
+    aggregates = [Aggregate(orders, cls, lambda state, event: state, schema_version=3) for cls in classes]
+    for name in (stream, neighbour):
+        await orders.append(name, OrderPaid(1))
+        for each in aggregates:
+            await each.take(name)
+    await getattr(Aggregate(orders, Sum, Sum.after), operation)(stream)
+    left = {event.stream for event in await snapshots_in(base)}
+    assert left == {each.stream_of(neighbour) for each in aggregates}
+    assert all(map(is_snapshot_stream, left))
+
+
+@pytest.mark.parametrize("naming", [snapshot_stream, scoped_snapshot_stream])
+async def test_an_erasure_finds_this_classs_snapshots_of_an_earlier_release(orders, naming):
+    await orders.base.append(of_release_0_6(naming), NewEvent.json("Snapshot", {"paid": 3}))
+    await Aggregate(orders, Sum, Sum.after).erase("s")
+    assert await snapshots_in(orders.base) == []
+
+
+@pytest.mark.parametrize("operation", ["erase", "delete"])
+async def test_a_load_that_a_removal_overtakes_leaves_no_snapshot(orders, monkeypatch, operation):
+    sums, append = Aggregate(orders, Sum, Sum.after, every=1), orders.base.append
+
+    async def remove_first(*arguments, **options):
+        monkeypatch.undo()
+        await getattr(sums, operation)("s")
+        return await append(*arguments, **options)
+
+    monkeypatch.setattr(orders.base, "append", remove_first)
+    assert (await sums.load("s")).state == Sum(3)
+    assert await snapshots_in(orders.base) == []
+
+
+@pytest.mark.long
+async def test_the_guides_policy_keeps_the_newest_snapshot_of_each_class(allsource_node):
+    async with allsource_node.client(timeout_s=60) as client:
+        orders = Typed(client, order_types())
+        aggregates = [Aggregate(orders, Sum, Sum.after, every=1, schema_version=each) for each in (1, 2)]
+        for _ in range(3):
+            await orders.append("s", OrderPaid(1))
+            for each in aggregates:
+                await each.load("s")
+        await client.set_retention([RetentionPolicy("snapshots-", max_count=1, max_age="30d")])
+        async with asyncio.timeout(DEADLINE_S):
+            while len(await snapshots_in(client)) > 2:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        with counting(orders) as seen:
+            assert [(await each.load("s")).state for each in aggregates] == [Sum(3)] * 2
+        assert seen == []
