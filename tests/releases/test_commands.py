@@ -91,6 +91,12 @@ async def test_a_load_gives_the_state_that_the_events_fold_to(released):
         assert await accounts.load(stream) == (bank.Account(2 * TOTAL), VERSION + 1)
 
 
+async def test_a_wrong_snapshot_of_the_release_changes_no_state(released):
+    store, _, _ = released
+    statement, version = await bank.aggregate(store, bank.Statement).load("statement-1")
+    assert (statement.lines, statement.total, version) == (VERSION, TOTAL, VERSION)
+
+
 async def test_an_erasure_deletes_the_snapshots_of_the_release(released):
     store, recorded, users = released
     for stream in users:
