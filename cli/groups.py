@@ -30,11 +30,11 @@ from allsource.client import (
     ParkedEvent,
     StreamStanding,
 )
+from allsource.storage.groups.group_records import newest_type, subjects_of
+from allsource.storage.groups.listing import COUNTING_S, standings_of, states_of
 from allsource.storage.model.groups import check_group, group_exists, group_of_stream
 from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.printable import pluralize, printable
-from allsource.storage.subscriptions.group_records import newest_type, subjects_of
-from allsource.storage.subscriptions.listing import COUNTING_S, standings_of, states_of
 
 _T = TypeVar("_T")
 _UNITS = ((86_400, "d"), (3600, "h"), (60, "min"))

@@ -12,8 +12,8 @@ import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client, Event, NewEvent, Timer, TimerFired
-from allsource.storage.subscriptions.causes import HandlerCall
-from allsource.storage.subscriptions.outputs import batch_handler
+from allsource.storage.appending.causes import HandlerCall
+from allsource.storage.appending.outputs import batch_handler
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end, wait_for
 from tests.releases.builds import FORMAT_4, build_of, upgrade
 

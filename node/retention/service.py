@@ -33,6 +33,7 @@ from allsource.cluster.shell.replica import Replica
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
 from allsource.node.retention.policies import read_policies
+from allsource.storage.groups.group_records import apply_link, parked_event
 from allsource.storage.interface import Storage
 from allsource.storage.model.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -59,7 +60,6 @@ from allsource.storage.model.retention_plan import (
     position_in,
 )
 from allsource.storage.model.retention_sizes import RetentionLog
-from allsource.storage.subscriptions.group_records import apply_link, parked_event
 
 ROUND_INTERVAL_US = 500_000
 """The shortest time between the starts of two rounds."""

@@ -31,8 +31,8 @@ def appender(client: Client, variant: str) -> Callable[[str], Awaitable[object]]
     if variant == BY_HAND:
         return lambda stream: client.append(stream, NewEvent.json("Paid", DATA, METADATA), labels=LABELS)
 
+    from allsource.storage.appending.contexts import only
     from allsource.storage.model.append_context import caused_by
-    from allsource.storage.subscriptions.contexts import only
 
     cause = Event("order-1234", 1, 0, 1, 0, uuid4().bytes, "Placed", b"{}", b'{"actor":"ada"}', 0)
 

@@ -52,6 +52,9 @@ from allsource.client.errors import (
 )
 from allsource.client.unpacking import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.requests import MarkState
+from allsource.storage.appending.contexts import context
+from allsource.storage.groups.group_records import GroupFailure, GroupRetry
+from allsource.storage.groups.stream_standing import StreamStanding
 from allsource.storage.model.answers import (
     AppendedStream,
     AppendResult,
@@ -94,10 +97,7 @@ from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.notices import Notice
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.model.timers import PendingTimer, Timer
-from allsource.storage.subscriptions.contexts import context
-from allsource.storage.subscriptions.group_records import GroupFailure, GroupRetry
 from allsource.storage.subscriptions.searches import LabelErasure
-from allsource.storage.subscriptions.stream_standing import StreamStanding
 from allsource.storage.subscriptions.subscription import Batch, Subscription
 
 __all__ = [

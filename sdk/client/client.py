@@ -72,6 +72,9 @@ from allsource.cluster.protocol.requests import (
     TimersPage,
 )
 from allsource.config import compat
+from allsource.storage.appending.contexts import CONTEXT, append_in_context
+from allsource.storage.appending.outputs import is_output
+from allsource.storage.appending.reused_events import append_timers
 from allsource.storage.concurrency.forwarding import constructor
 from allsource.storage.model import deletions, queries
 from allsource.storage.model.answers import PartitionStats, StreamAppend, StreamInfo
@@ -104,10 +107,7 @@ from allsource.storage.model.retention import (
 from allsource.storage.model.subscriptions import Types, selection_of
 from allsource.storage.model.timers import PendingTimer, Timer
 from allsource.storage.subscriptions import searches
-from allsource.storage.subscriptions.contexts import CONTEXT, append_in_context
 from allsource.storage.subscriptions.ordered import subscription_of
-from allsource.storage.subscriptions.outputs import is_output
-from allsource.storage.subscriptions.reused_events import append_timers
 from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 

@@ -11,6 +11,7 @@ from allsource.client.consuming.outbox_wait import OutboxAppend
 from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.outbox import rows, schema
 from allsource.outbox.connections import execute, execute_async
+from allsource.storage.appending.contexts import CONTEXT
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.append import AppendRequest, check_append, partition_of_append
 from allsource.storage.model.append_context import NO_CONTEXT, with_context
@@ -22,7 +23,6 @@ from allsource.storage.model.queries import append_request
 from allsource.storage.model.timer_rules.timer_changes import asked_in
 from allsource.storage.model.timer_state.timer_records import StreamTimers
 from allsource.storage.model.timers import Timer
-from allsource.storage.subscriptions.contexts import CONTEXT
 
 _DEFAULTS = WireLimits()
 

@@ -12,6 +12,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import TypeVar
 
+from allsource.storage.appending.contexts import only
 from allsource.storage.model.answers import AppendedStream, AppendResult
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import (
@@ -25,7 +26,6 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.expected import NEVER_MET
-from allsource.storage.subscriptions.contexts import only
 from allsource.typed.bases import Base, pages
 
 R = TypeVar("R")

@@ -18,6 +18,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
+from allsource.storage.appending.contexts import only
 from allsource.storage.model.answers import Removals, StreamAppend
 from allsource.storage.model.errors import AccessDenied, AllsourceError, NotFound, StreamDeleted
 from allsource.storage.model.events import Event, NewEvent
@@ -31,7 +32,6 @@ from allsource.storage.model.snapshots import (
     snapshots_prefix,
     stream_of_snapshots,
 )
-from allsource.storage.subscriptions.contexts import only
 from allsource.typed.bases import Base, append, pages
 from allsource.typed.codecs import fault
 from allsource.typed.states import StateCodec

@@ -7,6 +7,7 @@ from contextlib import aclosing, nullcontext
 from types import TracebackType
 from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar, overload
 
+from allsource.storage.appending.contexts import context
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.entry import Mark
@@ -17,7 +18,6 @@ from allsource.storage.model.labels import Condition, Match, query_of
 from allsource.storage.model.notices import Notice
 from allsource.storage.model.partition import check_stream_id, tag_of
 from allsource.storage.model.timers import Timer
-from allsource.storage.subscriptions.contexts import context
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 from allsource.typed.bases import Base, append, checked_base, pages
 from allsource.typed.registry import EventTypes, Recorded, UnreadableEvent

@@ -34,6 +34,9 @@ from typing import Any, ClassVar, Self
 
 from allsource.config import compat
 from allsource.config.schema import Limits
+from allsource.storage.appending.contexts import CONTEXT, append_in_context
+from allsource.storage.appending.outputs import is_output
+from allsource.storage.appending.reused_events import append_timers
 from allsource.storage.embedded import paging
 from allsource.storage.embedded.append_order import PartitionTurns
 from allsource.storage.embedded.firing import TimerFiring
@@ -107,11 +110,8 @@ from allsource.storage.model.subscriptions import EventSource, Types, selection_
 from allsource.storage.model.timers import PendingTimer, Timer
 from allsource.storage.reading.timers import QueuePage
 from allsource.storage.subscriptions import searches
-from allsource.storage.subscriptions.contexts import CONTEXT, append_in_context
 from allsource.storage.subscriptions.ordered import Read, merged_events, subscription_of
-from allsource.storage.subscriptions.outputs import is_output
 from allsource.storage.subscriptions.repository_feed import AppendNotifier, RepositoryFeed, Sources
-from allsource.storage.subscriptions.reused_events import append_timers
 from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import (
     Feed,

@@ -10,9 +10,9 @@ import pytest
 
 from allsource import EventIdConflict, NewEvent
 from allsource.cli.transfer.destination import Destination
+from allsource.storage.appending.causes import HandlerCall
+from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.events import new_event_id
-from allsource.storage.subscriptions.causes import HandlerCall
-from allsource.storage.subscriptions.outputs import batch_handler
 from tests.support.samples import slow_after
 from tests.support.transfers import starting
 

@@ -15,11 +15,11 @@ import structlog
 from allsource import NewEvent, Timer, TimerFired
 from allsource.cli.transfer.exporter import export
 from allsource.config.load import load_settings
+from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.timer_state.timer_records import REQUESTS_MAX
 from allsource.storage.model.timers import HISTORY_MAX, TIMERS_MAX
 from allsource.storage.model.times import rfc3339
-from allsource.storage.subscriptions.outputs import batch_handler
 from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names, timer
 from tests.support.backups import Site
 from tests.support.deliveries import OPEN, Handler

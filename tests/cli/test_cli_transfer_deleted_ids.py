@@ -12,10 +12,10 @@ from allsource import EventIdConflict, NewEvent, RetentionPolicy, Timer
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.exporter import export
 from allsource.cli.transfer.exporter.deleted_ids import DeletedIds
+from allsource.storage.appending.causes import HandlerCall
+from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.errors import Unavailable
 from allsource.storage.reading import deleted
-from allsource.storage.subscriptions.causes import HandlerCall
-from allsource.storage.subscriptions.outputs import batch_handler
 from tests.node.users import grant
 from tests.storage.timer_contract import NEVER
 from tests.support.timer_handlers import command

@@ -8,8 +8,8 @@ import pytest
 from allsource import Event, NewEvent
 from allsource.cli.app import run
 from allsource.cli.cause_tree import effects_of
+from allsource.storage.appending.contexts import only
 from allsource.storage.model.append_context import caused_by
-from allsource.storage.subscriptions.contexts import only
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.imports import Commands

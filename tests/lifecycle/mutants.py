@@ -99,7 +99,7 @@ MUTANTS = {
         "a member of search ends with HandlerFailed",
     ),
     "lag-counts-deleted-events": Mutant(
-        "storage.subscriptions.group_control.GroupPartition.lag",
+        "storage.groups.group_control.GroupPartition.lag",
         property(lambda self: self.newest - self.position),
         "start_member('mailer', 'all'); stop_member('mailer', False); append('log-1', 3);"
         " truncate('log-1', 1)",

@@ -8,6 +8,7 @@ from datetime import timedelta
 
 import pytest
 
+from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import (
     ConditionFailed,
@@ -23,7 +24,6 @@ from allsource.storage.model.timers import Timer
 from allsource.storage.postgres import searching
 from allsource.storage.reading import conditions
 from allsource.storage.repository import EventStreamRepository
-from allsource.storage.subscriptions.outputs import batch_handler
 from tests.storage.decision_contract import drawn_seed
 from tests.storage.repository_backend import new
 from tests.support.conditional_writers import TAG, WRITERS, complaints, write_together

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.answers import Removals, StreamAppend, removals_of
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -31,7 +32,6 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.model.snapshots import stream_of_snapshots
 from allsource.storage.repository import EventStreamRepository
-from allsource.storage.subscriptions.outputs import batch_handler
 from allsource.storage.subscriptions.subscription import Subscription
 from tests.storage.following_contract import PATIENCE_S, numbers, payloads, take
 from tests.storage.repository_backend import Clock, RepositoryBackend

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from allsource.config.schema import Limits
+from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import EventIdConflict, TooLarge
 from allsource.storage.repository import EventStreamRepository
-from allsource.storage.subscriptions.outputs import batch_handler
 from tests.storage.repository_backend import RepositoryBackend, new
 
 A, B = "a{t}", "b{t}"

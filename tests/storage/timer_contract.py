@@ -13,6 +13,7 @@ from uuid import uuid4
 
 import pytest
 
+from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import (
     EventIdConflict,
@@ -28,7 +29,6 @@ from allsource.storage.model.events import BINARY, Event, NewEvent
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.timers import HISTORY_MAX, TIMER_BYTES_MAX, TIMERS_MAX, Timer
 from allsource.storage.model.times import as_microseconds
-from allsource.storage.subscriptions.outputs import batch_handler
 from tests.waiting import DEADLINE_S
 
 NOW, SOON, NEVER = timedelta(0), timedelta(milliseconds=30), timedelta(days=900)

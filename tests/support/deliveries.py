@@ -5,12 +5,12 @@ from datetime import timedelta
 from itertools import count, pairwise, product
 from uuid import UUID, uuid4, uuid5
 
+from allsource.storage.appending.causes import HandlerCall
+from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.append import AppendRequest, append_part
 from allsource.storage.model.errors import InvalidRequest, TimerFired
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.timers import Firing, Timer
-from allsource.storage.subscriptions.causes import HandlerCall
-from allsource.storage.subscriptions.outputs import batch_handler
 
 OPEN, CLOSE, NOTE = "OCN"
 STREAMS = count()

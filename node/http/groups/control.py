@@ -14,12 +14,12 @@ from allsource.node.http.groups.store import ServiceStore
 from allsource.node.http.idempotency import RECEIPT, stored_event
 from allsource.node.http.identity import Identity
 from allsource.node.requests.internal import SubmitSystem
+from allsource.storage.groups.group_control import GroupControl
+from allsource.storage.groups.group_records import DiscardedEvent, discarded_event, newest_type
 from allsource.storage.model.errors import EventIdConflict, WrongExpectedVersion
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.groups import PAUSED, REPLAYED, RESUMED, group_exists, stream_of_group
 from allsource.storage.model.partition import SYSTEM_PREFIX, partition_of
-from allsource.storage.subscriptions.group_control import GroupControl
-from allsource.storage.subscriptions.group_records import DiscardedEvent, discarded_event, newest_type
 
 
 class KeyedControl(GroupControl):

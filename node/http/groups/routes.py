@@ -48,6 +48,15 @@ from allsource.node.http.reads import STREAMS_MAX
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes
 from allsource.node.requests.internal import within
+from allsource.storage.groups.group_control import GroupControl, GroupState
+from allsource.storage.groups.group_records import (
+    DiscardedEvent,
+    GroupFailure,
+    GroupRetry,
+    newest_type,
+)
+from allsource.storage.groups.listing import standings_of, states_of
+from allsource.storage.groups.parked_index import ParkedIndex
 from allsource.storage.model.answers import parse_token
 from allsource.storage.model.errors import (
     HistoryChanged,
@@ -68,15 +77,6 @@ from allsource.storage.model.groups import (
 )
 from allsource.storage.model.partition import check_stream_id
 from allsource.storage.model.times import as_microseconds, rfc3339
-from allsource.storage.subscriptions.group_control import GroupControl, GroupState
-from allsource.storage.subscriptions.group_records import (
-    DiscardedEvent,
-    GroupFailure,
-    GroupRetry,
-    newest_type,
-)
-from allsource.storage.subscriptions.listing import standings_of, states_of
-from allsource.storage.subscriptions.parked_index import ParkedIndex
 
 GROUPS_MAX = 100
 """The most groups in one page. Each takes several reads in every partition."""

@@ -17,17 +17,17 @@ from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.waiting import CHECK_EVERY, POLL_FIRST_S, POLL_MOST_S, is_passed_over
 from allsource.client.errors import EventNotHandled, WaitTimeout
-from allsource.storage.model.backoff import backoff_s
-from allsource.storage.model.groups import PAUSED, group_exists, mark_of_group, parked_stream
-from allsource.storage.model.printable import pluralize
-from allsource.storage.model.subscriptions import EventSource
-from allsource.storage.subscriptions.group_records import (
+from allsource.storage.groups.group_records import (
     DeadLetters,
     ParkedEvent,
     StoredMark,
     newest_type,
     read_definition,
 )
+from allsource.storage.model.backoff import backoff_s
+from allsource.storage.model.groups import PAUSED, group_exists, mark_of_group, parked_stream
+from allsource.storage.model.printable import pluralize
+from allsource.storage.model.subscriptions import EventSource
 
 _OBSTACLES = {
     "unavailable": "the cluster has not responded",

@@ -31,6 +31,10 @@ from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.consuming.vitals import Vitals
 from allsource.client.errors import ClientClosed, HandlerFailed
 from allsource.cluster.protocol.requests import MemberShare
+from allsource.storage.appending.causes import HandlerCall
+from allsource.storage.appending.contexts import CONTEXT, only
+from allsource.storage.appending.outputs import batch_handler
+from allsource.storage.groups.group_records import defining, read_definition
 from allsource.storage.model.append_context import NO_CONTEXT, caused_by
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value, is_async
 from allsource.storage.model.errors import (
@@ -46,10 +50,6 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.group_filter import Activity, Definition, decide_filter
 from allsource.storage.model.groups import DELETED, PAUSED, stream_of_group
 from allsource.storage.model.subscriptions import EventSource
-from allsource.storage.subscriptions.causes import HandlerCall
-from allsource.storage.subscriptions.contexts import CONTEXT, only
-from allsource.storage.subscriptions.group_records import defining, read_definition
-from allsource.storage.subscriptions.outputs import batch_handler
 from allsource.storage.subscriptions.subscription import OnDeleted
 
 BEAT_S = 1.0

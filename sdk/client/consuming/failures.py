@@ -1,7 +1,7 @@
 """Records why a group's members stopped, so that the group's state can show it.
 
 A failure is an event in a separate stream of the group. Nothing is written when its cause is gone: the
-partition's marks show whether it still applies (`storage.subscriptions.group_records`).
+partition's marks show whether it still applies (`storage.groups.group_records`).
 """
 
 from __future__ import annotations

@@ -15,6 +15,12 @@ from allsource.client.consuming.outbox_wait import OutboxAppend, OutboxWait
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.waiting import Appended, Wait
+from allsource.storage.groups.group_control import ABOVE_CLAIMS, GroupControl
+from allsource.storage.groups.group_control import GroupPartition as GroupPartition
+from allsource.storage.groups.group_control import GroupState as GroupState
+from allsource.storage.groups.group_records import DiscardedEvent as DiscardedEvent
+from allsource.storage.groups.group_records import ParkedEvent as ParkedEvent
+from allsource.storage.groups.group_records import read_definition
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import describe_value, seconds
 from allsource.storage.model.entry import Mark
@@ -30,12 +36,6 @@ from allsource.storage.model.groups import (
     table_mark,
 )
 from allsource.storage.model.subscriptions import EventSource
-from allsource.storage.subscriptions.group_control import ABOVE_CLAIMS, GroupControl
-from allsource.storage.subscriptions.group_control import GroupPartition as GroupPartition
-from allsource.storage.subscriptions.group_control import GroupState as GroupState
-from allsource.storage.subscriptions.group_records import DiscardedEvent as DiscardedEvent
-from allsource.storage.subscriptions.group_records import ParkedEvent as ParkedEvent
-from allsource.storage.subscriptions.group_records import read_definition
 from allsource.storage.subscriptions.subscription import Start, check_start, first_of
 
 

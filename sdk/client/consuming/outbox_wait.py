@@ -14,9 +14,9 @@ from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import FindId
 from allsource.client.consuming.waiting import POLL_FIRST_S, POLL_MOST_S, Appended, Wait
 from allsource.client.errors import WaitTimeout
+from allsource.storage.groups.group_records import GroupReader
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import NotFound
-from allsource.storage.subscriptions.group_records import GroupReader
 
 
 class OutboxAppend(NamedTuple):

@@ -32,6 +32,12 @@ from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import PartitionLost
 from allsource.client.unpacking import PartitionEvents
+from allsource.storage.groups.group_records import (
+    DeadLetters,
+    discard_link,
+    discarded_event,
+    links_that_count,
+)
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -54,12 +60,6 @@ from allsource.storage.model.pages import ReadPartition
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.stored_errors import CRASHED, LOST, ErrorMetadata
-from allsource.storage.subscriptions.group_records import (
-    DeadLetters,
-    discard_link,
-    discarded_event,
-    links_that_count,
-)
 from allsource.storage.subscriptions.subscription import OnDeleted
 
 ERROR_CHARACTERS_MAX = 1000

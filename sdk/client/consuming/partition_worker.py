@@ -53,6 +53,7 @@ from allsource.client.consuming.table_parking import TableParking
 from allsource.client.consuming.tables import ahead_of_store
 from allsource.client.consuming.vitals import Vitals
 from allsource.client.errors import HandlerFailed, PartitionLost
+from allsource.storage.groups.group_records import discarded_event, newest_deletion, read_definition
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -75,7 +76,6 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.stored_errors import REMOVED
 from allsource.storage.model.subscriptions import EventSource, write_cursor
-from allsource.storage.subscriptions.group_records import discarded_event, newest_deletion, read_definition
 from allsource.storage.subscriptions.subscription import Subscription, first_of
 
 MARK_EVERY_S = 0.25

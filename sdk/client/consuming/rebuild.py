@@ -18,13 +18,13 @@ from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Options
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.tables import SqlTable
+from allsource.storage.groups.group_control import ABOVE_CLAIMS
+from allsource.storage.groups.group_records import read_definition
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import EventsDeleted, InvalidRequest, NotFound
 from allsource.storage.model.groups import mark_of_group
 from allsource.storage.model.notices import loss_in
 from allsource.storage.model.partition import SYSTEM_PREFIX, deletions_stream
-from allsource.storage.subscriptions.group_control import ABOVE_CLAIMS
-from allsource.storage.subscriptions.group_records import read_definition
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
 
 _POLL_S = 0.05

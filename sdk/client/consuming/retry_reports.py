@@ -2,7 +2,7 @@
 
 The newest record of a partition's stream of retries describes the call that has been failing the longest,
 or says that none is failing. The state shows it only while its claim lasts
-(`storage.subscriptions.group_records`). The writes are in the background, and delay no handler.
+(`storage.groups.group_records`). The writes are in the background, and delay no handler.
 
 A record can be some seconds old, so a claim that ends in order writes a last one. After a crash, the
 successor repeats the attempts that were not recorded.
@@ -24,11 +24,11 @@ from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, error_metad
 from allsource.client.consuming.retry import RetryAbandoned, persist
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import PartitionLost
+from allsource.storage.groups.group_records import RetryRecord, newest_retry
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, MarkRefused, Unavailable
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.groups import FAILED, retries_mark, retries_stream, skip_mark
-from allsource.storage.subscriptions.group_records import RetryRecord, newest_retry
 
 QUIET_S = 1.0
 """A call that succeeds within this time after its first failure is not recorded. It is also the shortest

@@ -8,11 +8,11 @@ from typing import NamedTuple, Protocol
 from allsource.client.consuming.isolation import PROCESS, Isolation
 from allsource.client.unpacking import PartitionEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, MemberShare
+from allsource.storage.groups.group_control import CountLag
+from allsource.storage.groups.group_records import GroupReader
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.pages import ReadPartition
-from allsource.storage.subscriptions.group_control import CountLag
-from allsource.storage.subscriptions.group_records import GroupReader
 from allsource.storage.subscriptions.subscription import Feed, Subscription
 
 

@@ -49,9 +49,9 @@ from allsource.client.consuming.row_locks import (
 )
 from allsource.client.consuming.threads import Threads
 from allsource.client.errors import HandlerFailed, PartitionLost
+from allsource.storage.appending.causes import check_batch_may_commit
 from allsource.storage.concurrency.threads import start_thread
 from allsource.storage.model.errors import InvalidRequest, StorageFault
-from allsource.storage.subscriptions.causes import check_batch_may_commit
 
 if TYPE_CHECKING:
     import sqlite3

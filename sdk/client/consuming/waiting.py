@@ -13,18 +13,18 @@ from contextlib import aclosing, suppress
 from typing import NamedTuple, Protocol
 
 from allsource.client.errors import EventNotHandled, WaitTimeout
-from allsource.storage.model.backoff import backoff_s
-from allsource.storage.model.errors import AccessDenied, NotFound
-from allsource.storage.model.events import Event
-from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.groups import deleted_mark, mark_of_group, parked_stream, skipped_marks
-from allsource.storage.subscriptions.group_control import CountLag
-from allsource.storage.subscriptions.group_records import (
+from allsource.storage.groups.group_control import CountLag
+from allsource.storage.groups.group_records import (
     DeadLetters,
     GroupReader,
     StoredMark,
     read_definition,
 )
+from allsource.storage.model.backoff import backoff_s
+from allsource.storage.model.errors import AccessDenied, NotFound
+from allsource.storage.model.events import Event
+from allsource.storage.model.group_filter import GroupFilter
+from allsource.storage.model.groups import deleted_mark, mark_of_group, parked_stream, skipped_marks
 
 POLL_FIRST_S, POLL_MOST_S = 0.002, 0.05
 CHECK_EVERY = 10

@@ -9,8 +9,8 @@ from uuid import NAMESPACE_OID, uuid5
 import pytest
 
 from allsource.client import Backoff, EventIdConflict, NewEvent, Timer, WrongExpectedVersion
+from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.append import STREAMS_MAX
-from allsource.storage.subscriptions.outputs import batch_handler
 from allsource.testing.node import MemoryNode
 from tests.support.consumers import Running
 from tests.waiting import until

@@ -11,9 +11,9 @@ from allsource import Backoff, HandlerFailed, NewEvent, NotFound, Notice, Sqlite
 from allsource.client.consuming import parking, retry_reports
 from allsource.client.consuming.attempts import PLACEHOLDER
 from allsource.node.retention import stored_errors
+from allsource.storage.groups import listing
 from allsource.storage.model.groups import retries_stream
 from allsource.storage.model.stored_errors import REMOVED
-from allsource.storage.subscriptions import listing
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.waiting import DEADLINE_S

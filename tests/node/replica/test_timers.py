@@ -11,6 +11,7 @@ import pytest
 
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, ReadStream, ReadTimers
+from allsource.storage.appending.causes import HandlerCall
 from allsource.storage.interface import Refusal
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import AccessDenied, DiskFull, InvalidRequest
@@ -20,7 +21,6 @@ from allsource.storage.model.timer_state.timer_records import FROM_MARK
 from allsource.storage.model.timers import Firing
 from allsource.storage.model.times import as_datetime
 from allsource.storage.reading import timers as reading
-from allsource.storage.subscriptions.causes import HandlerCall
 from tests.node.members import Cluster, streams_in, until, wall_us
 from tests.node.requests.write_path import WritePath
 from tests.storage.timer_contract import NEVER, NOW, event, timer

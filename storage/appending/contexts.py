@@ -8,6 +8,8 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
+from allsource.storage.appending.causes import Send, is_in_handler
+from allsource.storage.appending.outputs import append_output, is_output, send_repeating_timers
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import AppendPart, AppendRequest
 from allsource.storage.model.append_context import (
@@ -30,8 +32,6 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import JSON, Event
 from allsource.storage.model.expected import NEVER_MET
-from allsource.storage.subscriptions.causes import Send, is_in_handler
-from allsource.storage.subscriptions.outputs import append_output, is_output, send_repeating_timers
 
 CONTEXT: ContextVar[AppendContext | None] = ContextVar("allsource.context", default=None)
 """A handler always has one, if only an empty one: an earlier delivery may have had another."""

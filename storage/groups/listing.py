@@ -13,11 +13,11 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
+from allsource.storage.groups.group_control import CountedLag, CountLag, GroupControl, GroupState
+from allsource.storage.groups.group_records import GroupReader
+from allsource.storage.groups.stream_standing import NoticesAbout, StreamStanding
 from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.subscriptions.group_control import CountedLag, CountLag, GroupControl, GroupState
-from allsource.storage.subscriptions.group_records import GroupReader
-from allsource.storage.subscriptions.stream_standing import NoticesAbout, StreamStanding
 
 COUNTING_S = 2.5
 """Half of the default timeout."""

@@ -10,18 +10,18 @@ from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from typing import Literal, NamedTuple, Protocol, TypeAlias
 
-from allsource.storage.model.errors import AccessDenied, NotFound, StreamDeleted
-from allsource.storage.model.events import Event
-from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.groups import is_bookkeeping
-from allsource.storage.model.notices import Notice
-from allsource.storage.subscriptions.group_records import (
+from allsource.storage.groups.group_records import (
     DeadLetters,
     GroupFailure,
     GroupReader,
     GroupRetry,
     subjects_of,
 )
+from allsource.storage.model.errors import AccessDenied, NotFound, StreamDeleted
+from allsource.storage.model.events import Event
+from allsource.storage.model.group_filter import GroupFilter
+from allsource.storage.model.groups import is_bookkeeping
+from allsource.storage.model.notices import Notice
 
 EXAMINED_MAX = 1000
 """How many events a search for one that passes the filter examines. The next is assumed to pass."""

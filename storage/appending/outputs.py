@@ -18,6 +18,13 @@ from collections.abc import Awaitable, Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
+from allsource.storage.appending.causes import (
+    Send,
+    has_cause,
+    is_in_handler,
+    timer_names_in,
+    with_cause,
+)
 from allsource.storage.model.answers import AppendedStream, AppendResult
 from allsource.storage.model.append import STREAMS_MAX, AppendPart, AppendRequest, StreamCheck
 from allsource.storage.model.append_fields import options_in
@@ -33,13 +40,6 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.expected import ANY, NEVER_MET
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.timer_rules.timed_append import TIMERS_UNCHANGED
-from allsource.storage.subscriptions.causes import (
-    Send,
-    has_cause,
-    is_in_handler,
-    timer_names_in,
-    with_cause,
-)
 
 IN_BATCH_HANDLER = ContextVar("allsource.in_batch_handler", default=False)
 

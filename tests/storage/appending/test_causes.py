@@ -13,13 +13,13 @@ from uuid import UUID
 
 import pytest
 
+from allsource.storage.appending import causes
+from allsource.storage.appending.causes import HandlerCall
+from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.timers import Timer
 from allsource.storage.repository import open_repository
-from allsource.storage.subscriptions import causes
-from allsource.storage.subscriptions.causes import HandlerCall
-from allsource.storage.subscriptions.outputs import batch_handler
 from tests.support.deliveries import CLOSE, NOTE, OPEN, Crash, Handler, cuts_of, describe, events_of
 from tests.support.samples import sample
 

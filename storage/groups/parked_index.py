@@ -14,15 +14,15 @@ from contextlib import aclosing
 from datetime import datetime
 from typing import NamedTuple
 
-from allsource.storage.model.errors import NotFound
-from allsource.storage.model.groups import parked_stream
-from allsource.storage.subscriptions.group_records import (
+from allsource.storage.groups.group_records import (
     GroupReader,
     ParkedEvent,
     apply_link,
     links_that_count,
     parked_event,
 )
+from allsource.storage.model.errors import NotFound
+from allsource.storage.model.groups import parked_stream
 
 POSITIONS_MAX = 500_000
 """How many positions an index remembers. Each takes about 100 bytes."""

@@ -2,10 +2,10 @@
 
 import pytest
 
+from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.errors import EventIdConflict
 from allsource.storage.model.events import NewEvent
 from allsource.storage.repository import open_repository
-from allsource.storage.subscriptions.outputs import batch_handler
 
 
 @pytest.fixture(params=["memory", "rocksdb", pytest.param("postgres", marks=pytest.mark.postgres)])

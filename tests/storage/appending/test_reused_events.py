@@ -8,8 +8,8 @@ from unittest import mock
 import pytest
 
 from allsource import NewEvent, OutcomeUnknown, Timer, open_repository
+from allsource.storage.appending.causes import HandlerCall
 from allsource.storage.model.append import AppendRequest
-from allsource.storage.subscriptions.causes import HandlerCall
 from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names, stored
 
 

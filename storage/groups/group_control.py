@@ -17,6 +17,27 @@ from functools import partial
 from itertools import islice
 from typing import Literal, NamedTuple, Protocol
 
+from allsource.storage.groups.group_records import (
+    DeadLetters,
+    DiscardedEvent,
+    GroupFailure,
+    GroupReader,
+    GroupRetry,
+    ParkedEvent,
+    current_failures,
+    current_retry,
+    defining,
+    discard_link,
+    read_definition,
+    subjects_of,
+)
+from allsource.storage.groups.parked_index import ParkedIndex
+from allsource.storage.groups.stream_standing import (
+    GroupFacts,
+    NoticesAbout,
+    StreamStanding,
+    standing_of,
+)
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -48,27 +69,6 @@ from allsource.storage.model.groups import (
 )
 from allsource.storage.model.partition import check_stream_id, deletions_stream, partition_of
 from allsource.storage.model.subscriptions import EventSource
-from allsource.storage.subscriptions.group_records import (
-    DeadLetters,
-    DiscardedEvent,
-    GroupFailure,
-    GroupReader,
-    GroupRetry,
-    ParkedEvent,
-    current_failures,
-    current_retry,
-    defining,
-    discard_link,
-    read_definition,
-    subjects_of,
-)
-from allsource.storage.subscriptions.parked_index import ParkedIndex
-from allsource.storage.subscriptions.stream_standing import (
-    GroupFacts,
-    NoticesAbout,
-    StreamStanding,
-    standing_of,
-)
 
 ABOVE_CLAIMS = 1000
 """A change raises the generation by this much. A member that read the mark earlier claims the next

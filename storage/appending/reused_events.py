@@ -18,14 +18,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from allsource.storage.appending.causes import Send
+from allsource.storage.appending.outputs import is_output
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.chunks import pack_chunks
 from allsource.storage.model.events import NewEvent, new_event_id
 from allsource.storage.model.recent import Recent
 from allsource.storage.model.timers import SetTimer, Timer
-from allsource.storage.subscriptions.causes import Send
-from allsource.storage.subscriptions.outputs import is_output
 
 _BYTES_MAX = 4 << 20
 """The memory for one generation of a cache."""

@@ -18,11 +18,11 @@ from itertools import product
 
 import pytest
 
+from allsource.storage.appending.causes import HandlerCall
+from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.timers import Timer
 from allsource.storage.repository import open_repository
-from allsource.storage.subscriptions.causes import HandlerCall
-from allsource.storage.subscriptions.outputs import batch_handler
 from tests.support.deliveries import CLOSE, NOTE, OPEN, Crash, Handler, cuts_of, describe, events_of
 from tests.support.samples import sample
 

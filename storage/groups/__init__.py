@@ -1,0 +1,11 @@
+"""groups: inspects and changes consumer groups, for the client, the command line and the HTTP API.
+
+Modules
+    group_control    a group's state, and the operations that change it
+    group_records    reads a group's parked events, failures and retries
+    stream_standing  where a group stands with one stream
+    listing          the states and standings of many groups, with a bound on counting their lag
+    parked_index     counts and pages parked events, without reading their links twice
+
+The members of a group are in `client.consuming`, and the names of its streams in `storage.model.groups`.
+"""
