@@ -72,9 +72,10 @@ from allsource.cluster.protocol.requests import (
     TimersPage,
 )
 from allsource.config import compat
-from allsource.storage.appending.contexts import CONTEXT, append_in_context
+from allsource.storage.appending.contexts import CONTEXT
 from allsource.storage.appending.outputs import is_output
 from allsource.storage.appending.reused_events import append_timers
+from allsource.storage.appending.sending import append_in_context
 from allsource.storage.concurrency.forwarding import constructor
 from allsource.storage.model import deletions, queries
 from allsource.storage.model.answers import PartitionStats, StreamAppend, StreamInfo

@@ -34,9 +34,10 @@ from typing import Any, ClassVar, Self
 
 from allsource.config import compat
 from allsource.config.schema import Limits
-from allsource.storage.appending.contexts import CONTEXT, append_in_context
+from allsource.storage.appending.contexts import CONTEXT
 from allsource.storage.appending.outputs import is_output
 from allsource.storage.appending.reused_events import append_timers
+from allsource.storage.appending.sending import append_in_context
 from allsource.storage.embedded import paging
 from allsource.storage.embedded.append_order import PartitionTurns
 from allsource.storage.embedded.firing import TimerFiring
