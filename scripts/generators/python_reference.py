@@ -316,6 +316,8 @@ def members(name: str) -> dict[str, Attribute | Callable[..., Any]]:
                 by_name[key] = Attribute(key, returned(getter), getter.__doc__ or "")
             elif inspect.isfunction(value) or isinstance(value, classmethod | staticmethod):
                 by_name[key] = getattr(cls, key)
+    if cls is allsource.Client:  # how to connect comes before the calls that it inherits
+        by_name = {key: by_name[key] for base in cls.__mro__ for key in vars(base) if key in by_name}
     hidden = INTERNAL.get(name, "").split()
     return {key: value for key, value in by_name.items() if not key.startswith("_") and key not in hidden}
 

@@ -1,6 +1,7 @@
 """The client library for a running cluster.
 
-client                 `Client`, the asynchronous API
+client                 `Client`, the asynchronous API: opening, closing and consumer groups
+writes, reads, base    the classes that `Client` inherits its other calls from
 blocking               `BlockingClient`, the same API without `await`
 consuming/             consumer groups
 errors                 the client's own errors

@@ -106,7 +106,7 @@ MUTANTS = {
         "mailer has a lag of",
     ),
     "appends-carry-no-timestamp": Mutant(
-        "client.client.with_after",
+        "client.writes.with_after",
         lambda request, after_us: request,
         "react(); react()",
         "before its cause",

@@ -116,7 +116,7 @@ class TestBlockingForms(CallsContract):
 
 
 def test_a_repository_has_every_parameter_of_the_calls_that_it_shares_with_the_client() -> None:
-    shared = [name for name in vars(Client) if name[0] != "_" and hasattr(EventStreamRepository, name)]
+    shared = [name for name in dir(Client) if name[0] != "_" and hasattr(EventStreamRepository, name)]
     assert "scan" in shared
     for name in shared:
         client, repository = (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from operator import ge
 from unittest.mock import patch
 
-import allsource.client.client as client_module
+import allsource.client.writes as client_writes
 import allsource.storage.model.ordering as ordering_module
 import tests.simulation.calls as calls_module
 from allsource.storage.model.answers import AppendResult
@@ -22,7 +22,7 @@ ORDER_MUTANTS = {
     ),
     "order-no-carried-timestamp": (
         "An append does not carry the timestamp that its client has seen",
-        lambda: patch.object(client_module, "with_after", lambda request, _after_us: request),
+        lambda: patch.object(client_writes, "with_after", lambda request, _after_us: request),
     ),
     "order-reads-not-observed": (
         "A client carries the timestamps of its own appends only",

@@ -1,0 +1,322 @@
+"""The calls of `Client` that write: appends, marks, deletions and retention policies."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Iterable, Sequence
+from datetime import datetime
+from functools import partial
+
+from allsource.client import arguments, paging
+from allsource.client.dispatch import Dispatcher
+from allsource.client.reads import ClientReads
+from allsource.cluster.protocol.requests import (
+    AppendRequest,
+    AppendResult,
+)
+from allsource.config import compat
+from allsource.storage.appending.contexts import CONTEXT
+from allsource.storage.appending.outputs import is_output
+from allsource.storage.appending.reused_events import append_timers
+from allsource.storage.appending.sending import append_in_context
+from allsource.storage.model import deletions, queries
+from allsource.storage.model.answers import StreamAppend
+from allsource.storage.model.append import (
+    AppendPart,
+    append_part,
+    deletion_request,
+    partition_of_append,
+    policy_request,
+)
+from allsource.storage.model.append_fields import NO_OPTIONS, held_bytes, options_of
+from allsource.storage.model.arguments import flag
+from allsource.storage.model.clock import with_after
+from allsource.storage.model.errors import NotFound
+from allsource.storage.model.events import Event, Events, new_event_id
+from allsource.storage.model.expected import ANY, Expectation
+from allsource.storage.model.labels import Condition
+from allsource.storage.model.partition import POLICY_STREAM, partition_of
+from allsource.storage.model.retention import (
+    RESUMED,
+    PolicyArguments,
+    RetentionPolicy,
+    StoredPolicies,
+    policies_of,
+    policy_chunks,
+)
+from allsource.storage.model.timers import Timer
+from allsource.storage.subscriptions import searches
+from allsource.storage.subscriptions.searches import LabelErasure
+
+_REQUEST_BYTES = 256
+
+
+class ClientWrites(ClientReads):
+    """The writing methods of `Client`. Some of them read first."""
+
+    @compat.hides("expected")
+    async def append(
+        self,
+        stream: str,
+        events: Events,
+        expected_version: Expectation = "any",
+        *,
+        expected_tag: int | None = None,
+        marks: Iterable[tuple[str, int, int]] = (),
+        labels: Iterable[str] = (),
+        fail_if: Condition | None = None,
+        timers: Iterable[Timer] = (),
+        cancel_timers: Iterable[str] = (),
+        timeout_s: float | None = None,
+        expected: Expectation = compat.UNSET,
+    ) -> AppendResult:
+        """Append one or more events to a stream atomically.
+
+        `expected_version` is `"any"`, `"no_stream"`, `"exists"` or the stream's exact version; a mismatch
+        raises `WrongExpectedVersion`. `expected_tag` is the number of the newest event under the stream's
+        `{tag}`, or 0 for none; a mismatch raises `WrongExpectedTag`. `marks` are `Mark`s, or `(name,
+        position, generation)`, of the stream's partition that advance with the events; one that cannot
+        raises `MarkRefused`.
+
+        The events get the `labels`. The append raises `ConditionFailed` if an event under the stream's
+        `{tag}` meets the `Condition` in `fail_if`. It also sets the stream's `timers`, and cancels those
+        that `cancel_timers` names. If one of those has fired, it raises `TimerFired`.
+
+        Appends are idempotent: repeating one with the same event ids returns the first result with
+        `duplicate` set. Raises `Rejected` or `OutcomeUnknown`.
+        """
+        if expected is not compat.UNSET:
+            expected_version = arguments.deprecated_expected(expected, expected_version)
+        wait_s = arguments.timeout(timeout_s, self._timeout_s)
+        given: list[Timer] = []
+        if labels == () and timers == () and cancel_timers == () and fail_if is None:  # the common case
+            part = append_part(stream, events, expected_version, compress=self._compress)
+            request = queries.append_of((part,), expected_tag, marks)
+        else:
+            append = StreamAppend(
+                stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers
+            )
+            request = queries.append_request(
+                "events",
+                [append],
+                expected_tag,
+                marks,
+                fail_if,
+                compress=self._compress,
+                given_timers=given,
+            )
+        del events  # already packed; the garbage collector need not scan them while the call waits
+        dispatcher = self._open_dispatcher()
+        partition = partition_of(stream, dispatcher.map.partitions)
+        return await self._append(dispatcher, request, partition, wait_s, given)
+
+    async def append_many(
+        self,
+        parts: Iterable[tuple[str, Events, Expectation]],
+        *,
+        expected_tag: int | None = None,
+        marks: Iterable[tuple[str, int, int]] = (),
+        fail_if: Condition | None = None,
+        timestamp: datetime | None = None,
+        timeout_s: float | None = None,
+    ) -> AppendResult:
+        """Append atomically to several streams of one partition (with the same `{tag}`).
+
+        `parts` has a `StreamAppend`, or `(stream, events, expected_version)`, for each stream. A stream
+        without events is only checked against its expected version. The other arguments are as in `append`.
+
+        `timestamp` replaces the leader's time, to import history. It needs the role `admin`, and must lie
+        between the partition's newest timestamp and now.
+        """
+        wait_s = arguments.timeout(timeout_s, self._timeout_s)
+        given: list[Timer] = []
+        request = queries.append_request(
+            "parts", parts, expected_tag, marks, fail_if, compress=self._compress, given_timers=given
+        )
+        request = queries.with_timestamp(request, timestamp)
+        dispatcher = self._open_dispatcher()
+        partition = partition_of_append(request, dispatcher.map.partitions)
+        return await self._append(dispatcher, request, partition, wait_s, given)
+
+    def observe(self, event: Event | AppendResult) -> None:
+        """Order this client's later appends after an event, or the result of an append, that another client
+        has seen. What this client reads or writes itself needs no such call."""
+        self._clock.observe(event)
+
+    async def move_marks(
+        self,
+        partition: int,
+        marks: Iterable[tuple[str, int, int]],
+        *,
+        timeout_s: float | None = None,
+    ) -> AppendResult:
+        """Move marks of a partition atomically, without appending events.
+
+        A mark moves to a higher generation, or to a higher position in the same generation. Otherwise
+        `MarkRefused` reports its state. `duplicate` means that all marks already had these values.
+        """
+        wait_s = arguments.timeout(timeout_s, self._timeout_s)
+        dispatcher = self._open_dispatcher()
+        request = queries.marks_alone(partition, marks, dispatcher.map.partitions)
+        return await self._append(dispatcher, request, partition, wait_s)
+
+    async def truncate(
+        self,
+        stream: str,
+        before: int,
+        *,
+        expected_version: Expectation = "any",
+        timeout_s: float | None = None,
+    ) -> AppendResult:
+        """Delete the stream's events below version `before`. Its versions continue.
+
+        Like `delete` and `erase`, this is atomic and linearizable, and the result describes the deletion
+        record. Raises `NotFound`, `WrongExpectedVersion`, or `InvalidRequest` for a version past the end.
+        """
+        return await self._remove(deletions.truncation(stream, before, expected_version), timeout_s)
+
+    async def delete(
+        self,
+        stream: str,
+        *,
+        forever: bool = False,
+        expected_version: Expectation = "any",
+        timeout_s: float | None = None,
+    ) -> AppendResult:
+        """Delete all events of the stream. Reads then raise `NotFound` until an append reopens it after its
+        old version. With `forever`, reads and appends raise `StreamDeleted`."""
+        return await self._remove(deletions.deletion(stream, forever, expected_version), timeout_s)
+
+    async def erase(
+        self,
+        stream: str,
+        versions: Iterable[int] | None = None,
+        *,
+        expected_version: Expectation = "any",
+        timeout_s: float | None = None,
+    ) -> AppendResult:
+        """Remove the data and metadata of these versions, or of all. The events remain, as `erased`."""
+        return await self._remove(deletions.erasure(stream, versions, expected_version), timeout_s)
+
+    async def erase_by_label(self, labels: Iterable[str], *, dry_run: bool = False) -> LabelErasure:
+        """Erase all events that `find` returns for these labels, and cancel the pending timers that have
+        them. `dry_run` only counts both.
+
+        Raises `AccessDenied` before the first change if the user may not erase one of them. The streams are
+        then changed one at a time. If that stops, it raises `OutcomeUnknown`, and it is safe to repeat it.
+        """
+        return await searches.erase_by_label(
+            queries.find_read(labels),
+            self._partition_count(),
+            partial(paging.search_page, self._send),
+            self.scan_timers(),
+            partial(self._remove, timeout_s=None),
+            dry_run=flag("dry_run", dry_run),
+            append=partial(self._append_reserved, timeout_s=None),
+        )
+
+    async def retention(self, *, timeout_s: float | None = None) -> list[RetentionPolicy]:
+        """Return the cluster's retention policies."""
+        return list((await self._policies(timeout_s)).policies)
+
+    async def set_retention(
+        self,
+        policies: PolicyArguments,
+        *,
+        replacing: PolicyArguments | None = None,
+        timeout_s: float | None = None,
+    ) -> None:
+        """Replace all retention policies. The cluster applies them in the background, unless a restore has
+        suspended retention.
+
+        To guard against a lost update, pass the result of `retention` as `replacing`: the call then raises
+        `WrongExpectedVersion` if the policies have changed since.
+        """
+        new, known = policies_of(policies), None if replacing is None else policies_of(replacing)
+        stored = await self._policies(timeout_s)
+        stored.check(known)
+        if new != stored.policies:
+            request = policy_request(new, new_event_id(), ANY if known is None else stored.version)
+            await self._append_reserved(request, timeout_s)
+
+    async def is_retention_suspended(self, *, timeout_s: float | None = None) -> bool:
+        """Whether a restore has suspended the policies. They delete nothing until `resume_retention`."""
+        return (await self._policies(timeout_s)).suspended
+
+    async def resume_retention(
+        self, *, expected: PolicyArguments | None = None, timeout_s: float | None = None
+    ) -> None:
+        """Apply the policies again, if a restore has suspended them.
+
+        Raises `WrongExpectedVersion` if they are not the `expected` ones, or change during the call.
+        """
+        known = None if expected is None else policies_of(expected)
+        policies, version, suspended = stored = await self._policies(timeout_s)
+        stored.check(known)
+        if suspended:
+            part = AppendPart(POLICY_STREAM, version, policy_chunks(policies, new_event_id(), RESUMED))
+            await self._append_reserved(AppendRequest((part,)), timeout_s)
+
+    async def _policies(self, timeout_s: float | None) -> StoredPolicies:
+        try:
+            page = await self.read_stream(POLICY_STREAM, limit=1, backward=True, timeout_s=timeout_s)
+        except NotFound:
+            return StoredPolicies()
+        stored = [StoredPolicies.of(event) for event in page.events]
+        return stored[0] if stored else StoredPolicies(version=page.current_version)
+
+    async def _remove(self, command: deletions.Deletion, timeout_s: float | None) -> AppendResult:
+        request = deletion_request(command, new_event_id(), self._open_dispatcher().map.partitions)
+        return await self._append_reserved(request, timeout_s)
+
+    async def _append_reserved(self, request: AppendRequest, timeout_s: float | None) -> AppendResult:
+        wait_s = arguments.timeout(timeout_s, self._timeout_s)
+        dispatcher = self._open_dispatcher()
+        partition = partition_of_append(request, dispatcher.map.partitions)
+        return await self._append(dispatcher, request, partition, wait_s, as_is=True)
+
+    def _append(
+        self,
+        dispatcher: Dispatcher,
+        request: AppendRequest,
+        partition: int,
+        wait_s: float,
+        given: Sequence[Timer] = (),
+        as_is: bool = False,
+    ) -> Awaitable[AppendResult]:
+        """Send an append. `given` are the objects that its timers were made from."""
+        if given:
+            send = partial(self._append, dispatcher, partition=partition, wait_s=wait_s)
+            return append_timers(request, given, send)
+        if not as_is and ((current := CONTEXT.get()) is not None or is_output(request)):
+            send = partial(self._append, dispatcher, partition=partition, wait_s=wait_s, as_is=True)
+            return append_in_context(request, current, send, self.read_stream, compress=self._compress)
+        request = with_after(request, self._clock.seen_us)
+        size = _REQUEST_BYTES
+        if options_of(request) != NO_OPTIONS:
+            size += held_bytes(request)
+        else:
+            for part in request.parts:
+                for chunk in part.chunks:
+                    size += len(chunk.data) + _REQUEST_BYTES
+        if self._inflight.try_enter(size):
+            call = dispatcher.start(request, partition, wait_s, size)
+            call.observed_us = self._clock.observed_us
+            return call.future
+        return self._append_after_waiting(
+            dispatcher, request, partition, wait_s, size, self._clock.observed_us
+        )
+
+    async def _append_after_waiting(
+        self,
+        dispatcher: Dispatcher,
+        request: AppendRequest,
+        partition: int,
+        wait_s: float,
+        size: int,
+        observed_us: int,
+    ) -> AppendResult:
+        wait_s = await self._wait_for_capacity(size, wait_s)
+        call = dispatcher.start(request, partition, wait_s, size)
+        call.observed_us = observed_us
+        result: AppendResult = await call.future
+        return result
