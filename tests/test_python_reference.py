@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
 import re
+from collections.abc import Callable, Sequence
 from importlib import import_module
+from typing import TypeAlias, TypeVar
 
 import pytest
 
@@ -60,6 +63,39 @@ def test_an_entry_has_the_signature_with_aliases_written_out_and_the_docstring()
     assert "async def read_stream(\n    stream: str,\n    *,\n" in entry
     assert 'consistency: Literal["linearizable", "local"] = "linearizable",' in entry
     assert markdown(Client.read_stream.__doc__, "Client") in entry
+
+
+S = TypeVar("S")
+V = TypeVar("V")
+Values: TypeAlias = V | Sequence[V]
+Decide: TypeAlias = Callable[[S], Values[V] | None]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "expected"),
+    [
+        ("Values", "V | Sequence[V]"),
+        ("Values[V]", "V | Sequence[V]"),
+        ("list[Values[int]] | None", "list[int | Sequence[int]] | None"),
+        ("Values[int | None] | None", "int | None | Sequence[int | None]"),
+        ("Decide[list[V], S]", "Callable[[list[V]], S | Sequence[S] | None]"),
+        ("Decide[Values[int], str]", "Callable[[int | Sequence[int]], str | Sequence[str] | None]"),
+        ("Literal['Values'] | module.Values", 'Literal["Values"] | module.Values'),
+    ],
+)
+def test_the_arguments_of_a_generic_alias_replace_its_type_variables(
+    annotation: str, expected: str
+) -> None:
+    assert python_reference.expanded(annotation, __name__) == expected
+
+
+def test_every_signature_is_valid_python_and_subscripts_only_names() -> None:
+    text = "".join(python_reference.reference().values())
+    signatures = re.findall(r"^```py\n(.*?)\n```$", text, re.MULTILINE | re.DOTALL)
+    assert len(signatures) > 100
+    trees = [ast.parse(re.sub("^class ", "def ", signature) + ": ...") for signature in signatures]
+    generics = [node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Subscript)]
+    assert [ast.unparse(each) for each in generics if not isinstance(each, ast.Name | ast.Attribute)] == []
 
 
 def test_an_example_becomes_a_code_block_and_a_public_name_a_link() -> None:

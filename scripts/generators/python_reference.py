@@ -17,7 +17,7 @@ import sys
 import textwrap
 import types
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -166,36 +166,70 @@ def lookup(name: str) -> Any:
 # -- signatures
 
 
-def type_text(value: Any) -> str:
-    """A type as it would be written in a program. Unlike `repr`, it is the same in every Python version."""
+def type_text(value: Any, variables: Mapping[Any, str]) -> str:
+    """A type as it would be written in a program, with the given texts for its type variables. Unlike
+    `repr`, it is the same in every Python version."""
     origin, arguments = typing.get_origin(value), typing.get_args(value)
     if origin is Literal:
         return f"Literal[{', '.join(map(value_text, arguments))}]"
     if origin is typing.Annotated:
-        return type_text(arguments[0])
+        return type_text(arguments[0], variables)
+    texts = [type_text(each, variables) for each in (value if isinstance(value, list) else arguments)]
     if origin in (typing.Union, types.UnionType):
-        return " | ".join(map(type_text, arguments))
+        return " | ".join(texts)
     if origin is not None:
-        return f"{origin.__name__}[{', '.join(map(type_text, arguments))}]"
+        return f"{origin.__name__}[{', '.join(texts)}]"
     if isinstance(value, list):
-        return f"[{', '.join(map(type_text, value))}]"
+        return f"[{', '.join(texts)}]"
     if isinstance(value, typing.ForwardRef):
         return value.__forward_arg__
-    return {types.NoneType: "None", ...: "..."}.get(value) or getattr(value, "__name__", str(value))
+    names = {types.NoneType: "None", ...: "...", **variables}
+    return names.get(value) or getattr(value, "__name__", str(value))
 
 
 def value_text(value: Any) -> str:
     return repr(value).replace("'", '"')
 
 
+class AliasExpander(ast.NodeTransformer):
+    """Replaces each type alias of a module with its definition."""
+
+    def __init__(self, module: str) -> None:
+        self._globals = vars(sys.modules[module])
+
+    def visit_Name(self, node: ast.Name) -> ast.AST:
+        alias = self._alias(node)
+        return node if alias is None else ast.parse(type_text(alias, {}), mode="eval").body
+
+    def visit_Subscript(self, node: ast.Subscript) -> ast.AST:
+        if (alias := self._alias(node.value)) is None:
+            return self.generic_visit(node)
+        arguments = node.slice.elts if isinstance(node.slice, ast.Tuple) else [node.slice]
+        texts = [ast.unparse(self.visit(argument)) for argument in arguments]
+        variables = dict(zip(alias.__parameters__, texts, strict=True))
+        return ast.parse(type_text(alias, variables), mode="eval").body
+
+    def _alias(self, node: ast.expr) -> Any:
+        value = self._globals.get(node.id) if isinstance(node, ast.Name) else None
+        return value if typing.get_origin(value) else None
+
+
+class UnionFlattener(ast.NodeTransformer):
+    """Writes each union without parentheses and without repeated members."""
+
+    def visit_BinOp(self, node: ast.BinOp) -> ast.AST:
+        return ast.Name(" | ".join(dict.fromkeys(self._members(node))))
+
+    def _members(self, node: ast.AST) -> list[str]:
+        if isinstance(node, ast.BinOp):
+            return [*self._members(node.left), *self._members(node.right)]
+        return [ast.unparse(self.visit(node))]
+
+
 def expanded(annotation: str, module: str) -> str:
     """An annotation with its type aliases written out, because applications cannot import them."""
-
-    def expand(match: re.Match[str]) -> str:
-        value = vars(sys.modules[module]).get(match[0])
-        return type_text(value) if typing.get_origin(value) else match[0]
-
-    return re.sub(r"(?<![\w.'\"])[A-Za-z_]\w*", expand, annotation).replace("'", '"')
+    tree = AliasExpander(module).visit(ast.parse(annotation))
+    return ast.unparse(UnionFlattener().visit(tree)).replace("'", '"')
 
 
 def parameter_texts(function: Callable[..., Any]) -> Iterator[str]:
