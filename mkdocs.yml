@@ -44,6 +44,7 @@ nav:
       - Delete events: guides/deleting.md
       - Embedded use: guides/embedded.md
       - Search and analytics: guides/analytics.md
+      - Query events in SQL: guides/sql.md
       - Threads, forks and gevent: guides/threads-and-processes.md
       - Typed events: guides/typed-events.md
       - Snapshots: guides/snapshots.md
@@ -83,7 +84,9 @@ nav:
       - Upgrade from 0.4 or earlier: operating/upgrade-from-0.4.md
       - The data directory: operating/data-directory.md
       - Troubleshooting: operating/troubleshooting.md
-      - PostgreSQL: operating/postgresql.md
+      - Set up PostgreSQL: operating/postgresql.md
+      - PostgreSQL outages: operating/postgresql-outages.md
+      - PostgreSQL purges: operating/postgresql-purges.md
       - Security: operating/security.md
       - Users: operating/users.md
       - TLS: operating/tls.md
