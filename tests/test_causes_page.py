@@ -4,6 +4,9 @@ import asyncio
 import re
 from typing import get_args
 
+import httpx
+
+from allsource import NewEvent
 from allsource.cli.cause_tree import Reason
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page, replaced, run
@@ -17,11 +20,22 @@ def without_times(text):
 
 
 async def run_the_code(node):
-    context, causation = fenced(PAGE, "python")
+    context, threads, web, causation = fenced(PAGE, "python")
     async with node.client(timeout_s=60) as client:
         names = {"client": client, "secret": node.secret}
         await run(context, names)
         await run(replaced(causation, {"127.0.0.1:7101": node.address}), names)
+        await run(replaced(threads, {"127.0.0.1:7101": node.address}), names)
+        assert len([event async for event in client.find(["customer:7"], types=["PageViewed"])]) == 3
+        await run(web, names)
+
+        @names["app"].post("/cart")
+        async def fill():
+            await client.append("cart", NewEvent.json("Filled"))
+
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(names["app"])) as http:
+            await http.post("http://shop/cart")
+        assert [event.metadata async for event in client.stream("cart")] == [b'{"path":"/cart"}']
 
 
 def test_the_code_runs_and_why_prints_what_is_shown(tmp_path, capsys):

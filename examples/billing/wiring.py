@@ -2,8 +2,8 @@
 
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from typing import Annotated
+from contextlib import AbstractContextManager, asynccontextmanager
+from typing import Annotated, cast
 
 import handlers
 from fastapi import Depends, FastAPI, Request
@@ -11,8 +11,10 @@ from fastapi.responses import JSONResponse
 from httpx import AsyncClient
 from service import Billing, Refused
 from sqlalchemy.ext.asyncio import create_async_engine
+from starlette.types import Scope
 
-from allsource import AllsourceError, Client, InvalidRequest, NotFound, WrongExpectedVersion, context
+import allsource
+from allsource import AllsourceError, Client, InvalidRequest, NotFound, WrongExpectedVersion
 
 STATUS = {InvalidRequest: 400, NotFound: 404, Refused: 409, WrongExpectedVersion: 412}
 
@@ -34,14 +36,18 @@ async def worker() -> AsyncIterator[list[object]]:
         yield [handlers.renewals(billing), handlers.read_model(billing), *webhooks]
 
 
-async def in_request(request: Request) -> AsyncIterator[Billing]:
-    with context(metadata={"request": f"{request.method} {request.url.path}"}, inherit=False):
-        yield request.app.state.billing
+def in_request(scope: Scope) -> AbstractContextManager[None]:
+    return allsource.context(metadata={"request": f"{scope.get('method', 'GET')} {scope['path']}"})
+
+
+async def billing_of(request: Request) -> Billing:
+    return cast(Billing, request.app.state.billing)
 
 
 async def failed(request: Request, error: Exception) -> JSONResponse:
     return JSONResponse({"error": str(error)}, STATUS.get(type(error), 503))
 
 
-Service = Annotated[Billing, Depends(in_request)]
+Service = Annotated[Billing, Depends(billing_of)]
 app = FastAPI(lifespan=lifespan, exception_handlers={AllsourceError: failed, Refused: failed})
+app.add_middleware(allsource.ContextMiddleware, context=in_request)

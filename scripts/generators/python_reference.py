@@ -52,7 +52,7 @@ PAGES = {
         "Import these names from `allsource`. The guides show how to [append](../../guides/appending.md), "
         "[read](../../guides/reading.md) and [delete](../../guides/deleting.md), and how to use "
         "[threads and forks](../../guides/threads-and-processes.md).",
-        "Client BlockingClient context tls_context",
+        "Client BlockingClient context ContextMiddleware tls_context",
     ),
     "events": Page(
         "events and results",

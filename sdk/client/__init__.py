@@ -4,6 +4,7 @@ client                 `Client`, the asynchronous API: opening, closing and cons
 writes, reads, base    the classes that `Client` inherits its other calls from
 blocking               `BlockingClient`, the same API without `await`
 consuming/             consumer groups
+asgi                   `ContextMiddleware`, which gives each web request its own context
 errors                 the client's own errors
 arguments              validates a call's arguments and builds its request, or a TLS context
 calls                  decides what one attempt's error means for the whole call (pure)
@@ -26,6 +27,7 @@ or timer of its own; in return, deadlines are accurate to 20 ms.
 """
 
 from allsource.client.arguments import tls_context
+from allsource.client.asgi import ContextMiddleware
 from allsource.client.blocking import BlockingClient
 from allsource.client.client import Client
 from allsource.client.consuming.blocking_tables import PsycopgTable
@@ -119,6 +121,7 @@ __all__ = [
     "Consumer",
     "ConsumerGroup",
     "Context",
+    "ContextMiddleware",
     "DiscardedEvent",
     "DiskFull",
     "Event",

@@ -1,58 +1,128 @@
-"""`context`: metadata and labels for all appends of a block of code (`storage.model.append_context`)."""
+"""`context`: metadata and labels for all appends of a block of code (`storage.model.append_context`).
+
+Blocks do not always end in the reverse order of their start, or where they started. A web framework can
+leave one in another task, and the garbage collector closes a generator in whatever code is running. So a
+context lists its blocks, and the end of a block changes only a context that lists it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+import inspect
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any
+from functools import wraps
+from types import TracebackType
+from typing import Any, TypeVar, cast
 
-from allsource.storage.model.append_context import (
-    AppendContext,
-    context_of,
-)
+from allsource.storage.model.append_context import AppendContext, context_of
 from allsource.storage.model.arguments import describe_value, flag
-from allsource.storage.model.errors import (
-    InvalidRequest,
-)
+from allsource.storage.model.errors import InvalidRequest
 
 CONTEXT: ContextVar[AppendContext | None] = ContextVar("allsource.context", default=None)
 """A handler always has one, if only an empty one: an earlier delivery may have had another."""
 
+_GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_F = TypeVar("_F", bound=Callable[..., Any])
+
 
 def context(
     *, metadata: Mapping[str, Any] | None = None, labels: Iterable[str] = (), inherit: bool = True
-) -> AbstractContextManager[None]:
+) -> ContextBlock:
     """Give every append, timer and outbox row in a `with` block this metadata and these labels::
 
         with allsource.context(metadata={"actor": "ada"}, labels=["customer:7"]):
             await client.append("order-1", NewEvent.json("OrderPlaced"))
 
-    It also covers the tasks that the block starts. An inner block adds to an outer one, and an event's own
-    keys take precedence. Metadata that is no JSON object stays as it is. With `inherit=False`, the block
-    ignores any outer one: a web server can start a request in the context of the one before.
+    It also covers the tasks that the block starts, but a thread only through `contextvars.copy_context`.
+    An inner block adds to an outer one, or ignores it with `inherit=False`. An event's own keys take
+    precedence. Metadata that is no JSON object stays as it is.
 
-    Raises `InvalidRequest`.
+    As a decorator, it covers each call of a function or an `async def`.
+
+    Raises `InvalidRequest`, also if it decorates a generator function.
     """
     if metadata is not None and not isinstance(metadata, Mapping):
         raise InvalidRequest(f"metadata must be a dict, not {describe_value(metadata)}")
     if metadata and "schema_version" in metadata:
         raise InvalidRequest("metadata must not hold 'schema_version': it belongs to each event's data")
-    return _entering(context_of(metadata or {}, labels), inherit=flag("inherit", inherit))
+    return ContextBlock(context_of(metadata or {}, labels), flag("inherit", inherit))
 
 
-@contextmanager
-def _entering(inner: AppendContext, *, inherit: bool) -> Iterator[None]:
-    with only(inner.keeping_cause_of(CONTEXT.get()) if inherit else inner):
-        yield
+class _Entered(AppendContext):
+    """A context that a block has set."""
+
+    blocks: tuple[ContextBlock, ...] = ()
+    """That block and those that were open around it, the outermost first."""
+
+
+def _blocks_of(current: AppendContext | None) -> tuple[ContextBlock, ...]:
+    return current.blocks if isinstance(current, _Entered) else ()
+
+
+class ContextBlock:
+    """The result of `context`: a context manager for one `with` block, and a decorator."""
+
+    def __init__(self, own: AppendContext, inherit: bool) -> None:
+        self._own, self._inherit = own, inherit
+        self._was_entered = self._is_open = self._is_in_generator = False
+        self._before: AppendContext | None = None
+
+    def __enter__(self) -> None:
+        if self._was_entered:
+            raise InvalidRequest("a context is entered once: call `allsource.context` for each block")
+        self._was_entered = self._is_open = True
+        self._is_in_generator = bool(sys._getframe(1).f_code.co_flags & _GENERATOR_FLAGS)
+        self._before = before = CONTEXT.get()
+        entered = _Entered(*(self._own.keeping_cause_of(before) if self._inherit else self._own))
+        entered.blocks = (*(block for block in _blocks_of(before) if block._is_open), self)
+        CONTEXT.set(entered)
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        blocks = _blocks_of(CONTEXT.get()) if self._is_open else ()
+        before, self._before, self._is_open = self._before, None, False
+        if self not in blocks:
+            return
+        # A later block is still in force. If a generator ends inside its caller's block, that block goes
+        # on. Any other one belongs to a suspended generator, and must not outlast this block.
+        for later in blocks[blocks.index(self) + 1 :]:
+            if kind is GeneratorExit or (self._is_in_generator and not later._is_in_generator):
+                later._before = before
+                return
+        CONTEXT.set(before)
+
+    def __call__(self, function: _F) -> _F:
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise InvalidRequest(
+                f"a context cannot decorate {describe_value(function)}, because a generator runs after its"
+                " call has returned: use `with` in the generator, or around the loop that reads it"
+            )
+
+        async def awaiting(call: Awaitable[Any]) -> Any:
+            with ContextBlock(self._own, self._inherit):
+                return await call
+
+        async def call_async(*arguments: Any, **options: Any) -> Any:
+            return await awaiting(function(*arguments, **options))
+
+        def call(*arguments: Any, **options: Any) -> Any:
+            with ContextBlock(self._own, self._inherit):
+                result = function(*arguments, **options)
+            # Another decorator can hide an `async def` behind a plain function.
+            return awaiting(result) if inspect.iscoroutine(result) else result
+
+        return cast(_F, wraps(function)(call_async if inspect.iscoroutinefunction(function) else call))
 
 
 @contextmanager
 def only(wanted: AppendContext | None) -> Iterator[None]:
-    """Replace the context. It uses no token, because a web framework can leave a block in another task."""
-    before = CONTEXT.get()
-    CONTEXT.set(wanted)
+    """Replace the context, for a block that stays in one task."""
+    token = CONTEXT.set(wanted)
     try:
         yield
     finally:
-        CONTEXT.set(before)
+        with suppress(ValueError):  # the garbage collector closes an abandoned coroutine in other code
+            CONTEXT.reset(token)

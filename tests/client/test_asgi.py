@@ -1,0 +1,128 @@
+"""`ContextMiddleware`: all code of a request has its context, and none has that of another request."""
+
+import asyncio
+import socket
+
+import httpx
+import pytest
+import uvicorn
+from fastapi import BackgroundTasks, Depends, FastAPI, Request
+from fastapi.responses import Response, StreamingResponse
+
+from allsource import ContextMiddleware, InvalidRequest, context
+from allsource.storage.appending.contexts import CONTEXT
+
+
+def labels():
+    current = CONTEXT.get()
+    return None if current is None else " ".join(current.labels)
+
+
+def of_customer(scope):
+    return context(labels=[scope["query_string"].decode()])
+
+
+def shop(seen):
+    def note(place):
+        seen[place] = labels()
+
+    async def user():
+        with context(labels=["user"]):
+            yield
+
+    def in_thread():
+        note("def dependency")
+        with context(labels=["thread"]):
+            yield
+
+    async def handle(request, error):
+        note(type(error).__name__)
+        return Response(status_code=409)
+
+    app = FastAPI(
+        dependencies=[Depends(in_thread), Depends(user)],
+        exception_handlers={KeyError: handle, Exception: handle},
+    )
+
+    @app.get("/work")
+    def work(tasks: BackgroundTasks):
+        def body():
+            note("body")
+            yield b""
+
+        note("endpoint")
+        tasks.add_task(note, "background")
+        return StreamingResponse(body())
+
+    @app.post("/upload")
+    async def upload(request: Request):
+        await request.body()
+
+    @app.get("/fail/{is_known}")
+    async def fail(is_known: bool):
+        raise KeyError if is_known else RuntimeError
+
+    return app
+
+
+async def test_all_code_of_a_request_has_its_context_and_not_the_callers():
+    seen = {}
+    app = ContextMiddleware(shop(seen), of_customer)
+    transport = httpx.ASGITransport(app, raise_app_exceptions=False)
+    async with httpx.AsyncClient(transport=transport, base_url="http://shop") as http:
+        with context(labels=["caller"]):
+            for path in ("work", "fail/true", "fail/false"):
+                await http.get(f"/{path}?ada")
+                assert labels() == "caller"
+    assert seen == {
+        **dict.fromkeys(["def dependency", "KeyError", "RuntimeError"], "ada"),
+        **dict.fromkeys(["endpoint", "body", "background"], "ada user"),
+    }
+
+
+@pytest.mark.parametrize(("is_known", "expected"), [(True, "bob"), (False, None)])
+async def test_uvicorn_passes_no_context_to_the_next_request_of_a_connection(is_known, expected):
+    seen = {}
+    app = shop(seen)
+    app.add_middleware(ContextMiddleware, context=of_customer)
+    server = uvicorn.Server(uvicorn.Config(app, log_config=None, lifespan="off"))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        serving = asyncio.create_task(server.serve([listener]))
+        try:
+            reader, writer = await asyncio.open_connection(*listener.getsockname())
+            # The server starts a pipelined request while it sends the response to the one before.
+            writer.write(
+                b"POST /upload?ada HTTP/1.1\r\nHost: shop\r\nContent-Length: 200000\r\n\r\n"
+                + bytes(200_000)
+                + f"GET /fail/{is_known}?bob HTTP/1.1\r\nHost: shop\r\n\r\n".encode()
+            )
+            await reader.readuntil(b" 409 ")
+            writer.close()
+        finally:
+            server.should_exit = True
+            await serving
+    assert seen["KeyError" if is_known else "RuntimeError"] == expected
+
+
+@pytest.mark.parametrize(("kind", "expected"), [("http", None), ("websocket", None), ("lifespan", "outer")])
+@pytest.mark.parametrize("function", [None, lambda scope: None])
+async def test_only_the_lifespan_and_the_server_keep_the_outer_context(kind, expected, function):
+    seen = []
+
+    async def server(*message):
+        seen.append(labels())
+
+    async def app(scope, receive, send):
+        seen.append(labels())
+        await receive()
+        await send({})
+
+    with context(labels=["outer"]):
+        await ContextMiddleware(app, function)({"type": kind}, server, server)
+    assert seen == [expected, "outer", "outer"]
+
+
+@pytest.mark.parametrize("wrong", [context(labels=["a"]), asyncio.sleep, {"actor": "ada"}])
+def test_the_context_must_be_a_plain_function(wrong):
+    with pytest.raises(InvalidRequest):
+        ContextMiddleware(FastAPI(), wrong)
