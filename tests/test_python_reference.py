@@ -69,12 +69,14 @@ S = TypeVar("S")
 V = TypeVar("V")
 Values: TypeAlias = V | Sequence[V]
 Decide: TypeAlias = Callable[[S], Values[V] | None]
+Quoted: TypeAlias = "Client | BlockingClient"
 
 
 @pytest.mark.parametrize(
     ("annotation", "expected"),
     [
         ("Values", "V | Sequence[V]"),
+        ("Quoted | None", "Client | BlockingClient | None"),
         ("Values[V]", "V | Sequence[V]"),
         ("list[Values[int]] | None", "list[int | Sequence[int]] | None"),
         ("Values[int | None] | None", "int | None | Sequence[int | None]"),
@@ -83,9 +85,7 @@ Decide: TypeAlias = Callable[[S], Values[V] | None]
         ("Literal['Values'] | module.Values", 'Literal["Values"] | module.Values'),
     ],
 )
-def test_the_arguments_of_a_generic_alias_replace_its_type_variables(
-    annotation: str, expected: str
-) -> None:
+def test_an_alias_is_written_out_with_its_arguments(annotation: str, expected: str) -> None:
     assert python_reference.expanded(annotation, __name__) == expected
 
 

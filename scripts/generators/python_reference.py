@@ -211,6 +211,8 @@ class AliasExpander(ast.NodeTransformer):
 
     def _alias(self, node: ast.expr) -> Any:
         value = self._globals.get(node.id) if isinstance(node, ast.Name) else None
+        if isinstance(value, str):  # an alias in quotes
+            return typing.ForwardRef(value)
         return value if typing.get_origin(value) else None
 
 
