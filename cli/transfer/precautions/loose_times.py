@@ -1,6 +1,14 @@
-"""Lists the times that some `--time-format` can have read in a row. Pure.
+"""Lists the times that an earlier import, with an unknown `--time-format`, may have read in a row. Pure.
 
-These are guesses, with which `repeats` tries to derive the id of a stored event again. None is stored.
+The derived id of a row is a hash that includes the row's parsed time. The same row therefore gets another
+id under another format, and would be stored twice. Release 0.4 did not record its options, and a hash
+cannot be reversed. So `repeats` derives the id again for each time that the row could have meant, and
+compares it with the stored one.
+
+A guess counts only if the hash matches, and none is stored. A wrong one costs a hash, while a missing one
+can let a duplicate pass. That is why the parser is loose. Instead of trying every format, it reduces a
+value to its digits, and reads them in each usual order of year, month and day: `04.03.21` gives 4 March
+2021, 3 April 2021 and 21 March 2004, among others. The limits below bound the work for a wide row.
 """
 
 from __future__ import annotations
@@ -19,8 +27,10 @@ _FRACTION = re.compile(r"(?<=[:.]\d\d)[.,](\d{1,6})\b")
 _OFFSET = re.compile(r"[-+]\d\d:?\d\d\b")
 _TIME_OF_DAY = re.compile(r"\d\d?(?:[:.h]?\d\d){0,2}(?:[.,]\d+)? ?(?:[ap]m|z|utc|gmt)? ?(?:[-+][\d:]+)?")
 _LENGTH_MAX = 64
+"""A longer value is not taken for a time."""
 _DATES_MAX = 32
 _CLOCKS_MAX = 8
+"""Each date is combined with each time of day, so both are limited. Times with a colon are preferred."""
 
 
 def possible_times(texts: Sequence[str]) -> list[datetime]:
@@ -32,6 +42,7 @@ def possible_times(texts: Sequence[str]) -> list[datetime]:
 
 
 def _readings(text: str) -> Iterator[datetime]:
+    """The times in UTC, and in the zone of each part of the text that looks like an offset."""
     yield from _in_zone(text, UTC)
     for offset in _OFFSET.finditer(text):  # or the end of a date, as in 04-03-2021
         with suppress(ValueError, OverflowError):
@@ -40,6 +51,7 @@ def _readings(text: str) -> Iterator[datetime]:
 
 
 def _in_zone(text: str, zone: tzinfo) -> Iterator[datetime]:
+    """A time for each order in `_DATES` that fits the first digits. The rest is the time of day."""
     fraction = ""
     if clock := _CLOCK.search(text):  # it can precede the date, or the year
         end = _FRACTION.match(text, clock.end())

@@ -1,11 +1,22 @@
 """Applies the deletions of an import's input to the cluster.
 
-A deletion names versions of the original stream. The cluster's stream of that name may have events of its
-own at those versions, or the imported events at others. An import therefore checks event ids first, and
-never removes an event of a stream that it cannot identify as the input's (`deleted_copies`).
+An export names deleted events by their versions in the source. But a version does not identify an event
+here: a stream of the same name may have events of its own, and `--behind`, `--undelete` or a filtered
+input store the imported events at other versions. Deleting by version could then destroy data that has no
+other copy. So the import removes an event only after event ids have shown that it is the input's
+(`deleted_copies`). In doubt, it keeps the event and stops or warns. The user can still delete it later.
 
-A deletion that skips versions takes along what the input says of their events, so that the cluster
-recognizes a retry of them (`deleted_parts`).
+The work has two steps, because the ids precede the deletion in the input and the check needs the cluster.
+`InputStreams` collects the ids while the input is read, and attaches them to each `Removal`. `Removing`
+then compares them with the stream. If events keep their versions, few ids are needed to show that the
+stream is the source's. Otherwise it reads the whole stream, and maps each event to its original version.
+
+The commands are derived from the stream's present state, and expect its version. A repeated import
+therefore sends only what is missing, and a concurrent append only causes another attempt. What a later
+import cannot see in the stream, such as events that were kept on purpose, is stored in a `stream_mark`.
+
+An export omits deleted events, so a deletion may have to skip versions that this cluster never had. It
+then carries the ids of those events (`deleted_parts`), or a retry of their append would store them again.
 """
 
 from __future__ import annotations
@@ -212,6 +223,7 @@ class InputStreams:
         return list(map(self._completed, deferred.values()))
 
     def _completed(self, removal: Removal) -> Removal:
+        """The removal with the ids that identify its events. Ids that no later line needs are dropped."""
         stream, first = removal.stream, removal.state.first_version
         parts = self._deleted_before(stream, first)
         types = frozenset(filter(self._has_all, {type_ for part in parts for type_ in part.types}))
@@ -345,6 +357,8 @@ class Removing:
         self._left_out.setdefault(stream, _NO_GAP)
 
     async def _commands(self, removal: Removal, head: Head, *, is_repeated: bool) -> list[Deletion]:
+        """The commands that the stream still needs. If events keep their versions, this first shows that
+        the stream has the input's events up to the last deleted one, or raises `StreamMismatch`."""
         if removal.state.erased:
             self._unmatched[removal.stream] = head.first_version - 1
         if not head.has_events:
@@ -540,11 +554,12 @@ class Removing:
         return True
 
     def _spares(self, state: DeletionState) -> bool:
+        """Whether `--undelete` leaves this deletion out."""
         return self._undelete and not state.forever
 
     async def _erasure(self, stream: str, head: Head, versions: Ranges) -> list[Deletion]:
         """The commands to erase these versions, unless they are erased. An event that was imported without
-        data needs them too: snapshots and notices go by the record."""
+        data needs them too: snapshots and notices use the record."""
         commands = list(erasures(stream, versions))
         if head.erased < sum(high - low + 1 for low, high in versions):
             return commands
