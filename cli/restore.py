@@ -258,7 +258,7 @@ def _missing_prerequisites(settings: Settings, file: Path, node_ids: Sequence[st
 
         results = check(places_of(file), node_ids, datetime.now(UTC))
         if faults := [fault for findings in results for fault in findings.faults]:
-            yield from (f"{display_path(fault.path)} {fault.trouble}" for fault in faults)
+            yield from (f"{display_path(fault.path)} {fault.problem}" for fault in faults)
             yield (
                 "Certificates contain the `cluster_name`. Either copy the old cluster's certificates and"
                 " keep its name, or name new files in the section `tls`, run"

@@ -63,11 +63,11 @@ def status(target: Target, as_json: bool, security: bool, check: bool) -> int:
     a node responds.
     """
     is_default = click.get_current_context().get_parameter_source("timeout") is ParameterSource.DEFAULT
-    patience_s = GROUPS_S if is_default else target.timeout_s
-    view, groups = run_loop(_status(target, patience_s))
+    timeout_s = GROUPS_S if is_default else target.timeout_s
+    view, groups = run_loop(_status(target, timeout_s))
     status, members = ClusterStatus.read(view), None
     if security or status.transition:
-        members = run_loop(ask_members(target.web, status.nodes, patience_s))
+        members = run_loop(ask_members(target.web, status.nodes, timeout_s))
     if as_json:
         behind = None if groups is None else {group.name: group.lag for group in groups}
         asked = {} if members is None else {"security": security_json(members)}

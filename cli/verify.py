@@ -30,7 +30,7 @@ from allsource.storage.files.directory import DataDirectory, claim_existing, cla
 from allsource.storage.files.format import read_format
 from allsource.storage.interface import Storage
 from allsource.storage.model.deletions import state_at
-from allsource.storage.model.errors import BEGIN_ANEW, Corrupt, StorageFault
+from allsource.storage.model.errors import STORE_ADVICE, Corrupt, StorageFault
 from allsource.storage.model.partition import is_system_stream
 from allsource.storage.model.printable import pluralize
 from allsource.storage.platform import require_rocksdb
@@ -168,7 +168,7 @@ def _directory(path: Path) -> Subject:
         },
         directory_format.partitions,
         lambda: _open(directory),
-        "take another checkpoint" if taken else BEGIN_ANEW,
+        "take another checkpoint" if taken else STORE_ADVICE,
     )
 
 

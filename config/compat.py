@@ -378,6 +378,8 @@ NAMES: dict[str, str] = {
     "storage.answers.Appended": "storage.model.answers.AppendResult",
     "storage.answers.AppendedTo": "storage.model.answers.AppendedStream",
     "storage.events.json_bytes": "storage.model.json_text.json_bytes",
+    "storage.model.errors.BEGIN_ANEW": "storage.model.errors.STORE_ADVICE",
+    "storage.model.errors.PEERS_GO_ON": "storage.model.errors.PARTITION_ADVICE",
 }
 """A name that was renamed, or that left a module which still exists -> its new place."""
 

@@ -104,8 +104,8 @@ class Participation:
         return list(map(self._why_not_met, self._bootstrap.missing()))
 
     def _why_not_met(self, peer: str) -> str:
-        if complaint := self.peer_errors.get(peer):
-            return f"no agreement with {peer}: {complaint}"
+        if error := self.peer_errors.get(peer):
+            return f"no agreement with {peer}: {error}"
         return f"the cluster is starting for the first time, and this node has not met {peer} yet"
 
     # -- joining

@@ -50,7 +50,7 @@ class FileProblem(NamedTuple):
 
     of: str
     path: Path
-    trouble: str
+    problem: str
     """The rest of a sentence that starts with the path."""
     remedy: str
     """What to do."""
@@ -71,9 +71,9 @@ class Findings:
         issuer = certificate.issuer.rfc4514_string()
         self.seen.append(CheckedCertificate(self._of, path, certificate.not_valid_after_utc, issuer))
 
-    def add_fault(self, path: Path, trouble: str, remedy: str = "") -> None:
+    def add_fault(self, path: Path, problem: str, remedy: str = "") -> None:
         """Record a fault."""
-        self.faults.append(FileProblem(self._of, path, trouble, remedy or self._remedy))
+        self.faults.append(FileProblem(self._of, path, problem, remedy or self._remedy))
 
     def read(self, reader: Callable[[Path], Content], path: Path) -> Content | None:
         """Read a file. Records a fault and returns None if that fails."""
@@ -86,7 +86,7 @@ class Findings:
                 path, f"cannot be read: {error.strerror}", "make it readable by the user that runs the node"
             )
         except BadFile as error:
-            self.add_fault(path, error.trouble)
+            self.add_fault(path, error.problem)
         return None
 
 
@@ -104,15 +104,15 @@ def _check_authorities(places: TlsPaths, side: Side, now: datetime) -> Findings:
     findings = Findings(f"trusted for {side}", f"run: {to_type('certs', 'init', places.file)}")
     for path in places.trusted(side):
         known = findings.read(read_certificates, path) or []
-        troubles = [date_problem(certificate, now) for certificate in known]
+        problems = [date_problem(certificate, now) for certificate in known]
         # An expiring CA can be dropped if another one stays valid.
-        command = "drop-authority" if None in troubles else "new-authority"
-        for authority, trouble in zip(known, troubles, strict=True):
+        command = "drop-authority" if None in problems else "new-authority"
+        for authority, problem in zip(known, problems, strict=True):
             findings.saw(path, authority)
-            if trouble:
+            if problem:
                 remedy = f"run: {to_type('certs', command, places.file, side)}"
                 findings.add_fault(
-                    path, f"has {authority.subject.rfc4514_string()}, which {trouble}", remedy
+                    path, f"has {authority.subject.rfc4514_string()}, which {problem}", remedy
                 )
     return findings
 
@@ -126,9 +126,9 @@ def _check_node(places: TlsPaths, node: NodeSettings, authorities: set[Path], no
         findings.saw(cert, chain[0])
         whom = CertificateSubject(places.settings.cluster_name, "node", node.id)
         host = None if is_unspecified(node.host) else node.host
-        for trouble in (date_problem(chain[0], now), *name_problems(chain[0], whom, host)):
-            if trouble:
-                findings.add_fault(cert, trouble)
+        for problem in (date_problem(chain[0], now), *name_problems(chain[0], whom, host)):
+            if problem:
+                findings.add_fault(cert, problem)
     if private is not None and is_open_to_others(key):
         mode = stat.S_IMODE(key.stat().st_mode)
         findings.add_fault(
@@ -138,9 +138,9 @@ def _check_node(places: TlsPaths, node: NodeSettings, authorities: set[Path], no
         if private.public_key() != chain[0].public_key():
             findings.add_fault(key, f"is not the key of {display_path(cert)}")
         else:
-            for code, trouble in _refusals(cert, key, authorities):
+            for code, problem in _refusals(cert, key, authorities):
                 if code not in _DATES or date_problem(chain[0], now) is None:
-                    findings.add_fault(cert, trouble)
+                    findings.add_fault(cert, problem)
     return findings
 
 

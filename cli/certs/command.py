@@ -245,7 +245,7 @@ def show_findings(results: Sequence[Findings]) -> None:
     """Print each fault with its remedy, or the certificates and their expiry if there is no fault."""
     faults = [fault for findings in results for fault in findings.faults]
     for fault in faults:
-        say(f"{fault.of}: {display_path(fault.path)} {fault.trouble}; {fault.remedy}")
+        say(f"{fault.of}: {display_path(fault.path)} {fault.problem}; {fault.remedy}")
     if not faults:
         seen = [seen for findings in results for seen in findings.seen]
         rows = [
@@ -261,7 +261,7 @@ def findings_json(results: Sequence[Findings]) -> dict[str, Any]:
     return {
         "ok": not faults,
         "faults": [
-            {"of": fault.of, "file": str(fault.path), "message": fault.trouble, "remedy": fault.remedy}
+            {"of": fault.of, "file": str(fault.path), "message": fault.problem, "remedy": fault.remedy}
             for fault in faults
         ],
         "certificates": [

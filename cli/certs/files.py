@@ -29,10 +29,10 @@ PUBLIC_MODE = 0o644
 class BadFile(click.ClickException):
     """A file with invalid content."""
 
-    def __init__(self, path: Path, trouble: str) -> None:
-        """`trouble` is the rest of a sentence that starts with the path."""
-        super().__init__(f"{display_path(path)} {trouble}")
-        self.trouble = trouble
+    def __init__(self, path: Path, problem: str) -> None:
+        """`problem` is the rest of a sentence that starts with the path."""
+        super().__init__(f"{display_path(path)} {problem}")
+        self.problem = problem
 
 
 def read_certificates(path: Path) -> list[x509.Certificate]:

@@ -24,7 +24,7 @@ from allsource.cluster.membership.founding import FounderState, FounderStatus, a
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 """How long the founders may take to respond and to meet, before and after they agree."""
 POLL_INTERVAL_S = 0.2
 
@@ -89,7 +89,7 @@ async def _check(settings: Settings, missing: Sequence[str]) -> Founders:
 async def _check_founders(
     api: ClusterApi, settings: Settings, present: Sequence[str], missing: Sequence[str]
 ) -> Founders:
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while True:
         founders, obstacles = await _ask_all(api, present, missing)
         views = await api.statuses()
@@ -125,7 +125,7 @@ async def _found(settings: Settings, missing: Sequence[str], founders: Founders)
                 await api.found(node, missing, status.replica_id)
             except AdminError as error:
                 raise click.ClickException(f"{unfinished}. {node}: {error.message}") from None
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             now, obstacles = await _ask_all(api, list(founders), missing)
             obstacles += _unmet(now, set(FounderState) - {FounderState.MEMBER})

@@ -82,7 +82,7 @@ def read_contexts(files: CertificateFiles) -> Contexts:
                 clients,
             )
     except (OSError, ValueError) as error:
-        raise BadCertificates(f"{_trouble(error)}{_MORE}") from error
+        raise BadCertificates(f"{_describe_error(error)}{_MORE}") from error
 
 
 class NodeCertificates:
@@ -106,7 +106,7 @@ class NodeCertificates:
         self._on_change = on_change
         self._clock = clock
         self._seen = _seen(files)
-        self._trouble = ""
+        self._last_error = ""
         """The current problem with the files. It may clear without a change to them: the node may gain read
         permission, or a certificate may become valid."""
         self._contexts = self._read()
@@ -145,15 +145,15 @@ class NodeCertificates:
     def _look(self) -> None:
         seen = _seen(self._files)
         is_change = seen != self._seen
-        if not (is_change or self._trouble):
+        if not (is_change or self._last_error):
             return
         self._seen = seen
         try:
-            self._contexts, self._trouble = self._read(), ""
+            self._contexts, self._last_error = self._read(), ""
         except BadCertificates as error:
-            if is_change or error.message != self._trouble:
+            if is_change or error.message != self._last_error:
                 self._on_change(error)  # perhaps only one file of a pair is replaced so far
-            self._trouble = error.message
+            self._last_error = error.message
         else:
             self._on_change(None)
 
@@ -229,7 +229,7 @@ def _authorities(path: Path | None) -> frozenset[bytes]:
     return frozenset(context.get_ca_certs(binary_form=True))
 
 
-def _trouble(error: OSError | ValueError) -> str:
+def _describe_error(error: OSError | ValueError) -> str:
     if isinstance(error, ssl.SSLError):
         return f"the certificates cannot be used: {(error.reason or str(error)).lower().replace('_', ' ')}"
     if isinstance(error, NotText):

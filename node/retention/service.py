@@ -154,7 +154,7 @@ class GroupPositions:
     def may_need_more(
         self, partition: int, stream: str, planned: Sequence[GroupPosition], groups: Sequence[str]
     ) -> bool:
-        """Whether a group that follows the stream was created, reset or claimed anew since `read` returned
+        """Whether a group that follows the stream was created, reset or claimed again since `read` returned
         `planned`. Uncommitted entries count, because they precede any truncation that is submitted now."""
         generations = {position.group: position.generation for position in planned}
         return any(

@@ -33,7 +33,7 @@ _STANDBY_S = 0.25
 _BUSY_POLL_S, _IDLE_POLL_S = 0.005, 0.04
 """The relay polls, because PostgreSQL's NOTIFY would make the application's commits wait for each other."""
 _FIRST_RETRY_S, _LAST_RETRY_S = 0.05, 1.0
-_REMINDER_S = 60.0
+_LOG_INTERVAL_S = 60.0
 _PERMANENT = (AccessDenied, ClientClosed, ConnectionRefused, InvalidRequest, StorageFault)
 
 
@@ -136,7 +136,7 @@ class Relay:
         self.is_active = self._database.awaits_tables = True
         poll_s, reviewed_at = _BUSY_POLL_S, time.monotonic()
         while not must_end():
-            if time.monotonic() - reviewed_at >= _REMINDER_S:
+            if time.monotonic() - reviewed_at >= _LOG_INTERVAL_S:
                 await term.review()
                 reviewed_at = time.monotonic()
             found = await term.relay_page(must_end)
@@ -165,7 +165,7 @@ class Relay:
             error = Unavailable(
                 "another relay has fenced this one; if that repeats, it serves a copy of the database"
             )
-        if self.last_error is None or time.monotonic() - self._reported_at >= _REMINDER_S:
+        if self.last_error is None or time.monotonic() - self._reported_at >= _LOG_INTERVAL_S:
             self._reported_at = time.monotonic()
             LOG.warning("the relay is interrupted, and keeps trying: %s [%s]", error.message, error.code)
         self.last_error = error

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 
 from allsource.storage.concurrency.threads import unpatched
 
-PATIENCE_S = 3.0
+EXIT_TIMEOUT_S = 3.0
 """How long the exit waits for the threads."""
 
 Pause = Callable[[], Callable[[], object]]
@@ -48,7 +48,7 @@ class _AfterHandlers:
         if threading.main_thread().is_alive():  # somebody ran the handlers early
             return
         waiting = {pause: pause() for pause in _pauses.copy()}
-        end = time.monotonic() + PATIENCE_S
+        end = time.monotonic() + EXIT_TIMEOUT_S
         while time.monotonic() < end and any(
             pause in _pauses and not has_paused() for pause, has_paused in waiting.items()
         ):

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from allsource.storage.files.durable import explained, fsync_directory, write_durably
-from allsource.storage.model.errors import BEGIN_ANEW, Corrupt, FormatTooNew
+from allsource.storage.model.errors import STORE_ADVICE, Corrupt, FormatTooNew
 
 _PLAIN, _CHECKPOINT = 3, 4
 """The `format` field of a store and of a checkpoint in log format 2."""
@@ -121,7 +121,7 @@ def read_format(directory: Path) -> Format | None:
     except (ValueError, TypeError, KeyError, AttributeError):
         magic, version = None, None
     if magic != _MAGIC or not isinstance(version, int) or version < FORMAT_OLDEST:
-        raise Corrupt(f"{path} is unreadable; {BEGIN_ANEW}")
+        raise Corrupt(f"{path} is unreadable; {STORE_ADVICE}")
     if version > FORMAT_VERSION and version != _SWITCHING:
         raise FormatTooNew(
             f"{path} has format {version}, this version of allsource reads up to {FORMAT_VERSION};"
@@ -143,7 +143,7 @@ def read_format(directory: Path) -> Format | None:
             raise TypeError(f"format {version} has no checkpoints")
         return Format(**value, layout=layout, **features)
     except (TypeError, KeyError) as error:
-        raise Corrupt(f"{path} lacks or has unknown fields ({error}); {BEGIN_ANEW}") from error
+        raise Corrupt(f"{path} lacks or has unknown fields ({error}); {STORE_ADVICE}") from error
 
 
 def write_format(directory: Path, format: Format) -> None:

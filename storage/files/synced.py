@@ -7,7 +7,7 @@ import zlib
 from pathlib import Path
 
 from allsource.storage.files.durable import explained, write_durably
-from allsource.storage.model.errors import BEGIN_ANEW, Corrupt
+from allsource.storage.model.errors import STORE_ADVICE, Corrupt
 
 
 class SyncedMark:
@@ -31,7 +31,7 @@ class SyncedMark:
         if raw != self._packed(self.sequence):
             os.close(self._file)
             raise Corrupt(
-                f"{path} is unreadable, so the log cannot be checked for lost writes; {BEGIN_ANEW}"
+                f"{path} is unreadable, so the log cannot be checked for lost writes; {STORE_ADVICE}"
             )
 
     @classmethod

@@ -33,9 +33,9 @@ million of them."""
 _AFTER_AT = AppendRequest._fields.index("after_us")
 
 
-def too_far_ahead(partition: int, after_us: int, now_us: int, patience_us: int = 0) -> TimestampAhead:
+def too_far_ahead(partition: int, after_us: int, now_us: int, wait_max_us: int = 0) -> TimestampAhead:
     """The rejection of an `after_us` beyond the limit. It asks for a retry of the same request if the clock
-    catches up within `patience_us`."""
+    catches up within `wait_max_us`."""
     error = TimestampAhead(
         f"the writer has seen the timestamp {rfc3339(after_us)}, which is"
         f" {(after_us - now_us) / 1e6:.1f} s ahead of the clock of partition {partition}; nothing was"
@@ -45,7 +45,7 @@ def too_far_ahead(partition: int, after_us: int, now_us: int, patience_us: int =
         now_us=now_us,
     )
     wait_us = after_us - now_us - AHEAD_MAX_US
-    if wait_us <= patience_us:
+    if wait_us <= wait_max_us:
         error.details["retry_after_ms"] = wait_us // 1000 + 1
     return error
 

@@ -50,12 +50,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, ClassVar
 
-PEERS_GO_ON = (
+from allsource.config import compat
+
+PARTITION_ADVICE = (
     "in a cluster, the node fetches the events again from its peers; do not restore an older copy of"
     " its data directory, which would be rejected"
 )
 """Advice that ends a message about corruption in one partition."""
-BEGIN_ANEW = (
+STORE_ADVICE = (
     "for a node, its peers still have the events: move the directory away, run `allsource cluster"
     " replace ID` and start the node again (an older copy would be rejected); for a repository, open"
     " the newest checkpoint that was copied elsewhere (one on the same file system shares its files)"
@@ -400,3 +402,5 @@ def _family(cls: type[AllsourceError]) -> dict[str, type[AllsourceError]]:
 
 
 _BY_CODE = _family(AllsourceError)
+
+compat.install(__name__)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from allsource.storage.model.entry import CONFIG, Configuration, Entry
-from allsource.storage.model.errors import PEERS_GO_ON, Corrupt
+from allsource.storage.model.errors import PARTITION_ADVICE, Corrupt
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.structs import NativeStruct
 
@@ -90,7 +90,7 @@ class PartitionState:
         if self.hard.commit > self.last_index:
             raise Corrupt(
                 f"{store}: partition {self.partition} was committed up to index {self.hard.commit}, but its"
-                f" log ends at {self.last_index}; {PEERS_GO_ON}",
+                f" log ends at {self.last_index}; {PARTITION_ADVICE}",
                 partition=self.partition,
             )
         return replace(self, terms=list(self.terms), configurations=list(self.configurations))

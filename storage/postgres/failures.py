@@ -30,7 +30,7 @@ def driver() -> ModuleType:
 
 
 def connection_errors() -> tuple[type[BaseException], ...]:
-    """What asyncpg raises for trouble with the server, the connection or the statement."""
+    """What asyncpg raises for a failure of the server, the connection or the statement."""
     asyncpg = driver()
     return (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
 

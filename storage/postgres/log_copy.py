@@ -116,7 +116,7 @@ class LogCopy:
                 await connection.execute(_CREATE.format(table))
                 await planner_statistics.stop_collecting(connection, "log_copy")
                 await connection.execute(_COPY.format(table))
-            deadline = loop.time() + purging.PATIENCE_S
+            deadline = loop.time() + purging.WAIT_TIMEOUT_S
             while not await self._exchange(connection, table):
                 if loop.time() > deadline:
                     raise Overloaded(

@@ -117,7 +117,7 @@ class Projection:
             if not left and self._connection is not None and done:
                 return
             if least is None or left < least:
-                least, deadline = left, loop.time() + purging.PATIENCE_S
+                least, deadline = left, loop.time() + purging.WAIT_TIMEOUT_S
             if loop.time() > deadline:
                 raise Overloaded(
                     f"{self._target.description}: the copy to the table `events` is stuck, so that table"

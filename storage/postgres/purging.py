@@ -31,7 +31,7 @@ from allsource.storage.postgres.failures import driver, is_lost
 from allsource.storage.postgres.log_tables import HAS_LABELS
 from allsource.storage.postgres.target import Target
 
-PATIENCE_S = 15.0
+WAIT_TIMEOUT_S = 15.0
 """How long a purge waits for other transactions."""
 POLL_S = 0.05
 LOCK_TIMEOUT = "2s"
@@ -156,7 +156,7 @@ class _Purge:
 
     async def _wait_for_horizon(self) -> None:
         loop, probe = asyncio.get_running_loop(), _qualified(self._target, _PROBE)
-        deadline = loop.time() + PATIENCE_S
+        deadline = loop.time() + WAIT_TIMEOUT_S
         while True:
             if await self._connection.fetchval(_WRITERS_HAVE_ENDED, self._xid):
                 await self._connection.execute(f"VACUUM (FREEZE, SKIP_LOCKED) {probe}")
@@ -192,7 +192,7 @@ class _Purge:
     async def _with_lock(self, table: str, attempt: Callable[[], Awaitable[bool]]) -> None:
         """Repeat work that locks the table until it returns True."""
         loop, asyncpg = asyncio.get_running_loop(), driver()
-        deadline = loop.time() + PATIENCE_S
+        deadline = loop.time() + WAIT_TIMEOUT_S
         while True:
             began = loop.time()
             with suppress(asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError):

@@ -100,7 +100,7 @@ class Session:
         self.flushes = self.reads = 0
         self.writer = Writer(target, fsync=fsync, lost=self._close_others)
         self._others: WeakSet[Any] = WeakSet()
-        self._patience_s = OUTAGE_TIMEOUT_S
+        self._flush_timeout_s = OUTAGE_TIMEOUT_S
         self._flush_limit: asyncio.Timeout | None = None
         self._reader: Any = None
         self._unreadable: str | None = None
@@ -301,7 +301,7 @@ class Session:
         for a full disk or a deadlock."""
         why = "the server does not respond"
         try:
-            async with asyncio.timeout(self._patience_s) as self._flush_limit:
+            async with asyncio.timeout(self._flush_timeout_s) as self._flush_limit:
                 while True:
                     try:
                         await self.writer.write(number, layer, log_ids)
@@ -356,7 +356,7 @@ class Session:
         self._loop.wait(self._stop_waiting())
 
     async def _stop_waiting(self) -> None:
-        self._patience_s = STOP_TIMEOUT_S
+        self._flush_timeout_s = STOP_TIMEOUT_S
         if self._flush_limit is not None and not self._flush_limit.expired():
             self._flush_limit.reschedule(asyncio.get_running_loop().time() + STOP_TIMEOUT_S)
 

@@ -38,7 +38,7 @@ from allsource.storage.model.entry import (
     is_filler,
 )
 from allsource.storage.model.errors import (
-    PEERS_GO_ON,
+    PARTITION_ADVICE,
     AllsourceError,
     CheckpointsUnsupported,
     Corrupt,
@@ -452,7 +452,7 @@ class PostgresStorage:
         if entry.index != index or entry.partition != partition:
             raise Corrupt(
                 f"{self.target.description}: expected entry {partition}/{index}, found entry"
-                f" {entry.partition}/{entry.index}; {PEERS_GO_ON}"
+                f" {entry.partition}/{entry.index}; {PARTITION_ADVICE}"
             )
         if entry.first_index > wanted:
             raise self._missing(partition, wanted)
@@ -462,7 +462,7 @@ class PostgresStorage:
     def _missing(self, partition: int, index: int) -> Corrupt:
         return Corrupt(
             f"{self.target.description}: partition {partition} has no entry {index}, its log ends at"
-            f" {self._log(partition).last_index}; {PEERS_GO_ON}"
+            f" {self._log(partition).last_index}; {PARTITION_ADVICE}"
         )
 
     def index_of_position(self, partition: int, position: int) -> int | None:

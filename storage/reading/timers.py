@@ -52,7 +52,7 @@ _AHEAD_BYTES = 16 << 20
 class RecordsAhead:
     """The records that scans of all streams have read and not reached yet, kept from page to page.
 
-    A scan goes by the digests of the streams, so it meets the thousand records of one entry at a thousand
+    A scan is ordered by the streams' digests, so it meets the thousand records of one entry at a thousand
     different times. Without this cache, it would decode the entry each time. If the records do not fit, the
     cache keeps those that come next, so an entry is decoded once for each filling.
 

@@ -33,7 +33,7 @@ from allsource.storage.files.checkpoint import NO_LINKS
 from allsource.storage.files.disk_full import disk_full, means_full
 from allsource.storage.files.synced import SyncedMark
 from allsource.storage.model.errors import (
-    BEGIN_ANEW,
+    STORE_ADVICE,
     AllsourceError,
     Corrupt,
     DirectoryInUse,
@@ -60,7 +60,7 @@ from allsource.storage.rocksdb.keys import (
 from allsource.storage.rocksdb.options import RocksOptions, database_options, family_options
 from allsource.storage.rocksdb.wal import check_logs, cut_logs, link_files
 
-_REPLACE = f"`allsource verify` shows what is damaged; {BEGIN_ANEW}"
+_REPLACE = f"`allsource verify` shows what is damaged; {STORE_ADVICE}"
 """Advice for a corrupt database that does not open."""
 _REPAIRED = (
     "a node fetches the damaged data again from its peers; if it has no peers or does not start, or"

@@ -16,7 +16,7 @@ from typing import Any
 
 from rocksdict import Options, Rdict, WriteBatch
 
-from allsource.storage.model.errors import BEGIN_ANEW, Corrupt
+from allsource.storage.model.errors import STORE_ADVICE, Corrupt
 from allsource.storage.rocksdb.keys import COLUMN_FAMILIES
 
 _DEFAULT = "default"
@@ -42,7 +42,7 @@ def options_on_disk(path: Path, options: Mapping[str, Options]) -> dict[str, Opt
     on_disk = [name for name in Rdict.list_cf(str(path)) if name != _DEFAULT]
     if missing := sorted(set(COLUMN_FAMILIES) - set(map(role_of, on_disk))):
         raise Corrupt(
-            f"the MANIFEST in {path} is truncated: it lacks the column family {missing[0]}; {BEGIN_ANEW}",
+            f"the MANIFEST in {path} is truncated: it lacks the column family {missing[0]}; {STORE_ADVICE}",
             path=str(path),
         )
     return {name: options[role_of(name)] for name in on_disk}

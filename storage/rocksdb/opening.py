@@ -13,7 +13,7 @@ from allsource.storage.files.checkpoint import sweep
 from allsource.storage.files.directory import CHECKPOINTS, DataDirectory
 from allsource.storage.files.durable import flush_drive_cache
 from allsource.storage.files.synced import SyncedMark
-from allsource.storage.model.errors import BEGIN_ANEW, Corrupt
+from allsource.storage.model.errors import STORE_ADVICE, Corrupt
 from allsource.storage.model.identity import Identity
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import Database, open_recovered
@@ -61,11 +61,11 @@ def open_database(directory: DataDirectory, options: RocksOptions, *, read_only:
     elif not (directory.database / "CURRENT").exists():
         raise Corrupt(
             f"{directory.database} is missing or empty, but {directory.path} was in use before;"
-            f" {BEGIN_ANEW}"
+            f" {STORE_ADVICE}"
         )
     elif not directory.synced.exists():
         raise Corrupt(
-            f"{directory.synced} is missing, so the log cannot be checked for lost writes; {BEGIN_ANEW}"
+            f"{directory.synced} is missing, so the log cannot be checked for lost writes; {STORE_ADVICE}"
         )
     if not read_only:
         for place in (directory.path, directory.path / CHECKPOINTS):

@@ -28,7 +28,7 @@ from rocksdict import DbClosedError, WriteBatch
 from allsource.storage.files.directory import DataDirectory
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import Entry, indexes_of
-from allsource.storage.model.errors import BEGIN_ANEW, Corrupt
+from allsource.storage.model.errors import STORE_ADVICE, Corrupt
 from allsource.storage.model.recent import Recent
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.batch import BatchBuilder, Tail
@@ -218,5 +218,5 @@ def _read_meta(database: Database) -> list[tuple[bytes, bytes]]:
     try:
         return list(database.scan(keys.META, b""))
     except Exception as error:
-        advice = f"this file holds Raft votes and cannot be rebuilt from the log; {BEGIN_ANEW}"
+        advice = f"this file holds Raft votes and cannot be rebuilt from the log; {STORE_ADVICE}"
         raise fault_of(error, database.path, advice=advice) from error

@@ -35,7 +35,7 @@ from allsource.storage.model.entry import (
     span_of,
 )
 from allsource.storage.model.errors import (
-    PEERS_GO_ON,
+    PARTITION_ADVICE,
     Corrupt,
     DiskFull,
     DiskRanFull,
@@ -508,7 +508,7 @@ class RocksStorage:
         ):
             raise Corrupt(
                 f"{self.path}: expected entry {partition}/{index}, found entry"
-                f" {entry.partition}/{entry.index}; {PEERS_GO_ON}"
+                f" {entry.partition}/{entry.index}; {PARTITION_ADVICE}"
             )
         return entry
 
@@ -535,7 +535,7 @@ class RocksStorage:
     def _missing(self, partition: int, index: int) -> Corrupt:
         return Corrupt(
             f"{self.path}: partition {partition} has no entry {index}, its log ends at"
-            f" {self._tail(partition).last_index}; {PEERS_GO_ON}"
+            f" {self._tail(partition).last_index}; {PARTITION_ADVICE}"
         )
 
     @named_faults
@@ -598,7 +598,7 @@ class RocksStorage:
             cursor.status()
             raise Corrupt(
                 f"{self.path}: stream {keys.stream_of(key)!r} was created, but has no index rows;"
-                f" {PEERS_GO_ON}"
+                f" {PARTITION_ADVICE}"
             )
         last = keys.slice_of(cursor.key(), cursor.value())
         version = last.first_version + last.count - 1

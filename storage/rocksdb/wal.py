@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from allsource.storage.files.durable import fsync_directory, write_durably
-from allsource.storage.model.errors import BEGIN_ANEW, Corrupt
+from allsource.storage.model.errors import STORE_ADVICE, Corrupt
 
 BLOCK_BYTES = 32 << 10
 _FRAGMENT = struct.Struct("<IHB")
@@ -129,7 +129,7 @@ def _copy_start(source: Path, size: int, target: Path) -> None:
 def _lost(database: Path, what: str) -> Corrupt:
     return Corrupt(
         f"{database} has lost acknowledged writes: {what}. Nothing was changed. Put the file back if you"
-        f" have it. Otherwise, {BEGIN_ANEW}",
+        f" have it. Otherwise, {STORE_ADVICE}",
         path=str(database),
     )
 

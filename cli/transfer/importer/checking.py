@@ -151,8 +151,8 @@ class InputCheck:
 
     def check_version_field(self) -> None:
         """After the whole input, reject a field of `--schema-version` that no event has."""
-        if complaint := self._reader.schema_versions.complaint:
-            raise InvalidRequest(f"{complaint}: correct the option, or drop it")
+        if problem := self._reader.schema_versions.problem:
+            raise InvalidRequest(f"{problem}: correct the option, or drop it")
 
     def _add_other(self, record: Record, fields: Fields) -> bool:
         """Take a line of an export that is no event. Returns False if the check ends before it."""

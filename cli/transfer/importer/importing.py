@@ -280,8 +280,8 @@ class Import:
                 await self._take(client, records)
         if is_checked:
             await self._store_checked(client)
-        if complaint := self._reader.schema_versions.complaint:  # a file was checked for that
-            warn(complaint)
+        if problem := self._reader.schema_versions.problem:  # a file was checked for that
+            warn(problem)
         if not self._partial:
             self._check_end(is_blank=is_blank)
         await self._store_rest()

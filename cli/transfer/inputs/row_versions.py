@@ -30,7 +30,7 @@ class RowVersions:
         self._has_warned = self._has_read = self._has_field = False
 
     @property
-    def complaint(self) -> str:
+    def problem(self) -> str:
         """Says that no object so far has had the field, which may be misspelled; otherwise empty."""
         if self.field is None or self._has_field or not self._has_read:
             return ""

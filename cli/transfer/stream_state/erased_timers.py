@@ -1,7 +1,7 @@
 """Makes the copies of timers that the source has erased count as deleted data.
 
 An import ends such a copy like a cancelled one, without a deletion record. Purges and the checks of
-checkpoints and backups go by those records, so a timer barrier follows. An export names the newest record
+checkpoints and backups use those records, so a timer barrier follows. An export names the newest record
 of each partition that calls for one. A mark says which of them was applied last, so an interrupted import
 stores the barrier when it is repeated, and later imports do not extend it to timers that end afterwards.
 """

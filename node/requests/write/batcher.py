@@ -494,8 +494,8 @@ class Batcher:
         """
         partition, wall_us = context.partition, self._timestamp_us
         if after_us > max(wall_us + AHEAD_MAX_US, self._replica.last_timestamp_us(partition)):
-            patience_us = (context.deadline_us - self._now) // 2
-            self._responder.refuse(context, too_far_ahead(partition, after_us, wall_us, patience_us))
+            wait_max_us = (context.deadline_us - self._now) // 2
+            self._responder.refuse(context, too_far_ahead(partition, after_us, wall_us, wait_max_us))
             return
         # The delays of the batch's timers count from its timestamp, which must then stay as it is.
         if backlog.has_timers and after_us > backlog.after_us and not self._propose(backlog):

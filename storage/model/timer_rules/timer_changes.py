@@ -14,7 +14,7 @@ from allsource.storage.model.errors import InvalidRequest, Rejected
 from allsource.storage.model.timer_rules import timer_imports
 from allsource.storage.model.timer_rules.timer_plan import Plan
 from allsource.storage.model.timer_state import timer_causes, timer_records
-from allsource.storage.model.timer_state.timer_history import Life, life_in
+from allsource.storage.model.timer_state.timer_history import HistoryRow, row_in
 from allsource.storage.model.timer_state.timer_records import (
     NOWHERE,
     StoredTimer,
@@ -123,8 +123,8 @@ class Asked:
         for name, timer in self.new.items():
             if name not in pending or digests_max < 0:
                 continue
-            now, life = pending[name], life_in(timers.history, key_of(name))
-            if life[:3] == timer_records.life_of(timer)[:3] and now.labels == timer.labels:
+            now, row = pending[name], row_in(timers.history, key_of(name))
+            if row[:3] == timer_records.history_row_of(timer)[:3] and now.labels == timer.labels:
                 continue
             revisions = timer_records.revisions_that_moved(timers, now, timer, later)
             digests_max -= len(revisions)
@@ -138,16 +138,16 @@ class Asked:
         pending = {timer.name: timer for timer in timers.pending}
         for name in {*self.cancelled, *self.new}:
             key = key_of(name)
-            life = life_in(timers.history, key)
-            changed_at = life.set_at if life.has_fired else max(life.set_at, life.ended_at)
+            row = row_in(timers.history, key)
+            changed_at = row.set_at if row.has_fired else max(row.set_at, row.ended_at)
             if changed_at == NOWHERE:
                 changed_at = timers.history_after
             if name not in self.new:
                 is_made = name not in pending and key not in fired
             elif name in self.repeated:  # an append before `original` may have set it
-                is_made = name not in pending or not _differs(self.new[name], pending[name], life)
+                is_made = name not in pending or not _differs(self.new[name], pending[name], row)
             else:
-                is_made = changed_at == original and (name in pending or life.has_fired or key in fired)
+                is_made = changed_at == original and (name in pending or row.has_fired or key in fired)
             if changed_at <= original and not is_made:
                 yield name
 
@@ -162,10 +162,10 @@ def _overlap(stream: str, name: str) -> InvalidRequest:
     )
 
 
-def _differs(timer: SetTimer, pending: StoredTimer, life: Life) -> bool:
+def _differs(timer: SetTimer, pending: StoredTimer, row: HistoryRow) -> bool:
     """Whether they differ in more than the id of the event."""
     if timer.is_delay:
-        is_moved = life.due_key not in (b"", timer_records.life_of(timer).due_key)
+        is_moved = row.due_key not in (b"", timer_records.history_row_of(timer).due_key)
     else:
         is_moved = timer.due_us != pending.due_us
     return is_moved or (unpack_chunks(timer.chunks)[0][1:], timer.labels) != (

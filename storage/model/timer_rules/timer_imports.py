@@ -22,9 +22,9 @@ from allsource.storage.model.timer_state import timer_causes
 from allsource.storage.model.timer_state.timer_history import (
     HERE,
     NOWHERE,
-    Life,
-    life_in,
-    lives_in,
+    HistoryRow,
+    row_in,
+    rows_in,
     setting_of,
     settings_in,
 )
@@ -37,13 +37,13 @@ from allsource.storage.model.timer_state.timer_records import (
     digest_of_setting,
     digests_in,
     fingerprint_of,
+    history_row_of,
     is_copy,
     key_of,
-    life_of,
     was_set,
     with_ended,
     with_former,
-    with_lives,
+    with_history_rows,
     without_pending,
 )
 from allsource.storage.model.timers import (
@@ -76,7 +76,7 @@ def rejection(
     names.update(timer.name for timer in new if _fingerprint(timer) in retired)
     if (omitted := _omitted_later(timers, imported)) is not None:
         names.update(
-            timer.name for timer in new if omitted.get(key_of(timer.name)) != life_of(timer).id_key
+            timer.name for timer in new if omitted.get(key_of(timer.name)) != history_row_of(timer).id_key
         )
     if names:
         return InvalidRequest(
@@ -154,30 +154,30 @@ def _merged(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
     """The timers with those that have ended elsewhere. Only what no earlier import has brought overrides a
     change that was made here. A pending timer stays, unless it is the copy of one that has ended."""
     timers = _without_deleted_copies(timers, imported)
-    sources, originals = _lives_to_import(timers, imported)
+    sources, originals = _rows_to_import(timers, imported)
     over = {*imported.keys, *imported.cancelled}
-    here = {life.name_key: life for life in lives_in(timers.history)}
+    here = {row.name_key: row for row in rows_in(timers.history)}
     copies = {key for key in sources if key in over and key in here and is_copy(timers, here[key])}
     names = {key_of(timer.name): timer.name for timer in timers.pending}
     old = _inherited_copies(timers, sources) & over
     timers = with_ended(timers, {names.pop(key) for key in (copies | old) & names.keys()})
     for key in copies:  # the row keeps the copy's identity, which an export of this stream has passed on
         if sources[key].has_fired or not here[key].has_fired:
-            sources[key] = life_in(timers.history, key)._replace(has_fired=sources[key].has_fired)
-    lives = [life for key, life in sources.items() if key not in names]
+            sources[key] = row_in(timers.history, key)._replace(has_fired=sources[key].has_fired)
+    rows = [row for key, row in sources.items() if key not in names]
     # A name without a row in the import changes only if nothing has happened to it here.
     listed = {keys[:KEY_BYTES] for keys in imported.ended}
-    kept = {*names, *(key for key, life in here.items() if life.set_at != NOWHERE or not life.id_key)}
+    kept = {*names, *(key for key, row in here.items() if row.set_at != NOWHERE or not row.id_key)}
     cleared = _no_longer_fired(timers, imported) & here.keys()
     own = kept - {key for key in cleared if is_copy(timers, here[key])}
     forgotten = {*imported.former_keys, *cleared} - listed - own
     fired = dict.fromkeys(key for key in timers.fired if key not in forgotten)
-    for life in lives:
-        fired.pop(life.name_key, None)
-    has_fired = {life.name_key for life in lives if life.has_fired} | (set(imported.keys) - listed - kept)
+    for row in rows:
+        fired.pop(row.name_key, None)
+    has_fired = {row.name_key for row in rows if row.has_fired} | (set(imported.keys) - listed - kept)
     fired |= dict.fromkeys(key for key in imported.keys if key in has_fired)
-    lives += [here[key]._replace(ended_at=HERE, has_fired=False) for key in sorted(forgotten & here.keys())]
-    timers = with_lives(timers, lives, TIMERS_MAX)
+    rows += [here[key]._replace(ended_at=HERE, has_fired=False) for key in sorted(forgotten & here.keys())]
+    timers = with_history_rows(timers, rows, TIMERS_MAX)
     remembered = set(settings_in(timers.history))
     displaced = [digest_of_setting(keys) for keys in imported.ended if keys not in remembered]
     timers = with_former(timers, [*digests_in(imported.earlier), *displaced], TIMERS_MAX)
@@ -210,7 +210,7 @@ def _without_deleted_copies(timers: StreamTimers, imported: FiredTimers) -> Stre
     return timers if timers.pending else without_pending(timers)
 
 
-def _inherited_copies(timers: StreamTimers, sources: dict[bytes, Life]) -> set[bytes]:
+def _inherited_copies(timers: StreamTimers, sources: dict[bytes, HistoryRow]) -> set[bytes]:
     """The names whose pending timer release 0.4 has set, with the due time of the source's. That release
     has not recorded what it imported, and itself takes such a timer for the copy."""
     pending = {timer.event[0] for timer in timers.pending} if timers.inherited else set()
@@ -235,7 +235,7 @@ def _pairs_in(joined: bytes) -> dict[bytes, bytes]:
     return dict(zip(digests[::2], digests[1::2], strict=False))
 
 
-def _lives_to_import(timers: StreamTimers, imported: FiredTimers) -> tuple[dict[bytes, Life], bytes]:
+def _rows_to_import(timers: StreamTimers, imported: FiredTimers) -> tuple[dict[bytes, HistoryRow], bytes]:
     """By name, the imported timers that are new to the stream or have ended since an earlier import, and
     the new `StreamTimers.originals`."""
     originals = _pairs_in(timers.originals)
@@ -244,10 +244,10 @@ def _lives_to_import(timers: StreamTimers, imported: FiredTimers) -> tuple[dict[
         set(imported.keys),
         set(imported.cancelled),
     )
-    lives = {}
+    rows = {}
     for keys in imported.ended:
         name, event_id, due = keys[:KEY_BYTES], keys[KEY_BYTES:-KEY_BYTES], keys[-KEY_BYTES:]
-        digest, here = digest_of_setting(keys), life_in(timers.history, name)
+        digest, here = digest_of_setting(keys), row_in(timers.history, name)
         if originals.get(name) != digest:
             if originals.get(name) not in earlier and digest in timers.former:
                 continue  # the export is older than one that was imported
@@ -257,14 +257,14 @@ def _lives_to_import(timers: StreamTimers, imported: FiredTimers) -> tuple[dict[
             continue  # the stream has changed this name since
         elif (here.has_fired and here.set_at != NOWHERE) or not (name in fired or name in cancelled):
             continue
-        lives[name] = Life(name, event_id, due, NOWHERE, HERE, name in fired)
-    rows = [name + digest for name, digest in originals.items()]
-    return lives, b"".join(rows[-HISTORY_MAX:])
+        rows[name] = HistoryRow(name, event_id, due, NOWHERE, HERE, name in fired)
+    pairs = [name + digest for name, digest in originals.items()]
+    return rows, b"".join(pairs[-HISTORY_MAX:])
 
 
 def import_key(timer: SetTimer) -> bytes:
     """The digest by which `StreamTimers.imported` holds a timer."""
-    return digest_of(life_of(timer))
+    return digest_of(history_row_of(timer))
 
 
 def remembering_import(timers: StreamTimers, keys: Iterable[bytes]) -> StreamTimers:

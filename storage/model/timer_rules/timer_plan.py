@@ -12,14 +12,14 @@ from allsource.storage.model.timer_state.timer_causes import (
     row_in,
     setting_by_others,
 )
-from allsource.storage.model.timer_state.timer_history import Life
+from allsource.storage.model.timer_state.timer_history import HistoryRow
 from allsource.storage.model.timer_state.timer_records import (
     StreamTimers,
     digest_of,
+    history_row_of,
     identity_of,
     inherited_among,
     key_of,
-    life_of,
     may_have_forgotten,
 )
 from allsource.storage.model.timer_state.timer_stamps import stamp_of
@@ -53,7 +53,7 @@ class Plan:
         """Take a timer that the stream does not remember. With `cancels`, the append also cancels it.
         Returns False if the batch must be divided."""
         row, current = self._state(timer.name)
-        digest = digest_of(life_of(timer))
+        digest = digest_of(history_row_of(timer))
         if not self._has_events:
             if digest == row.first_timer:
                 self.rows.append(row._replace(is_repeating=True))
@@ -72,10 +72,10 @@ class Plan:
     def repeat(self, timer: SetTimer) -> bool:
         """Take a timer that was set before. Returns whether that changes anything."""
         row, current = self._state(timer.name)
-        life = life_of(timer)
-        digests = [digest_of(life)]
+        history_row = history_row_of(timer)
+        digests = [digest_of(history_row)]
         if timer.name in self._inherited:  # the history has only its name
-            digests.append(digest_of(Life(life.name_key)))
+            digests.append(digest_of(HistoryRow(history_row.name_key)))
         if (owed := row.owed(self._cause, digests, current)) is None:
             if current.digest not in digests and row.outdates(self._cause, current):
                 self.cancelled.append(timer.name)

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from allsource.storage.model.entry import Entry, NewAppend, Place
 from allsource.storage.model.timer_state import timer_causes, timer_records
-from allsource.storage.model.timer_state.timer_history import Life, lives_in, packed
+from allsource.storage.model.timer_state.timer_history import HistoryRow, packed, rows_in
 from allsource.storage.model.timer_state.timer_records import (
     NOWHERE,
     Salvaged,
@@ -89,21 +89,19 @@ class ScavengedTimers:
             yield later.stream, timer_records.restoring(timers, self._end_us), is_doubtful
 
     def _at_end(self, before: StreamTimers, later: StreamTimers) -> tuple[StreamTimers, bool]:
-        lives, earlier = (
-            {life.name_key: life for life in lives_in(each.history)} for each in (later, before)
-        )
+        rows, earlier = ({row.name_key: row for row in rows_in(each.history)} for each in (later, before))
 
         def is_settled(key: bytes) -> bool:
             """Whether the name has not changed between the restore point and the later record."""
-            last = max(lives[key].set_at, lives[key].ended_at) if key in lives else later.history_after
+            last = max(rows[key].set_at, rows[key].ended_at) if key in rows else later.history_after
             return last.index <= self._certain
 
-        def set_at(key: bytes, history: dict[bytes, Life]) -> Place:
+        def set_at(key: bytes, history: dict[bytes, HistoryRow]) -> Place:
             return history[key].set_at if key in history else NOWHERE
 
         def is_outdated(key: bytes) -> bool:
             """Whether `later` has a newer state of the name than `before`, up to the restore point."""
-            was_set_again = set_at(key, earlier) < set_at(key, lives) < Place(self._certain + 1, 0)
+            was_set_again = set_at(key, earlier) < set_at(key, rows) < Place(self._certain + 1, 0)
             return was_set_again or is_settled(key)
 
         pending = [timer for timer in later.pending if is_settled(key_of(timer.name))]
@@ -116,10 +114,10 @@ class ScavengedTimers:
                 fired.append(key)
                 continue
             pending.append(timer)
-            is_same = NOWHERE != set_at(key, lives) == set_at(key, earlier)
-            has_ended_later = is_same and lives[key].ended_at.index > self._end
+            is_same = NOWHERE != set_at(key, rows) == set_at(key, earlier)
+            has_ended_later = is_same and rows[key].ended_at.index > self._end
             is_doubtful |= not (has_ended_later or timer.event[0] in later_ids)
-        settled = [life for life in lives.values() if is_settled(life.name_key)]
+        settled = [row for row in rows.values() if is_settled(row.name_key)]
         timers = replace(
             timer_records.without_history(before),
             revision=later.revision,
@@ -129,7 +127,7 @@ class ScavengedTimers:
             causes=timer_causes.with_imported(
                 before.causes, timer_causes.salvaged(later.causes, is_settled)
             ),
-            salvaged=Salvaged(later.former, b"".join([life.name_key for life in settled])),
+            salvaged=Salvaged(later.former, b"".join([row.name_key for row in settled])),
         )
         return timer_records.with_retired(before, timers), is_doubtful
 

@@ -365,7 +365,7 @@ def _row_of(rows: Rows, key: bytes) -> Row:
 
 
 def _reaches_of(rows: Iterable[Row], partition: int = ALL_PARTITIONS) -> Iterator[Reach]:
-    """The reach of an ordered group is exact for one `partition`. For all, it goes by timestamps."""
+    """The reach of an ordered group is exact for one `partition`. For all, it uses timestamps."""
     for row in rows:
         key, stamp = row.key[:GROUP_KEY_BYTES], row.cancelled
         if partition < len(stamp.after):

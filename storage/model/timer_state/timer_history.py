@@ -25,7 +25,7 @@ _NO_KEY = bytes(KEY_BYTES)
 assert len(_PACKED_HERE) == _PLACE.size
 
 
-class Life(NamedTuple):
+class HistoryRow(NamedTuple):
     """What became of the newest timer of a name."""
 
     name_key: bytes
@@ -40,25 +40,25 @@ class Life(NamedTuple):
     has_fired: bool = False
 
 
-def packed(lives: Iterable[Life]) -> bytes:
+def packed(rows: Iterable[HistoryRow]) -> bytes:
     """The history with these rows."""
     return b"".join(
         [
             _ROW.pack(name, event_id, due, _packed_place(set_at), _packed_place(ended_at), has_fired)
-            for name, event_id, due, set_at, ended_at, has_fired in lives
+            for name, event_id, due, set_at, ended_at, has_fired in rows
         ]
     )
 
 
-def lives_in(history: bytes) -> list[Life]:
+def rows_in(history: bytes) -> list[HistoryRow]:
     """All rows."""
-    return [_life_at(history, at) for at in range(0, len(history), _ROW.size)]
+    return [_row_at(history, at) for at in range(0, len(history), _ROW.size)]
 
 
-def life_in(history: bytes, name_key: bytes) -> Life:
+def row_in(history: bytes, name_key: bytes) -> HistoryRow:
     """The row of a name, or one in which nothing is known."""
     at = offset_of(history, name_key)
-    return Life(name_key) if at < 0 else _life_at(history, at)
+    return HistoryRow(name_key) if at < 0 else _row_at(history, at)
 
 
 def newest(history: bytes, count: int) -> bytes:
@@ -71,24 +71,24 @@ def placed(history: bytes, place: Place) -> bytes:
     return history.replace(_PACKED_HERE, _PLACE.pack(*place))
 
 
-def with_lives(history: bytes, new: Sequence[Life]) -> tuple[bytes, bytes, Life | None]:
+def with_rows(history: bytes, new: Sequence[HistoryRow]) -> tuple[bytes, bytes, HistoryRow | None]:
     """The history with rows that replace those of their names, the rows of the timers that it no longer
     has, and the newest row that no longer fits."""
     replaced = []
-    for life in new:
-        if (at := offset_of(history, life.name_key)) >= 0:
-            if not history.startswith(setting_of(life), at):
+    for row in new:
+        if (at := offset_of(history, row.name_key)) >= 0:
+            if not history.startswith(setting_of(row), at):
                 replaced.append(history[at : at + _ROW.size])
             history = history[:at] + history[at + _ROW.size :]
     history += packed(new)
     excess = max(0, len(history) - HISTORY_MAX * _ROW.size)
-    dropped = _life_at(history, excess - _ROW.size) if excess else None
+    dropped = _row_at(history, excess - _ROW.size) if excess else None
     return history[excess:], history[:excess] + b"".join(replaced), dropped
 
 
-def setting_of(life: Life) -> bytes:
+def setting_of(row: HistoryRow) -> bytes:
     """The three keys that identify its timer."""
-    return life.name_key + life.id_key + life.due_key
+    return row.name_key + row.id_key + row.due_key
 
 
 def settings_in(history: bytes) -> list[bytes]:
@@ -108,11 +108,11 @@ def offset_of(rows: bytes, key: bytes, size: int = _ROW.size) -> int:
     return at
 
 
-def _life_at(history: bytes, at: int) -> Life:
+def _row_at(history: bytes, at: int) -> HistoryRow:
     name, event_id, due, set_at, ended_at, has_fired = _ROW.unpack_from(history, at)
     if event_id == _NO_KEY:
         event_id = due = b""
-    return Life(name, event_id, due, _place_in(set_at), _place_in(ended_at), has_fired)
+    return HistoryRow(name, event_id, due, _place_in(set_at), _place_in(ended_at), has_fired)
 
 
 def _packed_place(place: Place) -> bytes:

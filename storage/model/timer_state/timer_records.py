@@ -44,7 +44,13 @@ from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import Natural, new_tuple, pack
 from allsource.storage.model.partition import TIMER_MARKS
 from allsource.storage.model.timer_state import timer_causes, timer_history
-from allsource.storage.model.timer_state.timer_history import HERE, Life, life_in, setting_of, settings_in
+from allsource.storage.model.timer_state.timer_history import (
+    HERE,
+    HistoryRow,
+    row_in,
+    setting_of,
+    settings_in,
+)
 from allsource.storage.model.timer_state.timer_history import NOWHERE as NOWHERE
 from allsource.storage.model.timers import (
     FIRED_MAX,
@@ -262,10 +268,10 @@ def key_of(*values: object) -> bytes:
     return blake2b(pack(values), digest_size=KEY_BYTES).digest()
 
 
-def life_of(timer: SetTimer) -> Life:
+def history_row_of(timer: SetTimer) -> HistoryRow:
     """The entry of the history for a timer that is being set."""
     event_id = unpack_chunks(timer.chunks)[0][0]
-    return Life(key_of(timer.name), key_of(event_id), key_of(timer.due_us, timer.is_delay), HERE)
+    return HistoryRow(key_of(timer.name), key_of(event_id), key_of(timer.due_us, timer.is_delay), HERE)
 
 
 def was_set(timers: StreamTimers, candidates: Collection[SetTimer], *, is_repetition: bool) -> set[str]:
@@ -273,13 +279,13 @@ def was_set(timers: StreamTimers, candidates: Collection[SetTimer], *, is_repeti
     repetition, a fired timer whose name the history lacks is taken for the same."""
     fired, names = set(timers.fired if is_repetition else ()), set(inherited_among(timers, candidates))
     for timer in candidates:
-        new = life_of(timer)
-        life = life_in(timers.history, new.name_key)
-        is_same = (life.id_key, life.due_key) == (new.id_key, new.due_key)
+        new = history_row_of(timer)
+        row = row_in(timers.history, new.name_key)
+        is_same = (row.id_key, row.due_key) == (new.id_key, new.due_key)
         digest = digest_of(new)
         is_former = digest in timers.former
         is_former = is_former or bool(timers.salvaged and timers.salvaged.has(new.name_key, digest))
-        if is_same or is_former or (not life.id_key and new.name_key in fired):
+        if is_same or is_former or (not row.id_key and new.name_key in fired):
             names.add(timer.name)
     return names
 
@@ -300,9 +306,9 @@ def inherited_among(timers: StreamTimers, candidates: Collection[SetTimer]) -> I
             yield timer.name
 
 
-def digest_of(life: Life) -> bytes:
+def digest_of(row: HistoryRow) -> bytes:
     """The digest that identifies its timer."""
-    return digest_of_setting(setting_of(life))
+    return digest_of_setting(setting_of(row))
 
 
 def digest_of_setting(setting: bytes) -> bytes:
@@ -326,8 +332,8 @@ def _extended(joined: bytes, digests: Iterable[bytes], count: int) -> bytes:
     return (joined + b"".join(digests))[-size:]
 
 
-def with_lives(timers: StreamTimers, new: Sequence[Life], count: int) -> StreamTimers:
-    history, left, dropped = timer_history.with_lives(timers.history, new)
+def with_history_rows(timers: StreamTimers, new: Sequence[HistoryRow], count: int) -> StreamTimers:
+    history, left, dropped = timer_history.with_rows(timers.history, new)
     timers = with_former(timers, map(digest_of_setting, settings_in(left)), count)
     if dropped is None:
         return replace(timers, history=history)
@@ -352,11 +358,11 @@ def with_ended(timers: StreamTimers, names: Collection[str], *, has_fired: bool 
     keys = [key_of(timer.name) for timer in timers.pending if timer.name in names] if names else []
     if not keys:
         return timers
-    ended = [life_in(timers.history, key)._replace(ended_at=HERE, has_fired=has_fired) for key in keys]
+    ended = [row_in(timers.history, key)._replace(ended_at=HERE, has_fired=has_fired) for key in keys]
     if has_fired:
         timers = replace(timers, fired=(*timers.fired, *keys)[-FIRED_MAX:])
     pending = [timer for timer in timers.pending if timer.name not in names]
-    return _with_pending(with_lives(timers, ended, len(timers.pending)), pending)
+    return _with_pending(with_history_rows(timers, ended, len(timers.pending)), pending)
 
 
 def cancelled(timers: StreamTimers, names: Collection[str]) -> StreamTimers | Rejected:
@@ -404,11 +410,11 @@ def with_set(timers: StreamTimers, new: Sequence[SetTimer], *, are_exported: boo
         return Undated(timers)
     names = {timer.name for timer in new}
     kept = tuple([timer for timer in timers.pending if timer.name not in names])
-    lives = list(map(life_of, new))
-    keys = {life.name_key for life in lives}
+    rows = list(map(history_row_of, new))
+    keys = {row.name_key for row in rows}
     fired = tuple(key for key in timers.fired if key not in keys)
     return Undated(
-        replace(with_lives(timers, lives, len(kept) + len(new)), pending=kept, fired=fired),
+        replace(with_history_rows(timers, rows, len(kept) + len(new)), pending=kept, fired=fired),
         [(_stored(timer, timers.revision, are_exported), timer.is_delay) for timer in new],
     )
 
@@ -528,15 +534,15 @@ def setting_of_copy(name_key: bytes, stored_id: bytes, due_us: int) -> bytes:
 
 def identity_of(timers: StreamTimers, name_key: bytes) -> bytes:
     """The `digest_of` the newest timer of a name. An imported copy has that of its original."""
-    life = life_in(timers.history, name_key)
+    row = row_in(timers.history, name_key)
     at = timer_history.offset_of(timers.originals, name_key, 2 * KEY_BYTES)
-    is_imported = at >= 0 and is_copy(timers, life)
-    return timers.originals[at + KEY_BYTES : at + 2 * KEY_BYTES] if is_imported else digest_of(life)
+    is_imported = at >= 0 and is_copy(timers, row)
+    return timers.originals[at + KEY_BYTES : at + 2 * KEY_BYTES] if is_imported else digest_of(row)
 
 
-def is_copy(timers: StreamTimers, life: Life) -> bool:
+def is_copy(timers: StreamTimers, row: HistoryRow) -> bool:
     """Whether an import has set this timer."""
-    return bool(life.id_key) and digest_of_setting(setting_of(life)) in timers.imported
+    return bool(row.id_key) and digest_of_setting(setting_of(row)) in timers.imported
 
 
 def remembering(timers: StreamTimers, request_key: bytes) -> StreamTimers:

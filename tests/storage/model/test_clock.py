@@ -37,7 +37,7 @@ def test_a_late_rejection_and_a_request_to_wait_take_nothing_back() -> None:
     clock = HybridClock(float)
     clock.advance(NOW_US + 100)
     clock.learn_from(too_far_ahead(0, NOW_US + HOUR_US, NOW_US))
-    clock.learn_from(too_far_ahead(0, NOW_US + 100, NOW_US - AHEAD_MAX_US, patience_us=1000))
+    clock.learn_from(too_far_ahead(0, NOW_US + 100, NOW_US - AHEAD_MAX_US, wait_max_us=1000))
     assert clock.seen_us == NOW_US + 100
 
 

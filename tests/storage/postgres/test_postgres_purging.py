@@ -85,7 +85,7 @@ async def test_scavenging_leaves_a_repositorys_erased_data_in_no_file(server, mo
             await events.erase("erased")
             await events.delete("deleted")
             with monkeypatch.context() as patch:
-                patch.setattr(purging, "PATIENCE_S", 0.1)
+                patch.setattr(purging, "WAIT_TIMEOUT_S", 0.1)
                 with pytest.raises(Overloaded, match=r"process \d+"):
                     await events.scavenge()
         finally:
@@ -203,7 +203,7 @@ def test_a_purge_removes_the_bytes_of_entries_that_were_never_rewritten(server, 
 
 async def refusal_to_scavenge(events):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(purging, "PATIENCE_S", 0)
+        patch.setattr(purging, "WAIT_TIMEOUT_S", 0)
         with pytest.raises(Overloaded) as refused:
             await events.scavenge()
     return refused.value.message

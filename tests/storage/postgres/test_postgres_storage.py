@@ -217,7 +217,7 @@ def test_a_long_outage_fails_the_storage_and_a_restart_finds_what_was_synced(
     storage.sync()
     synced = log.copy()
     storage.write([log.write(log.events(("a", 1)))])
-    monkeypatch.setattr(storage._session, "_patience_s", 0.1)
+    monkeypatch.setattr(storage._session, "_flush_timeout_s", 0.1)
     monkeypatch.setattr("allsource.storage.postgres.session.READ_GRACE_S", 60)
     postgres_server.stop(gently=False)
     try:
