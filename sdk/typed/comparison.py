@@ -178,7 +178,8 @@ class _OfEvents(_Comparison):
         if back is None or back is _MISSING:
             return _other_class(value, back)
         if are_other_members(field.annotation, type(value), type(back)):
-            return _other_class(value, back, ", another member of its union")
+            found = _other_class(value, back, ", another member of its union")
+            return found._replace(may_be_intended=fields_of(type(value)) is None)
         if (fields := fields_of(type(value))) is not None:
             return self._converted_record(value, back, fields, field)
         if isinstance(value, Mapping) and isinstance(back, Mapping):

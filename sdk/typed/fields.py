@@ -7,17 +7,16 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import re
 from collections.abc import Callable, Iterator
-from decimal import Decimal
+from contextlib import suppress
 from enum import Enum
-from functools import lru_cache
-from types import NoneType, UnionType
+from functools import lru_cache, partial
+from types import UnionType
 from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
-_CONSTANTS = (NoneType, bool, int, float, str, bytes, Decimal, Enum)
-"""The defaults whose `repr` is the same in every process."""
 _SERIALIZERS = ("PlainSerializer", "WrapSerializer")
 
 
@@ -60,34 +59,46 @@ fields_of: Callable[[Any], tuple[Field, ...] | None] = lru_cache(4096)(_find_fie
 
 
 def _pydantic_fields(cls: Any) -> tuple[Field, ...]:
-    declared = cls.__pydantic_decorators__
-    config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
-    serialized = {name for each in declared.field_serializers.values() for name in each.info.fields}
-    serializes_all = bool("*" in serialized or declared.model_serializers or config.get("json_encoders"))
+    if not getattr(cls, "__pydantic_complete__", True):  # it names a class that was defined after it
+        from pydantic.dataclasses import rebuild_dataclass
+
+        getattr(cls, "model_rebuild", partial(rebuild_dataclass, cls))(raise_errors=False)
     return tuple(
         Field(
             name,
             info.serialization_alias or info.alias or name,
             info.annotation,
             info.default,
-            serializes_all or name in serialized or _names_serializer(info.annotation, *info.metadata),
+            not info.exclude and _is_serialized(cls, name, info),
         )
         for name, info in (getattr(cls, "__pydantic_fields__", None) or cls.model_fields).items()
     )
 
 
+def _is_serialized(cls: Any, name: str, info: Any) -> bool:
+    """Whether a serializer of the pydantic class can apply to this field."""
+    declared = cls.__pydantic_decorators__
+    config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
+    encoded = tuple(each for each in config.get("json_encoders") or () if isinstance(each, type))
+    classes = [part for part in _parts(info.annotation) if isinstance(part, type)] if encoded else []
+    return bool(
+        declared.model_serializers
+        or any({name, "*"} & {*each.info.fields} for each in declared.field_serializers.values())
+        or any({*encoded} & {*each.__mro__} or dataclasses.is_dataclass(each) for each in classes)
+        or _names_serializer(info.annotation, *info.metadata)
+    )
+
+
 def _hints(cls: type[Any]) -> dict[str, Any]:
-    try:
+    """The annotations of a class and its bases. They stay texts if one cannot be evaluated, as when it
+    names a class that is imported only for type checkers."""
+    with suppress(Exception):
         return get_type_hints(cls, include_extras=True)
-    except NameError:  # a local class, or one that is imported only for type checkers
-        return {name: hint for base in cls.__mro__[::-1] for name, hint in _unresolved(base).items()}
-
-
-def _unresolved(cls: type[Any]) -> dict[str, Any]:
-    try:
-        return inspect.get_annotations(cls)
-    except NameError:  # from Python 3.14 on, reading annotations evaluates them
-        return {}
+    hints: dict[str, Any] = {}
+    for base in cls.__mro__[::-1]:
+        with suppress(Exception):  # from Python 3.14 on, reading annotations evaluates them
+            hints |= inspect.get_annotations(base)
+    return hints
 
 
 def _names_serializer(*annotations: Any) -> bool:
@@ -107,10 +118,11 @@ def _parts(annotation: Any, seen: tuple[int, ...] = ()) -> Iterator[Any]:
 
 def _aliased(annotation: Any) -> list[Any]:
     """What a type alias, a `NewType` or a bounded `TypeVar` stands for."""
-    if isinstance(annotation, type):
-        return []
-    meanings = (getattr(annotation, name, None) for name in ("__value__", "__supertype__", "__bound__"))
-    return [meaning for meaning in meanings if meaning is not None]
+    for name in () if isinstance(annotation, type) else ("__value__", "__supertype__", "__bound__"):
+        with suppress(Exception):  # an alias is evaluated only now
+            if (meaning := getattr(annotation, name, None)) is not None:
+                return [meaning]
+    return []
 
 
 def are_other_members(annotation: Any, one: type[Any], other: type[Any]) -> bool:
@@ -146,9 +158,9 @@ def _shape(annotation: Any, seen: list[Any]) -> str:
     origin, arguments = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
         return _shape(arguments[0], seen)
-    if origin is not None:
+    if origin not in (None, annotation):  # `Generic` is its own origin
         return f"{_shape(origin, seen)}[{','.join(_shape(each, seen) for each in arguments)}]"
-    if isinstance(annotation, _CONSTANTS):  # in a Literal, or a name that cannot be resolved
+    if isinstance(annotation, str | bytes | int | Enum):  # in a Literal, or a name that cannot be resolved
         return repr(annotation)
     name = str(getattr(annotation, "__name__", None) or getattr(annotation, "__forward_arg__", ""))
     if any(annotation is each for each in seen):
@@ -162,11 +174,22 @@ def _shape(annotation: Any, seen: list[Any]) -> str:
         Field(key, key, hint, ...) for key, hint in _hints(annotation).items()
     ]
     shapes = [f"{f.name}/{f.key}:{_shape(f.annotation, seen)}={_constant(f.default)}" for f in fields]
+    for base in annotation.__mro__:  # the `Line` of `class Cart(Items[Line])`
+        shapes += [_shape(each, seen) for each in vars(base).get("__orig_bases__", ()) if get_args(each)]
     return f"{name}({','.join([*shapes, *getattr(annotation, '__private_attributes__', ())])})"
 
 
-def _constant(value: object) -> str:
-    return repr(value) if isinstance(value, _CONSTANTS) else ""
+def _constant(value: Any) -> str:
+    """A default as a text, without anything that differs between processes."""
+    if fields := fields_of(type(value)):
+        return f"{type(value).__name__}{[_constant(getattr(value, each.name, None)) for each in fields]}"
+    if isinstance(value, dict):
+        return f"dict{list(map(_constant, value.items()))}"
+    if isinstance(value, set | frozenset):
+        return f"set{sorted(map(_constant, value))}"
+    if isinstance(value, list | tuple):
+        return f"[{','.join(map(_constant, value))}]"
+    return repr(value) if isinstance(value, str) else re.sub("0x[0-9a-fA-F]+", "", repr(value))
 
 
 def is_frozen(cls: Any) -> bool:

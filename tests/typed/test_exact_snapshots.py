@@ -6,8 +6,9 @@ import subprocess
 import sys
 import threading
 from collections import defaultdict
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from enum import Enum
+from types import ModuleType
 from zoneinfo import ZoneInfo
 
 import pydantic
@@ -129,6 +130,61 @@ def nested(*fields):
     return holder(list[dataclasses.make_dataclass("Item", fields)] | None)
 
 
+LATER = """
+from __future__ import annotations
+import pydantic
+class State(pydantic.BaseModel):
+    lines: list[Line] = []
+class Line(pydantic.BaseModel):
+    {}
+"""
+GENERIC = """
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+T = TypeVar("T")
+@dataclass
+class Line:
+    vat: int = {}
+@dataclass
+class Items(Generic[T]):
+    items: tuple[T, ...] = ()
+class State(Items[Line]):
+    pass
+"""
+
+
+def defined(source, monkeypatch):
+    """The class `State` of a new release of the module `shop`."""
+    monkeypatch.setitem(sys.modules, "shop", module := ModuleType("shop"))
+    exec(source, vars(module))
+    return module.State
+
+
+@pytest.mark.parametrize(
+    ("source", "before", "after"),
+    [(LATER, "qty: int", "qty: int; sku: str = ''"), (GENERIC, 19, 7)],
+    ids=["defined later", "argument of a base"],
+)
+async def test_a_shape_has_the_classes_that_a_field_names_indirectly(
+    orders, monkeypatch, source, before, after
+):
+    def stream_for(text):
+        return Aggregate(orders, defined(source.format(text), monkeypatch), None).stream_of("s")
+
+    assert stream_for(before) == stream_for(before) != stream_for(after)
+
+
+async def test_a_class_with_its_own_codec_may_have_any_annotation(orders):
+    class State:
+        lock: "threading.Lock | 1 / 0"
+
+    class Codec:
+        encoding, encode, decode = 0, lambda self, value: b"0", lambda self, data: State()
+
+    states = Aggregate(orders, State, lambda state, event: state, every=1, codec=Codec())
+    assert (await states.load("s")).version == len(await snapshots_in(orders.base)) + 1
+
+
 def with_post_init():
     namespace = {"__post_init__": lambda self: setattr(self, "seen", set()), "__module__": "shop"}
     cls = dataclasses.make_dataclass("State", [("held", int | None, None)], namespace=namespace)
@@ -142,11 +198,14 @@ def with_post_init():
         (holder(int | None), holder(int | None, more=[("added", int, 0)])),
         (holder(int | None), holder(float | None)),
         (holder(int, default=100), holder(int, default=200)),
+        (holder(timedelta, default=timedelta(14)), holder(timedelta, default=timedelta(30))),
+        (holder(tuple[str, ...], default=("read", "admin")), holder(tuple[str, ...], default=("read",))),
+        (holder(Sum, default=Sum(1)), holder(Sum, default=Sum(2))),
         (holder(int | None), with_post_init()),
         (nested(("a", int)), nested(("a", int), ("b", int, 0))),
         (holder(Enum("Step", "A B") | None), holder(Enum("Step", "B A") | None)),
     ],
-    ids=["field", "type", "default", "attribute", "nested", "enum"],
+    ids=["field", "type", "default", "duration", "tuple", "record", "attribute", "nested", "enum"],
 )
 async def test_each_shape_has_its_own_snapshots(orders, before, after):
     old, new = (Aggregate(orders, cls, lambda state, event: state, every=1) for cls in (before, after))
@@ -166,6 +225,8 @@ def test_a_shape_is_the_same_in_every_process():
         "class State(pydantic.BaseModel):\n"
         "    checked: Annotated[set[str], pydantic.AfterValidator(lambda v: v)] = {'a', 'b', 'c'}\n"
         "    parent: 'State | None' = pydantic.Field(default_factory=object)\n"
+        "    roles: frozenset[str] = frozenset('abcdef')\n"
+        "    marker: object = object()\n"
         "print(shape_of(State))"
     )
     first, second = (subprocess.check_output([sys.executable, "-c", program], text=True) for _ in range(2))

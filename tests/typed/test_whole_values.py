@@ -1,8 +1,10 @@
 """What an event may be converted to, and what it may not lose."""
 
 import dataclasses
+import warnings
 from collections import defaultdict
 from datetime import UTC, datetime
+from decimal import Decimal
 from enum import StrEnum
 from functools import cached_property
 from pathlib import Path
@@ -48,6 +50,14 @@ class Cash(BaseModel):
 
 class Hidden(BaseModel):
     pin: int = Field(0, exclude=True)
+
+
+with warnings.catch_warnings(action="ignore"):  # pydantic has deprecated the setting
+
+    class Encoded(BaseModel, json_encoders={Decimal: round}):
+        price: Decimal = Decimal(1)
+        to: Place | Twin = Place()
+        at: str | datetime = ""
 
 
 class Rounded(BaseModel):
@@ -134,6 +144,8 @@ def event_of(library, annotation, value):
         ("pydantic", str | Size, Size.SMALL, "held"),
         ("pydantic", list[int] | tuple[int, ...], (1, 2), "held"),
         ("pydantic", dict[str | int, str], {1: "a"}, r"held.keys\(\)"),
+        ("pydantic", Encoded, Encoded(to=Twin()), "held.to"),
+        ("pydantic", Encoded, Encoded(at=datetime.now(UTC)), "held.at"),
         ("pydantic", Hidden, Hidden(pin=5), "held.pin"),
         ("pydantic", Any, pydantic.SecretStr("s3cret"), "held"),
         ("pydantic", Point, Marker(), "held"),
@@ -181,6 +193,7 @@ def test_a_value_that_loses_no_field_is_stored(library, annotation, value):
         ("pydantic", Annotated[Card | Cash, Field(discriminator="kind")], Cash(), b'{"kind":"cash"}'),
         ("pydantic", Rounded, Rounded(share=0.123), b'{"share":0.1}'),
         ("pydantic", Annotated[float, pydantic.PlainSerializer(round)], 1.2, b"1"),
+        ("pydantic", Encoded, Encoded(price="1.2"), b'{"price":1,"to":{"city":"Ulm"},"at":""}'),
         ("pydantic", Box, Box[int](item=1), b'{"item":1}'),
         ("pydantic", Hidden, Hidden(), b"{}"),
         ("pydantic", Open, Open(more=(1,)), b'{"more":[1]}'),
