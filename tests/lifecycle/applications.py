@@ -10,7 +10,8 @@ from hashlib import sha256
 from itertools import count
 from typing import Any, NamedTuple
 
-from allsource.client import BINARY, Backoff, Client, Consumer, Context, Event, SqliteTable
+from allsource.client import BINARY, JSON, Backoff, Client, Consumer, Context, Event, SqliteTable
+from allsource.storage.model.snapshots import SNAPSHOT
 from allsource.typed import EventTypes
 from tests.lifecycle.model import Filter, key_of
 from tests.support.http_workers import HttpWorker
@@ -156,8 +157,8 @@ class Group:
 
 def binary_types() -> EventTypes[Any]:
     types: EventTypes[Any] = EventTypes()
-    for name in TYPES:
-        types.register(name, codec=_Raw())(type(name, (), {}))
+    for name, encoding in (dict.fromkeys(TYPES, BINARY) | {SNAPSHOT: JSON}).items():
+        types.register(name, codec=_Raw(encoding))(type(name, (), {}))
     types.erased(lambda event: None)
     return types
 
@@ -165,8 +166,10 @@ def binary_types() -> EventTypes[Any]:
 class _Raw:
     """A codec whose values are the bytes themselves."""
 
-    encoding = BINARY
     encode = decode = staticmethod(bytes)
+
+    def __init__(self, encoding: int) -> None:
+        self.encoding = encoding
 
 
 @dataclass

@@ -7,10 +7,12 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from allsource.client import Event, RetentionPolicy
+from allsource.storage.model.snapshots import SNAPSHOT
 
 DATA_BYTES = 400
 OVERHEAD_BYTES_MAX = 60
 """The most that an event's id and type add to its size under `max_bytes`."""
+SNAPSHOT_METADATA_BYTES_MAX = 200
 
 
 class Filter(NamedTuple):
@@ -73,6 +75,15 @@ class Stored:
     def place(self) -> tuple[int, int]:
         return self.partition, self.position
 
+    @property
+    def is_snapshot(self) -> bool:
+        return self.type == SNAPSHOT
+
+    @property
+    def bytes_max(self) -> int:
+        """The most that it counts under `max_bytes`."""
+        return len(self.data) + OVERHEAD_BYTES_MAX + SNAPSHOT_METADATA_BYTES_MAX * self.is_snapshot
+
 
 @dataclass
 class Stream:
@@ -114,6 +125,8 @@ class Model:
     policies: dict[str, RetentionPolicy] = field(default_factory=dict)
     suspended: bool = False
     """Whether a restore has suspended the policies."""
+    is_restored: bool = False
+    """Whether a restore is part of this history."""
     may_be_postdated: bool = False
     """Whether a node was started beside a wrong clock, which it follows until it hears a third."""
     filters: dict[str, Filter] = field(default_factory=dict)
@@ -140,6 +153,13 @@ class Model:
         """Whether this history has all these events at these places, even if they are deleted."""
         return all(key in self.events and self.events[key].place == at for key, at in places.items())
 
+    def has_lost_only_snapshots(self, partition: int | None = None) -> bool:
+        """Whether readers can tell that only snapshots were deleted, in this partition or in any. They
+        cannot after a restore, which may have kept a gap without its deletion record."""
+        gone = [one for one in self.events.values() if one.deleted or one.expired]
+        kinds = {one.is_snapshot for one in gone if partition in (None, one.partition)}
+        return kinds == {True} and not self.is_restored
+
     def policy_of(self, stream: str) -> RetentionPolicy | None:
         prefixes = [prefix for prefix in self.policies if stream.startswith(prefix)]
         return self.policies[max(prefixes, key=len)] if prefixes else None
@@ -157,8 +177,8 @@ class Model:
             """The size of this event and the newer ones of its policy."""
             others = [one for one in self.live() if policies[one.stream] is policies[event.stream]]
             if surely:
-                return DATA_BYTES * sum(one.step > event.step and not one.erased for one in others)
-            return (DATA_BYTES + OVERHEAD_BYTES_MAX) * sum(one.step >= event.step for one in others)
+                return sum(len(one.data) for one in others if one.step > event.step and not one.erased)
+            return sum(one.bytes_max for one in others if one.step >= event.step)
 
         for event in self.live():
             if (policy := policies[event.stream]) is None:

@@ -148,6 +148,24 @@ MUTANTS = {
         "use_quota(False); use_quota(True)",
         "the quota",
     ),
+    "snapshot-outlives-an-erasure": Mutant(
+        "storage.model.answers.Removals.__ne__",
+        lambda self, other: False,
+        "load_states('log-1', 2); erase('log-1', 0)",
+        "is not what its events fold to",
+    ),
+    "erasure-keeps-snapshots": Mutant(
+        "typed.Aggregate.discard",
+        AsyncMock(),
+        "load_states('log-1', 2); remove_snapshots(0, 'erase')",
+        "leaves the snapshots",
+    ),
+    "removed-snapshot-stops-a-group": Mutant(
+        "storage.model.notices.is_snapshot_stream",
+        lambda stream: False,
+        "load_states('log-1', 2); remove_snapshots(0, 'discard'); start_member('mailer', 'all')",
+        "is stopped by a removed snapshot",
+    ),
     "apply-accepts-an-empty-cluster": Mutant(
         "cli.members.command.is_empty",
         lambda statuses: False,

@@ -18,6 +18,7 @@ from tests.lifecycle.conditions import conditions_are_true
 from tests.lifecycle.labels import labels_are_found, no_file_holds_removed_labels
 from tests.lifecycle.model import Stored
 from tests.lifecycle.ordering import causes_come_first, ordered_scan_is_true
+from tests.lifecycle.snapshots import states_are_true
 from tests.lifecycle.stored_errors import errors_go_with_their_events, no_file_holds_removed_errors
 from tests.lifecycle.timers import final_states_hold, no_file_holds_removed_timers, timers_fire_when_due
 from tests.lifecycle.world import NotYet, Violation, World, expect, require
@@ -35,6 +36,7 @@ async def check(world: World) -> None:
         await timers_fire_when_due(world)
         await final_states_hold(world)
         await events_are_readable(world)
+        await states_are_true(world, note_expired)
         await labels_are_found(world)
         await conditions_are_true(world)
         await ordered_scan_is_true(world, note_expired)
@@ -163,6 +165,8 @@ async def errors_are_true(world: World, group: Group) -> None:
         if isinstance(error, EventsDeleted):
             await events_are_readable(world)
             partition, last = error.details["partition"], error.details["last"]
+            is_false = world.model.has_lost_only_snapshots(partition)
+            require(not is_false, f"{group.name} is stopped by a removed snapshot: {error}")
             group.done |= {
                 e.key
                 for e in world.model.events.values()
@@ -201,11 +205,14 @@ async def effects_happen_once(world: World, group: Group) -> None:
 
 
 async def events_are_handled(world: World, group: Group) -> None:
-    """A group with members handles or parks each matching event, or reports that it was deleted."""
+    """A group with members handles or parks each matching event, or reports that it was deleted.
+    A removed snapshot needs no report."""
     wanted, events = world.model.filters[group.name], world.model.events.values()
     skips = group.options["on_deleted"] == "skip"
     group.done |= {
-        e.key for e in events if not wanted.matches(e) or not e.position or (e.deleted and skips)
+        e.key
+        for e in events
+        if not wanted.matches(e) or not e.position or (e.deleted and (skips or e.is_snapshot))
     }
     group.parked = {(one.partition, one.position) for one in await world.client.group(group.name).parked()}
     group.reached |= {event.key: event.place for event in events if event.place in group.parked}

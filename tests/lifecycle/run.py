@@ -17,7 +17,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from allsource.storage.concurrency.event_loop import new_event_loop
-from tests.lifecycle import oracle
+from tests.lifecycle import oracle, snapshot_steps  # noqa: F401 (it adds to `STEPS`)
 from tests.lifecycle.machines import Clocks, InProcess, Processes
 from tests.lifecycle.steps import STEPS, NotApplicable
 from tests.lifecycle.world import Violation, World

@@ -37,7 +37,7 @@ from allsource.client import (
 from allsource.storage.model.times import as_datetime, rfc3339
 from allsource.typed import Aggregate, Typed
 from allsource.typed.commands import id_of_key
-from tests.lifecycle import batches, oracle, outbox, quotas, scheduler, timers
+from tests.lifecycle import batches, oracle, outbox, quotas, scheduler, snapshots, timers
 from tests.lifecycle.applications import (
     FILTERS,
     GROUPS,
@@ -56,7 +56,7 @@ from tests.lifecycle.ordering import causes_come_first
 from tests.lifecycle.world import Backup, World, expect, require
 
 STREAMS = ("order-1", "order-2", "order-4", "order-eu-1", "log-1", "log-2")
-PREFIXES = ("", "order-", "order-eu-", "log-")
+PREFIXES = ("", "order-", "order-eu-", "log-", snapshots.PREFIX)
 LIMITS = {"age": ("max_age", "90m"), "count": ("max_count", 2), "bytes": ("max_bytes", 5 * DATA_BYTES)}
 HOUR_S, DAY_S = 3600, 86_400
 YES_NO, SELDOM = (True, False), (True, False, False, False)
@@ -612,6 +612,7 @@ async def rebuild_table(world: World, name: str) -> None:
     only_if(oracle.at_work(world, name))
     wanted, consumer, _ = oracle.at_work(world, name)[0]
     events = [event for event in world.model.events.values() if event.stream.startswith(wanted.prefix)]
+    events = [event for event in events if not event.is_snapshot]
     try:
         await consumer.rebuild(group.clear)
     except EventsDeleted as error:
@@ -687,6 +688,9 @@ async def subscribe(world: World, name: str) -> None:
     )
     for event in missed:
         require(event.deleted or event.expired, f"the subscriber {name} has skipped {event}")
+    missed = [event for event in missed if not event.is_snapshot]
+    is_false = events.deleted and model.has_lost_only_snapshots()
+    require(not is_false, f"{name} is told of {events.deleted} deleted events, which are snapshots")
     require(
         events.deleted >= len(missed),
         f"{name} is told of {events.deleted} deleted events, not {len(missed)}",
@@ -840,7 +844,7 @@ async def restore(world: World, back: int, until: int, undelete: bool) -> None:
         event.erased |= is_erased
     world.seen[f"restore {point[0]}"] += 1
     world.seen["restore that loses events"] += not model.has({e.key: e.place for e in world.model.live()})
-    model.suspended = bool(model.policies)
+    model.suspended, model.is_restored = bool(model.policies), True
     require(
         report["pending_timers"] <= len(model.timers), f"`restore` counts {report['pending_timers']} timers"
     )

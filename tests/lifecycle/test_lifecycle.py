@@ -15,6 +15,7 @@ EVERY_STEP = parse("""
     use_quota(False); use_quota(True); widen_filter('search'); subscribe('several');
     take_seat('order-a-{hall}', 'erase'); take_seat('order-b-{hall}', 'keep');
     command('order-1', 'first'); wait_for_group('ledger');
+    load_states('order-1', 2); remove_snapshots(0, 'erase'); load_states('log-1', 2);
     start_member('model', 'all'); react(); subscribe('ordered');
     widen_filter('ledger'); subscribe('orders'); export(); checkpoint(); break_handler('ledger', 'order-1');
     discard('ledger');
@@ -68,6 +69,31 @@ def test_a_command_acts_once_whatever_happens_to_its_stream() -> None:
     outcome = run(0, parse(f"{steps}; scavenge(); command('order-1', 'first')"))
     assert not outcome.failure, outcome.report("scripts/lifecycle")
     assert outcome.seen["command repeated"] == 4
+
+
+@pytest.mark.parametrize("how", ["erase", "delete"])
+def test_snapshots_are_used_in_every_copy_until_they_are_removed(how: str) -> None:
+    steps = "load_states('order-1', 2); kill_node(0); restart_node(); backup(False); restore(0, 0, False)"
+    removal = f"migrate(); remove_snapshots(0, {how!r}); scavenge()"
+    outcome = run(0, parse(f"{steps}; {removal}"))
+    assert not outcome.failure, outcome.report("scripts/lifecycle")
+    assert outcome.seen["snapshot removed"] == 2
+    assert outcome.seen["state loaded from a snapshot"] >= 2 * 6  # each class, after each step
+    assert outcome.seen["removed event searched for"] > 2
+
+
+def test_removed_snapshots_are_no_deleted_events() -> None:
+    steps = """
+        load_states('log-1', 2); remove_snapshots(0, 'discard'); set_policy('snapshots-', 'age', False);
+        load_states('log-1', 2); pass_time(); pass_time(); subscribe('everything');
+        start_member('ledger', 'all'); start_member('search', 'all'); rebuild_table('ledger');
+        load_states('log-1', 0)
+    """
+    outcome = run(0, parse(steps))
+    assert not outcome.failure, outcome.report("scripts/lifecycle")
+    assert outcome.seen["snapshot removed"] == outcome.seen["event expired"] == 2
+    assert outcome.seen["snapshot taken"] == 6
+    assert not [situation for situation in outcome.seen if "told of deleted events" in situation]
 
 
 def test_a_row_for_a_closed_stream_is_held_and_discarded() -> None:
