@@ -43,6 +43,7 @@ from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.append import partition_of_append
 from allsource.storage.model.errors import AllsourceError, NotFound
 from allsource.storage.model.partition import partition_of, partition_of_tag, tag_of
+from allsource.storage.model.stored_ids import IdsPage, LookupIds
 from tests.storage.model.pure_log import PureLog
 
 Reply = Callable[[Result | AllsourceError], None]
@@ -76,8 +77,8 @@ class ToyStore:
                 return self.list_streams(request)
             case ReadTimers():
                 return TimersPage(request.partition, 0, (), "")
-            case FindEventId():
-                return PartitionPage(request.partition, 0, 0, False, ())
+            case FindEventId() | LookupIds():
+                return _no_ids(request)
             case FindEvents():
                 return FoundPage(
                     request.partition, 0, 0, 0, request.forward, (), (), request.scope is not None
@@ -273,3 +274,9 @@ class ToyService:
             except AllsourceError as error:
                 answer = error
         reply(answer)
+
+
+def _no_ids(request: FindEventId | LookupIds) -> PartitionPage | IdsPage:
+    if isinstance(request, LookupIds):
+        return IdsPage(0, len(request.ids), (), False)
+    return PartitionPage(request.partition, 0, 0, False, ())

@@ -37,8 +37,10 @@ from allsource.cluster.protocol.requests import (
     FindEvents,
     FoundPage,
     GroupHeartbeat,
+    IdsPage,
     Lag,
     ListStreams,
+    LookupIds,
     MarkState,
     MemberShare,
     OnBehalf,
@@ -98,6 +100,7 @@ class Op(IntEnum):
     FIND_EVENTS = 15
     READ_TIMERS = 16
     READ_DELETED = 17
+    LOOKUP_IDS = 18
 
 
 def _layout(op: Op, cls: Any, required: int, head: dict[str, Any]) -> Layout:
@@ -137,6 +140,7 @@ REQUESTS = (
     _request(Op.FIND_EVENTS, FindEvents, required=12),
     _request(Op.READ_TIMERS, ReadTimers, required=6),
     _request(Op.READ_DELETED, ReadDeleted, required=8),
+    _request(Op.LOOKUP_IDS, LookupIds, required=3),
 )
 """All requests except PASS_ON and ON_BEHALF, which wrap another request."""
 
@@ -156,6 +160,7 @@ RESULTS = (
     _result(Op.FIND_EVENTS, FoundPage, required=8),
     _result(Op.READ_TIMERS, TimersPage, required=4),
     _result(Op.READ_DELETED, DeletedPage, required=3),
+    _result(Op.LOOKUP_IDS, IdsPage, required=4),
 )
 PACKED_STREAM_PAGE = _result(Op.READ_STREAM, PackedStreamPage, required=8)
 """Another way to read that result."""

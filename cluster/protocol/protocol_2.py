@@ -48,7 +48,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.storage.model.answers import Removals, StreamInfo
 from allsource.storage.model.append import deletion_in
-from allsource.storage.model.append_fields import options_in
+from allsource.storage.model.append_fields import FIELDS, options_in
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import PLAIN, Chunk
 from allsource.storage.model.entry import FORMAT_WITH_DELETIONS, Mark
@@ -129,6 +129,8 @@ class DiallerAdapter:
         for field in options_in(request):
             if field.protocol_3:
                 raise self._too_old(field.protocol_3)
+        if request.compares_data:
+            raise self._too_old(FIELDS["compares_data"].protocol_3)
         request = request._replace(after_us=0)
         if request.timestamp_us is None:
             return request

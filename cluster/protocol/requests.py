@@ -45,6 +45,8 @@ from allsource.storage.model.pages import of_types as of_types
 from allsource.storage.model.pages import read_from as read_from
 from allsource.storage.model.pages import until_of as until_of
 from allsource.storage.model.prefixes import Prefixes
+from allsource.storage.model.stored_ids import IdsPage as IdsPage
+from allsource.storage.model.stored_ids import LookupIds as LookupIds
 from allsource.storage.model.timer_state.timer_records import StoredTimer, listed
 from allsource.storage.model.timers import Edition, FormerKeys, NameKeys, PendingTimer, Reaches, SettingKeys
 
@@ -204,6 +206,7 @@ LogRead = (
     | FindEvents
     | ReadTimers
     | ReadDeleted
+    | LookupIds
 )
 """The reads that are served from a partition's log alone."""
 ReadRequest = LogRead | GroupHeartbeat
@@ -404,6 +407,7 @@ Result = (
     | StatsPage
     | TimersPage
     | DeletedPage
+    | IdsPage
     | Lag
     | MemberShare
     | ClusterView

@@ -18,6 +18,7 @@ from allsource.cluster.protocol.requests import (
     FindEventId,
     FindEvents,
     FoundPage,
+    LookupIds,
     PageRead,
     PartitionPage,
     Request,
@@ -100,7 +101,7 @@ class Accounts:
         if not limits.has_rate:
             return reply
         events, size = _of_request(request)
-        if not events and not isinstance(request, PageRead | FindEvents | FindEventId):
+        if not events and not isinstance(request, PageRead | FindEvents | FindEventId | LookupIds):
             return reply
         account = self._accounts.setdefault(name, _Account())
         account.apply_limits(limits, self._now_us())

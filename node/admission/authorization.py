@@ -21,6 +21,7 @@ from allsource.cluster.protocol.requests import (
     FindEvents,
     GroupHeartbeat,
     ListStreams,
+    LookupIds,
     OnBehalf,
     PassOn,
     Ping,
@@ -255,6 +256,16 @@ def _read_deleted(rights: Rights, request: ReadDeleted) -> MissingGrant | None:
     return _read_tag(rights, ReadTag(request.tag)) if request.tag else _read_all(rights, request)
 
 
+def may_append(rights: Rights, stream: str) -> bool:
+    """Whether the user may append events to the stream, which is no system stream."""
+    return stream[:1] != SYSTEM_PREFIX and _append_to(rights, stream) is None
+
+
+def _look_up(rights: Rights, request: LookupIds) -> MissingGrant | None:
+    """The response has no events, and a retry tells a writer the same."""
+    return None if may_append(rights, request.stream) else _read_stream(rights, ReadStream(request.stream))
+
+
 def _read_stats(rights: Rights, request: ReadStats) -> MissingGrant | None:
     return (
         None
@@ -323,6 +334,7 @@ CHECKS: Mapping[type[Request], Callable[[Rights, Any], MissingGrant | None]] = {
     ReadTimers: _read_timers,
     ReadDeleted: _read_deleted,
     FindEventId: _read_anything,
+    LookupIds: _look_up,
     FindEvents: _find,
     DescribeCluster: _allow_any_user,
     Ping: _allow_any_user,

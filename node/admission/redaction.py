@@ -19,7 +19,9 @@ from allsource.cluster.protocol.requests import (
     ClusterView,
     DescribeCluster,
     FindEventId,
+    IdsPage,
     ListStreams,
+    LookupIds,
     PartitionPage,
     ReadPartition,
     ReadStream,
@@ -30,7 +32,7 @@ from allsource.cluster.protocol.requests import (
     StreamsPage,
     TimersPage,
 )
-from allsource.node.admission.authorization import refusal
+from allsource.node.admission.authorization import may_append, refusal
 from allsource.node.admission.grants import Rights
 from allsource.node.admission.users import User
 from allsource.storage.model.chunks import Chunk, pack_events
@@ -63,6 +65,9 @@ def redacting(user: User, request: Request, reply: Reply) -> Reply:
         return lambda outcome: reply(_readable_records(user.rights, outcome))
     if type(request) is FindEventId and not user.is_superuser:
         return lambda outcome: reply(_readable_events(user, outcome))
+    if type(request) is LookupIds and not user.is_superuser:
+        stream = request.stream
+        return lambda outcome: reply(_visible_appends(user.rights, stream, outcome))
     if type(request) is ReadTimers and not user.is_superuser:
         return lambda outcome: reply(_readable_timers(user.rights, outcome))
     if type(request) not in _REDACTED or user.is_superuser or user.has("ops"):
@@ -119,6 +124,25 @@ def _readable_events(user: User, outcome: Result | AllsourceError) -> Result | A
     kept = {piece.first_position for piece in slices}
     labels = tuple([row for row in outcome.labels if row[0] in kept])
     return outcome._replace(slices=tuple(slices), labels=labels)
+
+
+def _visible_appends(
+    rights: Rights, stream: str, outcome: Result | AllsourceError
+) -> Result | AllsourceError:
+    """A page without the streams that the user may neither read nor write. Only a writer, who would get a
+    conflict, learns that another stream has an id."""
+    if not isinstance(outcome, IdsPage):
+        return outcome
+    is_writer, appends = may_append(rights, stream), []
+    for append in outcome.appends:
+        streams = [
+            each
+            for each in append.streams
+            if each.stream == stream or _may_read(rights, each.stream) or may_append(rights, each.stream)
+        ]
+        if parts := [part for part in append.parts if part[1] or is_writer]:
+            appends.append(append._replace(streams=tuple(streams), parts=tuple(parts)))
+    return outcome._replace(appends=tuple(appends))
 
 
 def _readable_timers(rights: Rights, outcome: Result | AllsourceError) -> Result | AllsourceError:

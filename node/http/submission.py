@@ -32,6 +32,7 @@ from allsource.node.http.queries import Query
 from allsource.node.requests.internal import PendingResult, SubmitSystem, within
 from allsource.storage.model.clock import newest_timestamp, with_after
 from allsource.storage.model.errors import AllsourceError, Overloaded
+from allsource.storage.model.stored_ids import IdsPage
 
 EVENT_ENVELOPE_BYTES = 300
 """Response bytes per event, besides its data."""
@@ -48,6 +49,7 @@ _R = TypeVar(
     MarkState,
     StreamsPage,
     TimersPage,
+    IdsPage,
     ClusterView,
 )
 

@@ -118,6 +118,12 @@ _LABEL = Parameter(
     "Only for CloudEvents, whose body has no field for labels. May be given several times.",
     schemas.LABELS,
 )
+_COMPARE = Parameter(
+    "compare",
+    "query",
+    "What a retry must repeat: `all` of its events, or only their ids, types and `data`.",
+    schemas.choice("all", "data"),
+)
 _APPEND_ERRORS = (
     *ORDERED_APPENDS,
     WrongExpectedVersion,
@@ -171,7 +177,7 @@ class WriteRoutes(ServiceRoutes):
             200: Returns(_AGAIN, shapes.AppendedToStream),
         },
         errors=_APPEND_ERRORS,
-        parameters=(_STREAM, ID._replace(schema=_STREAM.schema), _EXPECTED, _LABEL, *TIMEOUTS),
+        parameters=(_STREAM, ID._replace(schema=_STREAM.schema), _EXPECTED, _LABEL, _COMPARE, *TIMEOUTS),
         body=json_bodies.AppendToStream,
         example={
             "expected_version": "no_stream",
@@ -215,7 +221,7 @@ class WriteRoutes(ServiceRoutes):
             ),
         },
         errors=(*_APPEND_ERRORS, WrongExpectedTag, MarkRefused),
-        parameters=(_LABEL, *TIMEOUTS),
+        parameters=(_LABEL, _COMPARE, *TIMEOUTS),
         body=json_bodies.Append,
         example={
             "streams": [
@@ -373,6 +379,8 @@ class WriteRoutes(ServiceRoutes):
         return result
 
     async def _append(self, request: web.Request, asked: AppendRequest) -> AppendResult:
+        if "compare" in request.query and not Query(request).choice("compare", "all", "data"):
+            asked = asked._replace(compares_data=True)
         try:
             return await self.call(request, asked, AppendResult)
         except EventIdConflict as conflict:

@@ -23,6 +23,7 @@ from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
     FindEvents,
+    LookupIds,
     PageRead,
     ReadRequest,
     ReadStream,
@@ -250,6 +251,8 @@ class RequestContext:
                 self.size += _size_of(request.labels + request.types + request.not_types)
                 for names in request.scope or ():
                     self.size += _size_of(names)
+            elif isinstance(request, LookupIds):
+                self.size += NAME_BYTES * len(request.ids)
 
     def finish(self, result: Result | AllsourceError) -> None:
         """Send the response. Later calls, such as for a result that arrives after the deadline, do nothing.

@@ -31,6 +31,7 @@ from allsource.cluster.protocol.requests import (
     FindEvents,
     GroupHeartbeat,
     ListStreams,
+    LookupIds,
     OnBehalf,
     PageRead,
     PassOn,
@@ -397,7 +398,7 @@ def partition_of_read(request: ReadRequest, partition_count: int) -> int:  # noq
         if request.types or request.not_types:
             _check_types(request.types)
             _check_types(request.not_types)
-    if isinstance(request, ReadStream):
+    if isinstance(request, ReadStream) or isinstance(request, LookupIds):  # noqa: SIM101 (faster)
         check_stream_id(request.stream)
         return partition_of(request.stream, partition_count)
     if isinstance(request, ReadTag):

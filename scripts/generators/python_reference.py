@@ -60,7 +60,7 @@ PAGES = {
         "`encoding`. See also [bulk appends and scans](../../guides/bulk.md), "
         "[tags and marks](../../guides/tags-and-marks.md) and [retention](../../operating/retention.md).",
         """NewEvent Event EventBatch StoredBatch StreamAppend AppendResult AppendedStream StreamEvents
-        PartitionEvents TagEvents StreamInfo PartitionStats Mark MarkState Match Condition Timer
+        PartitionEvents TagEvents StreamInfo PartitionStats StoredPart Mark MarkState Match Condition Timer
         PendingTimer LabelErasure RetentionPolicy""",
     ),
     "subscriptions": Page(

@@ -99,6 +99,7 @@ from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.notices import Notice
 from allsource.storage.model.retention import RetentionPolicy
+from allsource.storage.model.stored_ids import StoredPart
 from allsource.storage.model.timers import PendingTimer, Timer
 from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import Batch, Subscription
@@ -165,6 +166,7 @@ __all__ = [
     "SqlAlchemyTable",
     "SqliteTable",
     "StoredBatch",
+    "StoredPart",
     "StreamAppend",
     "StreamDeleted",
     "StreamEvents",

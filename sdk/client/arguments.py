@@ -17,6 +17,7 @@ from allsource.cluster.protocol.requests import (
     DescribeCluster,
     GroupHeartbeat,
     ListStreams,
+    LookupIds,
     ReadMark,
     ReadRequest,
     ReadStream,
@@ -141,7 +142,7 @@ def beat_of(group: str, member: str, holds: Iterable[int], *, behind: int, leave
 def route_of(read: ReadRequest | DescribeCluster, partitions: int) -> tuple[int, bool]:
     """A read's partition (-1 for none), and whether any replica may serve it. Raises `InvalidRequest` if
     the cluster lacks the partition, or if the read's token belongs to another one."""
-    if isinstance(read, ReadStream):
+    if isinstance(read, ReadStream) or isinstance(read, LookupIds):  # noqa: SIM101 (faster)
         partition = partition_of(read.stream, partitions)
     elif isinstance(read, ReadTag):
         partition = partition_of_tag(read.tag, partitions)

@@ -11,6 +11,7 @@ from allsource.client.calls import Call
 from allsource.client.dispatch import Dispatcher
 from allsource.client.errors import ClientClosed
 from allsource.client.inflight import InflightLimit
+from allsource.client.older_nodes import OlderNodes
 from allsource.cluster.protocol.requests import (
     DescribeCluster,
     ReadRequest,
@@ -28,6 +29,7 @@ class ClientBase:
     _compress: bool
     _inflight: InflightLimit
     _clock: HybridClock
+    _older_nodes: OlderNodes
     _dispatcher: Dispatcher | None
 
     async def _fetch(

@@ -39,6 +39,7 @@ from allsource.storage.model.errors import InvalidRequest, Unavailable
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.labels import Condition
+from allsource.storage.model.queries import Comparison
 from allsource.storage.model.subscriptions import Delivery
 from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.subscription import Batch, OnDeleted, Subscription
@@ -315,6 +316,7 @@ class BlockingClient(Blocking):
         fail_if: Condition | None = None,
         timers: Iterable[Timer] = (),
         cancel_timers: Iterable[str] = (),
+        compare: Comparison = "all",
         timeout_s: float | None = None,
         expected: Expectation = compat.UNSET,
     ) -> AppendResult:
@@ -331,12 +333,14 @@ class BlockingClient(Blocking):
             fail_if=fail_if,
             timers=timers,
             cancel_timers=cancel_timers,
+            compare=compare,
             timeout_s=timeout_s,
         )
         return self._thread.request(call, writes=True)
 
     observe = in_loop(Client.observe)
     append_many = blocking(Client.append_many, writes=True)
+    lookup = blocking(Client.lookup)
     move_marks = blocking(Client.move_marks, writes=True)
     truncate = blocking(Client.truncate, writes=True)
     delete = blocking(Client.delete, writes=True)

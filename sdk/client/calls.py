@@ -23,8 +23,10 @@ from allsource.cluster.protocol.requests import (
     FindEvents,
     FoundPage,
     GroupHeartbeat,
+    IdsPage,
     Lag,
     ListStreams,
+    LookupIds,
     MarkState,
     MemberShare,
     PartitionPage,
@@ -81,6 +83,7 @@ ANSWER_OF: dict[type[Request], type[Any]] = {
     ReadTimers: TimersPage,
     ReadDeleted: DeletedPage,
     FindEventId: PartitionPage,
+    LookupIds: IdsPage,
     DescribeCluster: ClusterView,
     Ping: Pong,
 }
@@ -189,16 +192,24 @@ def judge(call: Call, error: AllsourceError, node_id: str) -> RetryAction:
             return RetryAction.LATER if call.may_have_happened else RetryAction.SETTLE
         case Unavailable():
             return RetryAction.LATER
-        case UpgradeRequired() if call.may_have_happened and _has_older_form(call.request):
-            return RetryAction.UNKNOWN
+        case UpgradeRequired() if call.may_have_happened:
+            return _after_older_node(call)
         case AccessDenied() if call.may_have_happened and error.details.get("limit") == "tag_bytes":
             return RetryAction.UNKNOWN  # only an operator can raise the quota
-        case AccessDenied() | UpgradeRequired() if call.may_have_happened:
-            return RetryAction.LATER  # a grant was revoked or an older node leads: that proves nothing
+        case AccessDenied() if call.may_have_happened:
+            return RetryAction.LATER  # a grant was revoked: that proves nothing
         case WrongExpectedVersion() | WrongExpectedTag() | ConditionFailed() | MarkRefused():
             return _after_conflict(call, error)
         case _:
             return RetryAction.SETTLE
+
+
+def _after_older_node(call: Call) -> RetryAction:
+    """An older node leads now, and its rejection proves nothing about the earlier attempt."""
+    if isinstance(call.request, AppendRequest) and call.request.compares_data:
+        call.request = call.request._replace(compares_data=False)  # the attempts have the same bytes
+        return RetryAction.LATER
+    return RetryAction.UNKNOWN if _has_older_form(call.request) else RetryAction.LATER
 
 
 def _has_older_form(request: object) -> bool:

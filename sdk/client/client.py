@@ -34,6 +34,7 @@ from allsource.client.consuming.store import Access
 from allsource.client.dialler import Dialler
 from allsource.client.dispatch import Dispatcher
 from allsource.client.inflight import InflightLimit
+from allsource.client.older_nodes import OlderNodes
 from allsource.client.opening import (
     SameCluster,
     compare_seeds,
@@ -64,6 +65,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.config import compat
 from allsource.storage.concurrency.forwarding import constructor
 from allsource.storage.model import queries
+from allsource.storage.model.append import partition_of_append
 from allsource.storage.model.arguments import flag, whole_number
 from allsource.storage.model.clock import HybridClock
 from allsource.storage.model.errors import InvalidRequest
@@ -141,6 +143,7 @@ class Client(ClientWrites):
         self._compress = flag("compression", compression)
         self._tls = arguments.tls_of(tls)
         self._clock = HybridClock(time.monotonic)
+        self._older_nodes = OlderNodes()
         self._dispatcher = None
         self._dialler: Dialler | None = None
         self._process = 0
@@ -315,8 +318,9 @@ async def search_id(client: Client, event_id: bytes, *, local: bool) -> AsyncGen
 
 
 async def send_append(client: Client, request: AppendRequest, timeout_s: float) -> AppendResult:
-    """Send an append that was built earlier, such as a row of an outbox."""
-    return await client._append_reserved(request, timeout_s)
+    """Send an append that was built earlier, such as a row of an outbox. It gets no context."""
+    calls = client._calls(partition_of_append(request, client._partition_count()), timeout_s)
+    return await client._older_nodes.append(request, None, calls)
 
 
 def partition_count(client: Client) -> int:

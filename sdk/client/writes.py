@@ -8,6 +8,7 @@ from functools import partial
 
 from allsource.client import arguments, paging
 from allsource.client.dispatch import Dispatcher
+from allsource.client.older_nodes import Calls
 from allsource.client.reads import ClientReads
 from allsource.cluster.protocol.requests import (
     AppendRequest,
@@ -35,6 +36,7 @@ from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.labels import Condition
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
+from allsource.storage.model.queries import Comparison
 from allsource.storage.model.retention import (
     RESUMED,
     PolicyArguments,
@@ -43,6 +45,7 @@ from allsource.storage.model.retention import (
     policies_of,
     policy_chunks,
 )
+from allsource.storage.model.stored_ids import Id, IdsPage, LookupIds, StoredPart, look_up
 from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.searches import LabelErasure
@@ -66,6 +69,7 @@ class ClientWrites(ClientReads):
         fail_if: Condition | None = None,
         timers: Iterable[Timer] = (),
         cancel_timers: Iterable[str] = (),
+        compare: Comparison = "all",
         timeout_s: float | None = None,
         expected: Expectation = compat.UNSET,
     ) -> AppendResult:
@@ -82,7 +86,9 @@ class ClientWrites(ClientReads):
         that `cancel_timers` names. If one of those has fired, it raises `TimerFired`.
 
         Appends are idempotent: repeating one with the same event ids returns the first result with
-        `duplicate` set. Raises `Rejected` or `OutcomeUnknown`.
+        `duplicate` set. It must have the same types, data, metadata and labels. With `compare="data"`, and
+        in a `context` or a handler, the metadata and labels may differ, and the stored ones stay. Raises
+        `Rejected` or `OutcomeUnknown`.
         """
         if expected is not compat.UNSET:
             expected_version = arguments.deprecated_expected(expected, expected_version)
@@ -104,6 +110,8 @@ class ClientWrites(ClientReads):
                 compress=self._compress,
                 given_timers=given,
             )
+        if compare != "all":
+            request = queries.with_comparison(request, compare)
         del events  # already packed; the garbage collector need not scan them while the call waits
         dispatcher = self._open_dispatcher()
         partition = partition_of(stream, dispatcher.map.partitions)
@@ -117,6 +125,7 @@ class ClientWrites(ClientReads):
         marks: Iterable[tuple[str, int, int]] = (),
         fail_if: Condition | None = None,
         timestamp: datetime | None = None,
+        compare: Comparison = "all",
         timeout_s: float | None = None,
     ) -> AppendResult:
         """Append atomically to several streams of one partition (with the same `{tag}`).
@@ -132,7 +141,7 @@ class ClientWrites(ClientReads):
         request = queries.append_request(
             "parts", parts, expected_tag, marks, fail_if, compress=self._compress, given_timers=given
         )
-        request = queries.with_timestamp(request, timestamp)
+        request = queries.with_comparison(queries.with_timestamp(request, timestamp), compare)
         dispatcher = self._open_dispatcher()
         partition = partition_of_append(request, dispatcher.map.partitions)
         return await self._append(dispatcher, request, partition, wait_s, given)
@@ -141,6 +150,24 @@ class ClientWrites(ClientReads):
         """Order this client's later appends after an event, or the result of an append, that another client
         has seen. What this client reads or writes itself needs no such call."""
         self._clock.observe(event)
+
+    async def lookup(
+        self, stream: str, ids: Iterable[Id], *, timeout_s: float | None = None
+    ) -> dict[Id, StoredPart]:
+        """Return what appends have stored in the stream under these event ids, which are `UUID`s or bytes.
+
+        It finds the ids by which a retry is recognized: that of the first event that an append has added to
+        the stream, also if the event is erased, or was deleted within the deduplication window. Other ids
+        are absent from the result. The read is linearizable, and needs the right to read or to append.
+        """
+        return await look_up(stream, ids, partial(self._ids_page, timeout_s=timeout_s))
+
+    async def _ids_page(
+        self, request: LookupIds, timeout_s: float | None, *, needs_results: bool = True
+    ) -> IdsPage:
+        partition = partition_of(request.stream, self._partition_count())
+        calls = self._calls(partition, arguments.timeout(timeout_s, self._timeout_s))
+        return await self._older_nodes.lookup(request, calls, needs_results=needs_results)
 
     async def move_marks(
         self,
@@ -287,9 +314,11 @@ class ClientWrites(ClientReads):
         if given:
             send = partial(self._append, dispatcher, partition=partition, wait_s=wait_s)
             return append_timers(request, given, send)
-        if not as_is and ((current := CONTEXT.get()) is not None or is_output(request)):
-            send = partial(self._append, dispatcher, partition=partition, wait_s=wait_s, as_is=True)
-            return append_in_context(request, current, send, self.read_stream, compress=self._compress)
+        if not as_is and (
+            (current := CONTEXT.get()) is not None or request.compares_data or is_output(request)
+        ):
+            compare = partial(self._older_nodes.append, own=request, calls=self._calls(partition, wait_s))
+            return append_in_context(request, current, compare, compress=self._compress)
         request = with_after(request, self._clock.seen_us)
         size = _REQUEST_BYTES
         if options_of(request) != NO_OPTIONS:
@@ -304,6 +333,14 @@ class ClientWrites(ClientReads):
             return call.future
         return self._append_after_waiting(
             dispatcher, request, partition, wait_s, size, self._clock.observed_us
+        )
+
+    def _calls(self, partition: int, wait_s: float) -> Calls:
+        return Calls(
+            partition,
+            partial(self._append, self._open_dispatcher(), partition=partition, wait_s=wait_s, as_is=True),
+            partial(self._fetch, kind=IdsPage, timeout_s=wait_s),
+            partial(self.read_stream, timeout_s=wait_s),
         )
 
     async def _append_after_waiting(

@@ -22,15 +22,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from allsource.client.client import Client, partition_count, send_append
 from allsource.client.errors import ConnectionRefused
 from allsource.outbox.rows import Row, without_cancellations
 from allsource.outbox.table import OutboxTable
-from allsource.storage.appending.sending import send_in_any_context
-from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -145,7 +143,9 @@ class Term:
 
     async def _store(self, row: Row, partition: int, slot: int, marks: tuple[Mark, ...]) -> None:
         try:
-            await self._send(row, row.request()._replace(marks=marks, partition=partition))
+            await self._send(
+                row, row.request()._replace(marks=marks, partition=partition, compares_data=True)
+            )
         except AllsourceError as error:
             if not _is_rejection(error):
                 raise
@@ -161,13 +161,9 @@ class Term:
 
     async def _send(self, row: Row, request: AppendRequest) -> None:
         timeout_s = min(600.0, _TIMEOUT_S + len(row.content) / _SLOWEST_BYTES_PER_S)
-
-        def send(some: AppendRequest) -> Awaitable[AppendResult]:
-            return send_append(self._client, some, timeout_s)
-
         while True:
             try:
-                await send_in_any_context(request, None, send, self._client.read_stream)
+                await send_append(self._client, request, timeout_s)
                 return
             except TimerFired as fired:
                 reduced = without_cancellations(request, fired.details["names"])

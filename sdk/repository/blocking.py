@@ -96,6 +96,7 @@ class BlockingRepository(Blocking):
     stream = iterating(EventStreamRepository.stream)
     find = iterating(EventStreamRepository.find)
     read_all = iterating(EventStreamRepository.read_all)
+    lookup = blocking(EventStreamRepository.lookup)
     timers = blocking(EventStreamRepository.timers)
     scan_timers = iterating(EventStreamRepository.scan_timers)
     scan = iterating(EventStreamRepository.scan)

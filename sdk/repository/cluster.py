@@ -56,6 +56,7 @@ from allsource.storage.model.pages import PageRead, PartitionPage, ReadPartition
 from allsource.storage.model.partition import EntityId
 from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.queries import NO_LIMIT, Consistency, StreamsRead
+from allsource.storage.model.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.subscriptions import Selection, Span
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.subscriptions.ordered import Read
@@ -293,6 +294,9 @@ class ClusterRepository(EventStreamRepository):
             return [span_of(page, unpacking.wanted_of(page, call), first, Selection())]
 
         return read_span
+
+    async def _ids_page(self, request: LookupIds) -> IdsPage:
+        return await self._link._ids_page(request, _OPTIONS.get().timeout_s())
 
     async def _timers(self, stream: str) -> list[PendingTimer]:
         options = _OPTIONS.get()

@@ -43,6 +43,7 @@ REMOVALS = (
     "scavenge",
 )
 READS = (
+    "lookup",
     "read_stream",
     "read_partition",
     "read_tag",

@@ -99,7 +99,7 @@ async def _stored_result(request: AppendRequest, send: Send, *, compress: bool) 
     for at in range(0, len(parts), STREAMS_MAX):
         some = slice(at, at + STREAMS_MAX)
         question = AppendRequest(parts[some], partition=request.partition, labels=labels[some])
-        await _append_missing(question, ask, results)
+        await _append_missing(question._replace(compares_data=request.compares_data), ask, results)
     return _combined(results)
 
 

@@ -99,6 +99,7 @@ from allsource.storage.model.partition import (
     partition_of_tag,
 )
 from allsource.storage.model.queries import StreamsRead
+from allsource.storage.model.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.model.timer_rules.timed_append import Decision, with_timers
 from allsource.storage.model.timer_state import timer_records
@@ -579,6 +580,15 @@ class LogRepository(EventStreamRepository):
         await self._wait_until_durable(partition, index)
         self._still(storage)
         return Found.of(read, page, self._seen(page.events()))
+
+    async def _ids_page(self, request: LookupIds) -> IdsPage:
+        partition = self._holder_of(request.stream)
+        bound = self._end(partition).last_index
+        page = self._reader.look_up(request, partition, bound, self._scavenger.window_start_us())
+        await self._wait_until_durable(partition, max([each.index for each in page.appends], default=0))
+        if page.answered < len(request.ids):
+            await asyncio.sleep(0)  # a long lookup must not block the loop
+        return page
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
         self._end(partition)

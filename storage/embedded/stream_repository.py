@@ -98,7 +98,13 @@ from allsource.storage.model.partition import (
     partition_of_tag,
 )
 from allsource.storage.model.prefixes import Prefix, prefix_of
-from allsource.storage.model.queries import Consistency, StreamsRead, checked_partition, page_size
+from allsource.storage.model.queries import (
+    Comparison,
+    Consistency,
+    StreamsRead,
+    checked_partition,
+    page_size,
+)
 from allsource.storage.model.retention import (
     Policies,
     PolicyArguments,
@@ -106,6 +112,7 @@ from allsource.storage.model.retention import (
     StoredPolicies,
     policies_of,
 )
+from allsource.storage.model.stored_ids import Id, IdsPage, LookupIds, StoredPart, look_up
 from allsource.storage.model.streams import EventStream
 from allsource.storage.model.subscriptions import EventSource, Types, selection_of
 from allsource.storage.model.timers import PendingTimer, Timer
@@ -333,6 +340,7 @@ class EventStreamRepository(ABC):
         fail_if: Condition | None = None,
         timers: Iterable[Timer] = (),
         cancel_timers: Iterable[str] = (),
+        compare: Comparison = "all",
         timeout_s: float | None = None,
     ) -> AppendResult:
         """Append atomically, and return when the append is durable. The arguments are either `stream,
@@ -340,8 +348,8 @@ class EventStreamRepository(ABC):
         stream of one partition.
 
         `expected_tag` is the number of the newest event under the streams' `{tag}`, or 0 for none. `marks`
-        move atomically with the append. `labels`, `fail_if`, `timers` and `cancel_timers` are as in
-        `Client.append`. Appending the same event ids again returns the original result.
+        move atomically with the append. `labels`, `fail_if`, `timers`, `cancel_timers` and `compare` are
+        as in `Client.append`. Appending the same event ids again returns the original result.
 
         A `Rejected` error, such as `WrongExpectedVersion` or `DiskFull`, means that nothing was written.
         After `OutcomeUnknown`, reopen the repository and retry with the same ids.
@@ -349,7 +357,7 @@ class EventStreamRepository(ABC):
         is_plain = stream is None and events is None and expected_version is None and timeout_s is None
         has_options = labels != () or timers != () or cancel_timers != ()
         if is_plain and not has_options and appends and type(appends[0]) is StreamAppend:  # the usual case
-            return await self._append_parts("appends", appends, expected_tag, marks, fail_if)
+            return await self._append_parts("appends", appends, expected_tag, marks, fail_if, compare)
         parts = queries.stream_appends(
             appends,
             stream,
@@ -360,7 +368,7 @@ class EventStreamRepository(ABC):
             cancel_timers=cancel_timers,
         )
         async with self._call(timeout_s, writes=True):
-            return await self._append_parts("appends", parts, expected_tag, marks, fail_if)
+            return await self._append_parts("appends", parts, expected_tag, marks, fail_if, compare)
 
     async def append_many(
         self,
@@ -370,6 +378,7 @@ class EventStreamRepository(ABC):
         marks: Iterable[tuple[str, int, int]] = (),
         fail_if: Condition | None = None,
         timestamp: datetime | None = None,
+        compare: Comparison = "all",
         timeout_s: float | None = None,
     ) -> AppendResult:
         """Append `(stream, events, expected_version)` to several streams atomically; see `append`.
@@ -380,7 +389,9 @@ class EventStreamRepository(ABC):
         if not isinstance(parts, Iterable):
             raise InvalidRequest(f"parts must be a list of StreamAppend, not {describe_value(parts)}")
         async with self._call(timeout_s, writes=True):
-            return await self._append_parts("parts", list(parts), expected_tag, marks, fail_if, timestamp)
+            return await self._append_parts(
+                "parts", list(parts), expected_tag, marks, fail_if, compare, timestamp
+            )
 
     async def _append_parts(
         self,
@@ -389,6 +400,7 @@ class EventStreamRepository(ABC):
         expected_tag: int | None,
         marks: Iterable[tuple[str, int, int]],
         fail_if: Condition | None,
+        compare: Comparison,
         timestamp: datetime | None = None,
     ) -> AppendResult:
         if expected_tag == ANY and compat.tolerates("any_tag"):
@@ -406,6 +418,8 @@ class EventStreamRepository(ABC):
             given_timers=given,
         )
         request = queries.with_timestamp(request, timestamp)
+        if compare != "all":
+            request = queries.with_comparison(request, compare)
         if given:
             return await append_timers(request, given, partial(self._append_checked, events=rows))
         return await self._append_checked(request, rows)
@@ -441,9 +455,7 @@ class EventStreamRepository(ABC):
                 own = checked if rest is request else check_append(rest, self._limits, is_system=True)
                 return await self._append_and_notify(partition, rest, own)
 
-            return await append_in_context(
-                request, current, send, self.read_stream, compress=self._compresses
-            )
+            return await append_in_context(request, current, send, compress=self._compresses)
         return await self._append_and_notify(partition, request, checked)
 
     async def _append_and_notify(
@@ -499,6 +511,19 @@ class EventStreamRepository(ABC):
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
         """Apply the outcome of `model.decision.decide` for a validated request."""
+
+    async def lookup(
+        self, stream: str, ids: Iterable[Id], *, timeout_s: float | None = None
+    ) -> dict[Id, StoredPart]:
+        """Return what appends have stored in the stream under these event ids; see `Client.lookup`."""
+        async with self._call(timeout_s):
+            found = await look_up(stream, ids, self._ids_page)
+        for part in found.values():
+            self._advance(part.result.timestamp_us, part.result.partition)
+        return found
+
+    async def _ids_page(self, request: LookupIds) -> IdsPage:
+        raise NotImplementedError
 
     # -- timers
 

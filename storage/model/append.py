@@ -131,6 +131,7 @@ class AppendRequest(NamedTuple):
     `cause` is set if a handler makes the changes of timers. `remembered` is for an import's deletion.
     If the `receipt` is stored, a request for one stream gets the rejection that it records. With a
     `marks_history`, the marks move only in that history. For `keeps_ids`, see `kept_ids`.
+    With `compares_data`, a retry may have other metadata and labels than the stored events.
     """
 
     parts: tuple[AppendPart, ...]
@@ -153,6 +154,7 @@ class AppendRequest(NamedTuple):
     receipt: _OptionalReceipt = None
     marks_history: _OptionalNatural = None
     keeps_ids: bool = False
+    compares_data: bool = False
 
     def data_bytes(self) -> int:
         """The size of the events of its parts on the wire, in bytes. `append_fields` sizes the rest."""

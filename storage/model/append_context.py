@@ -1,7 +1,7 @@
 """The metadata and labels that a context adds to appends, and the keys that record an event's cause.
 
-A store compares the metadata and the labels of a retry too. A retry can run in another context, so it
-takes over what the stored events have, as far as its own metadata and labels agree with that.
+A retry can run in another context, so such an append has `compares_data`. For a node that does not know
+that option, the retry takes over what the stored events have (`as_stored`).
 """
 
 from __future__ import annotations
@@ -133,17 +133,9 @@ def without_context(request: AppendRequest) -> AppendRequest:
     return request._replace(parts=tuple(parts), labels=())
 
 
-def as_stored(request: AppendRequest, own: AppendRequest, stored: Iterable[Event]) -> AppendRequest:
-    """The request with the metadata and labels of those `stored` events that it may repeat. `own` is the
-    append without a context. An event that contradicts it stays as it is, and so remains a conflict."""
-    originals = {
-        event[0]: (event[3], labels)
-        for part, labels in zip(own.parts, _labels_by_part(own), strict=True)
-        for event in unpack_chunks(part.chunks)
-    }
-    found = {
-        each.id: each for each in stored if each.id in originals and _extends(each, *originals[each.id])
-    }
+def as_stored(request: AppendRequest, stored: Iterable[Event]) -> AppendRequest:
+    """The request with the metadata and labels of those of its events that are `stored`."""
+    found = {each.id: each for each in stored if not each.erased}
     parts, all_labels = [], []
     for part, labels in zip(request.parts, _labels_by_part(request), strict=True):
         events = unpack_chunks(part.chunks)
@@ -154,15 +146,6 @@ def as_stored(request: AppendRequest, own: AppendRequest, stored: Iterable[Event
         parts.append(part)
         all_labels.append(labels)
     return request._replace(parts=tuple(parts), labels=tuple(all_labels) if any(all_labels) else ())
-
-
-def _extends(event: Event, metadata: bytes, labels: tuple[str, ...]) -> bool:
-    """Whether a context can have made the stored event of one with this metadata and these labels."""
-    own, stored = members_of(metadata), members_of(event.metadata)
-    has_metadata = (
-        metadata == event.metadata if own is None or stored is None else own.items() <= stored.items()
-    )
-    return not event.erased and has_metadata and set(labels) <= set(event.labels)
 
 
 def _merged(metadata: bytes, added: Mapping[str, bytes]) -> bytes:

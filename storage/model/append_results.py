@@ -92,9 +92,9 @@ def result_of_retry(
     may lack its first events or all of them.
 
     A retry gets the original result. It must have exactly the same events and labels; the order of its
-    streams, labels and marks does not matter. Deleted and erased events are compared by what is left of
-    them: no digest of their data is kept, because the data could be guessed from it. Raises `Corrupt` if
-    the stored data is corrupt.
+    streams, labels and marks does not matter. With `compares_data`, neither do its metadata and labels.
+    Deleted and erased events are compared by what is left of them: no digest of their data is kept, because
+    the data could be guessed from it. Raises `Corrupt` if the stored data is corrupt.
 
     `unmade` is `DuplicateIds.unmade`. A batch handler of release 0.4 sends no cause, and cannot resolve
     that error. If a longer batch has stored all of its events, it gets their list instead, because that
@@ -104,6 +104,7 @@ def result_of_retry(
         marks = StoredAppend(stored.partition, stored.index, stored.first_position, (), stored.timestamp_us)
         return result_of(marks, duplicate=True)
     parts = request.parts
+    compares_data = request.compares_data and not parts[0].stream.startswith(DELETIONS)
     before = _by_stream([part.stream for part in stored.parts], content)
     wanted = _by_stream([part.stream for part in parts], [part.chunks for part in parts])
     kept = sum([chunk.count for chunks in content for chunk in chunks])
@@ -113,22 +114,23 @@ def result_of_retry(
     labelled = [(parts[at].stream, counts[at], labels[at]) for at in range(len(parts))]
     if (
         before.keys() == wanted.keys()
-        and repeats_labels(labelled, stored.parts, content)
+        and (compares_data or repeats_labels(labelled, stored.parts, content))
         and (
             (is_intact and all(same_content(before[stream], chunks) for stream, chunks in wanted.items()))
-            or _matches_what_is_left(wanted, stored.parts, content)
+            or _matches_what_is_left(wanted, stored.parts, content, compares_data)
         )
     ):
         return unmade or result_of(stored, duplicate=True)
     conflict = EventIdConflict(
         f"the event ids of this append are already stored in partition {stored.partition}, position "
-        f"{stored.first_position}, with other content. A retry must repeat the same events "
-        "with the same labels, and no others; a new append needs new event ids",
+        f"{stored.first_position}, with other content. A retry must repeat the same events"
+        f"{'' if compares_data else ' with the same labels'}, and no others; a new append needs new event"
+        " ids",
         partition=stored.partition,
         first_position=stored.first_position,
     )
     if not parts[0].stream.startswith(DELETIONS) and (
-        repeated := _repeated(parts, labels, stored, content)
+        repeated := _repeated(parts, labels, stored, content, compares_data)
     ):
         conflict.details.update(stored=repeated, index=stored.index, timestamp_us=stored.timestamp_us)
         if len(parts) == 1:  # an import asks in this way which of its events a deleted part held
@@ -146,9 +148,9 @@ def result_of_retry(
 
 
 def _answer_to_probe(parts: Sequence[AppendPart], stored: StoredAppend) -> dict[str, object]:
-    """An import looks up ids by an append that cannot succeed, with one event in each part. `begun` has
-    `[part number, first version, last version]` for each id that begins a stored part. Both versions are 0
-    if that part is of another stream."""
+    """Clients up to release 0.6 look up ids by an append that cannot succeed, with one event in each part.
+    `begun` has `[part number, first version, last version]` for each id that begins a stored part. Both
+    versions are 0 if that part is of another stream."""
     numbers: dict[bytes, int] = {}
     for number, part in enumerate(parts):
         chunk = part.chunks[0]
@@ -174,10 +176,13 @@ def _part_begun_by_erased(parts: Sequence[AppendPart], stored: StoredAppend) -> 
 
 
 def _matches_what_is_left(
-    wanted: dict[str, list[Chunk]], parts: Sequence[Part], content: Sequence[Sequence[Chunk]]
+    wanted: dict[str, list[Chunk]],
+    parts: Sequence[Part],
+    content: Sequence[Sequence[Chunk]],
+    compares_data: bool,
 ) -> bool:
     """Whether the events match stored parts whose events are partly deleted or erased, or a deletion
-    record."""
+    record, or differ only in what is not compared."""
     left: dict[str, list[PackedEvent]] = {
         stream: unpack_chunks(chunks) for stream, chunks in wanted.items()
     }
@@ -190,16 +195,18 @@ def _matches_what_is_left(
             return False
         kept = unpack_chunks(chunks)
         for event, stored in zip(events[part.count - len(kept) :], kept, strict=True):
-            if not _is_stored_as(part.stream, event, stored):
+            if not _is_stored_as(part.stream, event, stored, compares_data):
                 return False
     return not any(left.values())
 
 
-def _is_stored_as(stream: str, event: PackedEvent, stored: PackedEvent) -> bool:
+def _is_stored_as(stream: str, event: PackedEvent, stored: PackedEvent, compares_data: bool) -> bool:
     """Whether `stored` is this event, possibly erased, or the record of this deletion."""
     if stream.startswith(DELETIONS):
         command = command_in(pack_chunks([event], compress=False))
         return event[0] == stored[0] and command.as_recorded() == record_of(stored[2], stored[3])[0]
+    if compares_data and event[:3] == stored[:3] and event[4] == stored[4]:
+        return True
     return stored in (event, (event[0], event[1], b"", b"", JSON))
 
 
@@ -208,6 +215,7 @@ def _repeated(
     labels: Sequence[Sequence[str]],
     stored: StoredAppend,
     content: Sequence[Sequence[Chunk]],
+    compares_data: bool,
 ) -> list[list[int]]:
     """`[part number, version, position, tag number]` for each single-event part that the stored append also
     contains. A client uses these to resend only the other parts."""
@@ -231,8 +239,10 @@ def _repeated(
             if remnant[0] not in wanted:
                 continue
             number, event = wanted[remnant[0]]
-            is_same = parts[number].stream == head.stream and _is_stored_as(head.stream, event, remnant)
-            if is_same and may_have_had(head, kept, labels[number]):
+            is_same = parts[number].stream == head.stream and _is_stored_as(
+                head.stream, event, remnant, compares_data
+            )
+            if is_same and (compares_data or may_have_had(head, kept, labels[number])):
                 tag_number = head.first_tag_number + at if head.first_tag_number else 0
                 repeated.append([number, head.first_version + at, position + at, tag_number])
         position += head.count

@@ -43,6 +43,7 @@ from allsource.storage.model.subscriptions import Types, types_of
 from allsource.storage.model.timers import CancelTimer, SetTimer, Timer, cancellations_of, timers_of
 from allsource.storage.model.times import as_microseconds
 
+Comparison: TypeAlias = Literal["all", "data"]
 Consistency: TypeAlias = Literal["linearizable", "local"]
 
 NO_LIMIT = 1 << 62
@@ -176,6 +177,13 @@ def append_of(
     if tag != ANY:
         check_expected_tag(request)
     return request
+
+
+def with_comparison(request: AppendRequest, compare: Comparison) -> AppendRequest:
+    """The append with what a retry must repeat: `"all"` of its events, or only ids, types and `"data"`."""
+    if compare not in ("all", "data"):
+        raise InvalidRequest(f'compare must be "all" or "data", not {describe_value(compare)}')
+    return request if compare == "all" else request._replace(compares_data=True)
 
 
 def with_timestamp(request: AppendRequest, timestamp: datetime | None) -> AppendRequest:

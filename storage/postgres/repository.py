@@ -56,6 +56,7 @@ from allsource.storage.model.partition import (
     partition_of,
 )
 from allsource.storage.model.queries import StreamsRead
+from allsource.storage.model.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.model.timer_state.timer_records import listed
 from allsource.storage.model.timers import PendingTimer
@@ -78,6 +79,7 @@ from allsource.storage.postgres.migrate import (
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.scavenging import IS_NEEDED, Scavenging
 from allsource.storage.postgres.searching import LAST_NUMBER, LAST_POSITION, search
+from allsource.storage.postgres.stored_ids import ids_page
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
 from allsource.storage.postgres.target import SCHEMA, parse_target
 from allsource.storage.reading.timers import QueuePage
@@ -383,6 +385,10 @@ class PostgresEventStreamRepository(EventStreamRepository):
                 return result
             self._has_label_tables = True
         return await read(True)
+
+    async def _ids_page(self, request: LookupIds) -> IdsPage:
+        partition = self._partition_of(ReadStream(request.stream))
+        return await ids_page(self._pool.fetch, request, partition, self._scavenger.window_start_us())
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
         rows = await self._pool.fetch(

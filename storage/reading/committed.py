@@ -15,6 +15,7 @@ from allsource.storage.model.deletions import DeletionRecords, DeletionView
 from allsource.storage.model.entry import Part, Place, is_filler
 from allsource.storage.model.kept_ids import keeps_ids
 from allsource.storage.model.log import StreamHead, StreamSlice, TagSlice
+from allsource.storage.model.lookups import Lookups
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.timer_state.timer_scan import Pausing
@@ -96,6 +97,15 @@ def was_deleted_by(
         if not are_expired([part], expired, until_us):
             return False
     return True
+
+
+def began_with_kept_ids(log: Storage, partition: int, stream: str, lookups: Lookups) -> bool:
+    """Whether the entry of the stream's first append keeps the id of each of the stream's events."""
+    for first in log.slices(partition, stream, 1, forward=True, slices_max=1):
+        appends = lookups.entry(first.index).appends
+        own = [(append, part) for append in appends for part in append.parts if part.stream == stream]
+        return all(keeps_ids(append.marks) and part.count == 1 for append, part in own)
+    return False
 
 
 def last_record_by(log: Storage, partition: int, until_us: int, index_min: int = 0) -> int:

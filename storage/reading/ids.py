@@ -1,8 +1,8 @@
 """Finds the events of a partition that have a given id.
 
-The index of ids exists to recognize a retry, so it holds only the first id of each part. Any other event is
-found by a scan, newest first, of which each page does a bounded share. The scan compares a part's first id
-in its head, and searches the bytes of a chunk before it decodes them.
+The index of ids exists to recognize a retry, so it holds only the first id of each part. `ids_page` asks
+only that index. `IdLookup` finds any other event by a scan, newest first, of which each page does a bounded
+share. The scan compares a part's first id in its head, and searches a chunk's bytes before it decodes them.
 
 A match does not end a page. The reader may not be allowed to see it, and must not learn its position.
 """
@@ -13,7 +13,13 @@ from collections.abc import Iterator
 
 from allsource.storage.interface import Storage
 from allsource.storage.model.chunks import PLAIN, unpack_chunk
-from allsource.storage.model.entry import GAP, Entry, LocatedPart
+from allsource.storage.model.deletions import DeletionRecords
+from allsource.storage.model.entry import GAP, Entry, LocatedPart, Place, StoredAppend
+from allsource.storage.model.lookups import STEP_WORK
+from allsource.storage.model.stored_ids import IdsPage, IdsPageBuilder, LookupIds
+from allsource.storage.model.timer_state.timer_scan import finished
+from allsource.storage.reading.committed import began_with_kept_ids, was_deleted_by
+from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.runs import PageBuilder
 
 WORK_BYTES = 4 << 20
@@ -21,6 +27,37 @@ WORK_BYTES = 4 << 20
 FIRST_PAGES_WORK_BYTES = 8 << 20
 """The same for the first pages of all partitions together, because a search asks for them at once."""
 _ENTRIES_AT_ONCE = 256
+
+
+def ids_page(
+    log: Storage,
+    entries: RecentEntries,
+    request: LookupIds,
+    partition: int,
+    bound: int,
+    window_start_us: int,
+) -> IdsPage:
+    """The response as of the committed log index `bound`, for as many ids as one step allows. Its indexes
+    lack their history. Raises `Corrupt`."""
+    page, records = IdsPageBuilder(request, partition), DeletionRecords(log, partition)
+    appends: dict[Place, StoredAppend | None] = {}
+    fetched: dict[int, Entry] = {}
+    for event_id in request.ids:
+        place = log.place_of_append(partition, event_id)
+        if place is None or place.index > bound:
+            page.add(None)
+            continue
+        if place not in appends:
+            if page.is_full or records.lookups.work > STEP_WORK:
+                break
+            if place.index not in fetched:
+                [fetched[place.index]] = entries.at(partition, [place.index])
+                records.lookups.charge(fetched[place.index].memory_bytes)
+            expiry = was_deleted_by(log, partition, place, window_start_us, records, request.keeps_ids)
+            appends[place] = None if finished(expiry) else fetched[place.index].stored(place.ordinal)
+        page.add(appends[place])
+    has_lost = request.keeps_ids and records.state_at(request.stream, bound)[0].first_version > 1
+    return page.page(has_lost and began_with_kept_ids(log, partition, request.stream, records.lookups))
 
 
 class IdLookup:

@@ -17,7 +17,6 @@ from allsource.storage.model.conditions import Matched, Unfinished
 from allsource.storage.model.deletions import DeletionRecords, DeletionState, bitmaps_of, head_of, record_in
 from allsource.storage.model.entry import Entry, NewAppend, Part, Place
 from allsource.storage.model.history import Lineage, current_history
-from allsource.storage.model.kept_ids import keeps_ids
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import DELETION_MARKS, tag_of
@@ -25,7 +24,7 @@ from allsource.storage.model.recent import Recent
 from allsource.storage.model.timer_state.timer_history import NOWHERE
 from allsource.storage.model.timer_state.timer_records import StreamTimers, may_hold, stream_mark, timers_in
 from allsource.storage.model.timer_state.timer_scan import Pausing, finished
-from allsource.storage.reading.committed import was_deleted_by
+from allsource.storage.reading.committed import began_with_kept_ids, was_deleted_by
 from allsource.storage.reading.conditions import ConditionSearch
 from allsource.storage.reading.timers import DecodedRecords, record_at
 
@@ -214,11 +213,7 @@ class LogView:
         the stream's events."""
         if not self.has_deletions or self.deletion(stream).first_version == 1:
             return False
-        for first in self._indexes.slices(self.partition, stream, 1, forward=True, slices_max=1):
-            appends = self.lookups.entry(first.index).appends
-            own = [(append, part) for append in appends for part in append.parts if part.stream == stream]
-            return all(keeps_ids(append.marks) and part.count == 1 for append, part in own)
-        return False
+        return began_with_kept_ids(self._indexes, self.partition, stream, self.lookups)
 
     @property
     def has_deletions(self) -> bool:

@@ -31,11 +31,13 @@ from allsource.storage.model.pages import (
 from allsource.storage.model.partition import GROUPS, POLICY_STREAM, SYSTEM_PREFIX
 from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.recent import Doorkeeper, Recent
+from allsource.storage.model.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.structs import NativeStruct
 from allsource.storage.reading.committed import info_of, is_until, last_of, newest_slice
 from allsource.storage.reading.continuation import Continuation
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.filters import EVERYTHING, Filter
+from allsource.storage.reading.ids import ids_page
 from allsource.storage.reading.runs import EventSequence, PageBuilder, StreamSequence, TagSequence
 from allsource.storage.reading.searching import LabelSearch
 
@@ -159,6 +161,10 @@ class LogReader:
         if isinstance(request, ReadPartition):
             return self.read_partition(request, bound, so_far)
         return self.read_tag(request, partition, bound, so_far)
+
+    def look_up(self, request: LookupIds, partition: int, bound: int, window_start_us: int) -> IdsPage:
+        """See `ids_page`."""
+        return ids_page(self._log, self._entries, request, partition, bound, window_start_us)
 
     def newest(self, request: PageRead, partition: int, bound: int) -> int:
         """The last version, tag number or position of what the read addresses, as of log index `bound`."""

@@ -37,6 +37,7 @@ from tests.storage.following_contract import FollowingContract
 from tests.storage.label_contract import LabelContract
 from tests.storage.labelling_contract import LabellingContract
 from tests.storage.reading_contract import ReadingContract
+from tests.storage.repeat_contract import RepeatContract
 from tests.storage.repository_backend import BEGIN, Clock, RepositoryBackend, new, sharing_a_partition
 from tests.storage.tag_contract import TagContract
 from tests.storage.writing_contract import WritingContract
@@ -53,6 +54,7 @@ class RepositoryContract(
     CallsContract,
     ClockContract,
     LabellingContract,
+    RepeatContract,
 ):
     """The tests that every repository must pass."""
 

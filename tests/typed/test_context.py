@@ -56,9 +56,11 @@ async def test_a_retry_may_have_another_context_but_no_other_content(base):
         first = await base.append("s", events, labels=["own"])
     with allsource.context(metadata={"request": 2}, labels=["b"]):
         assert await base.append("s", events, labels=["own"]) == first._replace(duplicate=True)
-        for change, labels in [({"data": b"9"}, []), ({"metadata": b'{"own":2}'}, []), ({}, ["other"])]:
+        other = [events[0]._replace(metadata=b'{"own":2}'), *events[1:]]
+        assert (await base.append("s", other, labels=["other"])).duplicate
+        for change in [{"data": b"9"}, {"type": "U"}]:
             with pytest.raises(EventIdConflict):
-                await base.append("s", [events[0]._replace(**change), *events[1:]], labels=labels)
+                await base.append("s", [events[0]._replace(**change), *events[1:]], labels=["own"])
     assert len(await added(base)) == 3
 
 

@@ -1696,6 +1696,8 @@ export interface operations {
                 expected_version?: unknown;
                 /** @description Only for CloudEvents, whose body has no field for labels. May be given several times. */
                 label?: string[];
+                /** @description What a retry must repeat: `all` of its events, or only their ids, types and `data`. */
+                compare?: "all" | "data";
                 /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
                 timeout?: string;
             };
@@ -1776,6 +1778,8 @@ export interface operations {
             query?: {
                 /** @description Only for CloudEvents, whose body has no field for labels. May be given several times. */
                 label?: string[];
+                /** @description What a retry must repeat: `all` of its events, or only their ids, types and `data`. */
+                compare?: "all" | "data";
                 /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
                 timeout?: string;
             };

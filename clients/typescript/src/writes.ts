@@ -31,7 +31,12 @@ interface StreamOptions {
   cancelTimers?: readonly string[] | undefined;
 }
 
-export interface AppendOptions extends StreamOptions, CallOptions {
+interface RetryOptions {
+  /** With `"data"`, a retry may have other metadata and labels, and the stored ones stay. Default: `"all"`. */
+  compare?: "all" | "data" | undefined;
+}
+
+export interface AppendOptions extends StreamOptions, RetryOptions, CallOptions {
   failIf?: Condition | undefined;
 }
 
@@ -41,7 +46,7 @@ export interface StreamAppend extends StreamOptions {
   events?: readonly NewEvent[] | undefined;
 }
 
-export interface AppendManyOptions extends CallOptions {
+export interface AppendManyOptions extends RetryOptions, CallOptions {
   failIf?: Condition | undefined;
   /** The number that the newest event under the streams' tag must have, or 0 for none. */
   expectedTag?: number | undefined;
@@ -89,13 +94,14 @@ export async function append(
   transport: Transport,
   stream: string,
   events: readonly NewEvent[],
-  { failIf, signal, timeoutMs, ...options }: AppendOptions,
+  { failIf, compare, signal, timeoutMs, ...options }: AppendOptions,
 ): Promise<AppendResult> {
   const part = encodePart(events, options);
   return transport.write(
     "POST /v1/streams/{stream}/events",
-    { path: { stream }, body: { ...part, fail_if: failIf } },
-    { ...writeOf([part]), stream: String(stream) },
+    { path: { stream }, query: { compare }, body: { ...part, fail_if: failIf } },
+    // A batch has no place for `compare`.
+    compare === undefined ? { ...writeOf([part]), stream: String(stream) } : writeOf([part]),
     { signal, timeoutMs },
     (result, duplicate) => ({ ...appendedStream(result), ...committed(result, duplicate) }),
   );
@@ -104,7 +110,7 @@ export async function append(
 export async function appendMany(
   transport: Transport,
   appends: readonly StreamAppend[],
-  { failIf, expectedTag, marks, partition, signal, timeoutMs, ...others }: AppendManyOptions,
+  { failIf, compare, expectedTag, marks, partition, signal, timeoutMs, ...others }: AppendManyOptions,
 ): Promise<AppendManyResult> {
   rejectUnknown("the append", others);
   const streams = appends.map(({ stream, events = [], ...rest }) => ({
@@ -113,7 +119,10 @@ export async function appendMany(
   }));
   return transport.write(
     "POST /v1/append",
-    { body: { streams: orNone(streams), fail_if: failIf, expected_tag: expectedTag, marks, partition } },
+    {
+      query: { compare },
+      body: { streams: orNone(streams), fail_if: failIf, expected_tag: expectedTag, marks, partition },
+    },
     writeOf(streams),
     { signal, timeoutMs },
     (result, duplicate) => ({ streams: result.streams.map(appendedStream), ...committed(result, duplicate) }),

@@ -13,9 +13,11 @@ from allsource.cluster.protocol.requests import (
     FindEventId,
     FindEvents,
     FoundPage,
+    IdsPage,
     Lag,
     ListStreams,
     LogRead,
+    LookupIds,
     MarkState,
     PageRead,
     PartitionPage,
@@ -59,6 +61,7 @@ Found = (
     | Lag
     | TimersPage
     | DeletedPage
+    | IdsPage
 )
 
 STREAMS_MAX: int = 500
@@ -105,8 +108,8 @@ class Pages(LogReader):
             return self._deleted(request, bound, so_far)
         if isinstance(request, ReadLag):
             return self._lag(request, bound)
-        if isinstance(request, FindEventId):
-            return self._with_id(request, bound)
+        if isinstance(request, LookupIds | FindEventId):
+            return self._by_id(request, partition, bound)
         if so_far is not None:
             return self._extended(request, partition, bound, so_far)
         if isinstance(request, FindEvents):
@@ -146,8 +149,12 @@ class Pages(LogReader):
         count = backlog.count(request.position + 1, last)
         return Lag(partition, last, count.events, count.is_exact, count.oldest_us)
 
-    def _with_id(self, request: FindEventId, bound: int) -> PartitionPage:
-        partition, position = request.partition, request.from_position
+    def _by_id(
+        self, request: LookupIds | FindEventId, partition: int, bound: int
+    ) -> IdsPage | PartitionPage:
+        if isinstance(request, LookupIds):
+            return self.look_up(request, partition, bound, self._window_start_us())
+        position = request.from_position
         page = self._page(partition, ReadPartition(partition), self.deletions.at(partition, bound))
         lookup = IdLookup(self._log, page, partition, bound, request.event_id)
         last = self.last_position(partition, bound)

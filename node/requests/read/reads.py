@@ -35,6 +35,7 @@ from allsource.cluster.protocol.requests import (
     FindEvents,
     FoundPage,
     GroupHeartbeat,
+    IdsPage,
     ListStreams,
     MarkState,
     MemberShare,
@@ -443,6 +444,13 @@ class Reads:
         if isinstance(answer, MarkState):  # its index also serves as a token
             history = history_at(self._replica.lineage(partition), answer.index)
             return answer._replace(index=stamped(answer.index, history))
+        if isinstance(answer, IdsPage):
+            lineage = self._replica.lineage(partition)
+            appends = [
+                each._replace(index=stamped(each.index, history_at(lineage, each.index)))
+                for each in answer.appends
+            ]
+            return answer._replace(appends=tuple(appends))
         if isinstance(answer, TagPage):
             bound = bound if so_far is None else so_far.bound
             return answer._replace(history=history_at(self._replica.lineage(partition), bound))

@@ -5,7 +5,7 @@ result:
 
 1. An append with events is a retry if its event ids are known. Its timers are then ignored, because they
    changed with the original. An append without events is a retry if its streams remember its key,
-   or all that it imports.
+   or all that it imports. The key covers metadata and labels, so `compares_data` needs `_was_made`.
    Either is a conflict if the records show that the caller would be misled (`_unmade`, `_moved_back`).
 2. Its cancellations apply, unless a timer has fired. Then its new timers apply, unless a limit is exceeded.
    Those of its `repeated_timers` that were already set are left as they are, and so are the changes that
@@ -42,6 +42,7 @@ from allsource.storage.model.timer_state.timer_stamps import stamp_of
 from allsource.storage.model.timers import (
     TIMER_BYTES_MAX,
     Firing,
+    SetTimer,
     too_many_timer_bytes,
 )
 
@@ -146,7 +147,7 @@ class _Changes:
         is_repeated = not key and isinstance(decision, DuplicateIds)
         if is_batch and (overlap := (yield from self._overlap(is_repeated))):
             return overlap
-        if key and (repeated := (yield from self._repetition(key))) is not None:
+        if key and (repeated := (yield from self._repetition(key, decision))) is not None:
             return repeated
         if key and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
             return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
@@ -171,7 +172,7 @@ class _Changes:
         found = yield from self.scan.examine(f"overlap {is_repeated}", every, log, examine)
         return next(filter(None, found.values()), None)
 
-    def _repetition(self, key: bytes) -> Pausing[Decision | Draft | None]:
+    def _repetition(self, key: bytes, decision: Decision) -> Pausing[Decision | Draft | None]:
         """The decision for a request without events, if it repeats an earlier one."""
         request, log = self.request, self.log
         if (place := _place_of_import(request, log)) is not None:
@@ -179,10 +180,10 @@ class _Changes:
         first = self.scan.once("first", lambda: timed_streams(request)[0])
         timers, place = log.timers(first)
         is_stored = request.cause is not None and request.cause.is_stored
-        if not is_stored and key not in timers.requests:
+        if not is_stored and key not in timers.requests and not (yield from self._was_made(decision)):
             return None
         every = self._asked(is_known=True)
-        later = 0 if is_stored else timers.requests[::-1].index(key)
+        later = 0 if is_stored else (*timers.requests[::-1], key).index(key)
 
         def examine(stream: str) -> tuple[bool, str]:
             asked = every[stream]
@@ -200,6 +201,39 @@ class _Changes:
             if moved:
                 return ExpectationFailed(_moved_back(stream, moved), log.timers(stream)[1].index)
         return ExpectationFailed(NotFound(NOTHING_OWED), place.index) if is_stored else DuplicateIds(place)
+
+    def _was_made(self, decision: Decision) -> Pausing[bool]:
+        """Whether a request without events repeats one that had other metadata or labels, and may."""
+        request, log = self.request, self.log
+        if (
+            not (request.compares_data and request.timers)
+            or request.repeated_timers
+            or request.fired_timers
+        ):
+            return False
+        if request.marks and not isinstance(decision, DuplicateIds):
+            return False
+        every = self._asked()
+        # A firing changes the version, so the earlier request cannot have expected the present one.
+        at_version = {each.stream for each in request.checks if each.expected >= 0}
+        at_version = at_version if type(decision) is NewAppend else set()
+
+        def examine(stream: str) -> dict[str, SetTimer] | None:
+            record, asked = newest(log, stream)[0], every[stream]
+            if stream in at_version and any(key_of(name) in record.fired for name in asked.new):
+                return None
+            return asked.as_stored(record)
+
+        streams = [stream for stream, asked in every.items() if asked.new]
+        for some in (streams[:1], streams):  # the first record shows that most requests are new
+            found = yield from self.scan.examine(f"made {len(some)} {bool(at_version)}", some, log, examine)
+            if None in found.values():
+                return False
+        stored = [(found[timer.stream] or {}).get(timer.name) for timer in request.timers]
+        if None in stored:
+            return True
+        key = _key_of(request._replace(timers=tuple(filter(None, stored))))
+        return key in log.timers(timed_streams(request)[0])[0].requests
 
     def _changing(
         self, every: dict[str, Asked], decision: NewAppend, key: bytes

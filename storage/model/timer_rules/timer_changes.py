@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from allsource.storage.model.append import AppendRequest
-from allsource.storage.model.chunks import unpack_chunks
+from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.entry import Place
 from allsource.storage.model.errors import InvalidRequest, Rejected
 from allsource.storage.model.timer_rules import timer_imports
@@ -41,6 +41,7 @@ class Asked:
     new: dict[str, SetTimer] = field(default_factory=dict)
     repeated: dict[str, SetTimer] = field(default_factory=dict)
     imported: FiredTimers | None = None
+    compares_data: bool = False
 
     def is_idle(self, stream: str, log: TimerLog) -> bool:
         """Whether it surely changes nothing, so that the stream's record need not be decoded."""
@@ -116,14 +117,47 @@ class Asked:
                 return _overlap(timers.stream, name)
         return None
 
+    def _compared_with(self, pending: StoredTimer) -> SetTimer:
+        """The new timer of this name. It takes from the pending one whatever a retry need not repeat."""
+        timer = self.new[pending.name]
+        if not self.compares_data:
+            return timer
+        event_id, event_type, data, _, encoding = unpack_chunks(timer.chunks)[0]
+        chunks = pack_chunks([(event_id, event_type, data, pending.event[3], encoding)], compress=False)
+        return timer._replace(chunks=chunks, labels=pending.labels)
+
+    def as_stored(self, timers: StreamTimers) -> dict[str, SetTimer] | None:
+        """None unless an earlier request can have asked for the same, apart from metadata and labels.
+        Otherwise, those of the new timers that are still pending, as that request had them. Of the others,
+        the record has only the name, the id and the time."""
+        if len(timer_records.was_set(timers, self.new.values(), is_repetition=False)) < len(self.new):
+            return None
+        rows = {name: row_in(timers.history, key_of(name)) for name in self.new}
+        rows = {
+            n: row for n, row in rows.items() if row[:3] == timer_records.history_row_of(self.new[n])[:3]
+        }
+        pending = [each for each in timers.pending if each.name in rows]
+        if any(_differs(self._compared_with(each), each, rows[each.name]) for each in pending):
+            return None
+        if len(places := {row.set_at for row in rows.values()}) > 1:
+            return None
+        for row in [
+            row_in(timers.history, key_of(name)) for name in self.cancelled if name not in self.new
+        ]:
+            exists = row.set_at != NOWHERE and (row.ended_at == NOWHERE or row.has_fired)
+            if exists and any(row.set_at < place for place in places):  # that request has not cancelled it
+                return None
+        return {each.name: self._compared_with(each) for each in pending}
+
     def moved_back(self, timers: StreamTimers, later: int, digests_max: int) -> str:
         """The name of a timer that has been moved with the same event since this request, if any. The
         stream remembers `later` requests after it. This computes about `digests_max` digests at most."""
         pending = {timer.name: timer for timer in timers.pending}
-        for name, timer in self.new.items():
+        for name in self.new:
             if name not in pending or digests_max < 0:
                 continue
             now, row = pending[name], row_in(timers.history, key_of(name))
+            timer = self._compared_with(now)
             if row[:3] == timer_records.history_row_of(timer)[:3] and now.labels == timer.labels:
                 continue
             revisions = timer_records.revisions_that_moved(timers, now, timer, later)
@@ -145,7 +179,9 @@ class Asked:
             if name not in self.new:
                 is_made = name not in pending and key not in fired
             elif name in self.repeated:  # an append before `original` may have set it
-                is_made = name not in pending or not _differs(self.new[name], pending[name], row)
+                is_made = name not in pending or not _differs(
+                    self._compared_with(pending[name]), pending[name], row
+                )
             else:
                 is_made = changed_at == original and (name in pending or row.has_fired or key in fired)
             if changed_at <= original and not is_made:
@@ -177,7 +213,8 @@ def _differs(timer: SetTimer, pending: StoredTimer, row: HistoryRow) -> bool:
 def asked_in(request: AppendRequest, *, is_known: bool = False) -> dict[str, Asked]:
     """By stream, in the order of `timed_streams`."""
     asked = {
-        stream: Asked(request.cause, bool(request.parts), is_known) for stream in request.timer_streams()
+        stream: Asked(request.cause, bool(request.parts), is_known, compares_data=request.compares_data)
+        for stream in request.timer_streams()
     }
     repeated = set(request.repeated_timers)
     for stream, name, _ in request.cancelled_timers:

@@ -55,6 +55,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.finding import FindEvents, FoundPage
 from allsource.storage.model.labels import Condition
 from allsource.storage.model.partition import partition_of, partition_of_tag
+from allsource.storage.model.stored_ids import IdsPage, LookupIds
 from tests.cluster.protocol.wire_samples import CHUNKS, N2, REQUESTS, RESULTS, RUN, acceptor, dialler, pair
 
 PARTS = (AppendPart("s", -1, CHUNKS),)
@@ -288,16 +289,19 @@ def test_every_sample_survives_the_translation() -> None:
                 "remembered",
                 "receipt",
                 "marks_history",
+                "compares_data",
             )
         )
-        is_new = has_timers or isinstance(request, FindEvents | FindEventId | ReadTimers | ReadDeleted)
+        is_new = has_timers or isinstance(
+            request, FindEvents | FindEventId | ReadTimers | ReadDeleted | LookupIds
+        )
         if is_new or getattr(request, "query", None) is not None:
             with pytest.raises(UpgradeRequired):
                 Connection().request(request)
         elif not isinstance(request, ReadLag) and getattr(request, "token", "") != "3:99":
             assert Connection().request(request)[1] == request
     for result in RESULTS:
-        if isinstance(result, FoundPage | TimersPage | DeletedPage):
+        if isinstance(result, FoundPage | TimersPage | DeletedPage | IdsPage):
             continue
         if getattr(result, "labels", ()):  # an older reader gets the events without them
             assert Connection().reply(result)[1] == result._replace(labels=())

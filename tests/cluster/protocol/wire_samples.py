@@ -85,6 +85,7 @@ from allsource.storage.model.finding import FindEvents, FoundPage, Scope
 from allsource.storage.model.identity import Identity
 from allsource.storage.model.labels import Match
 from allsource.storage.model.receipts import ReceiptKey
+from allsource.storage.model.stored_ids import FoundAppend, IdsPage, LookupIds
 from allsource.storage.model.timer_state.timer_records import StoredTimer
 from allsource.storage.model.timers import (
     CancelTimer,
@@ -216,6 +217,8 @@ REQUESTS: list[Request] = [
     ReadDeleted(3, 1, 9, "t", "o", ("oa", "ob")),
     AppendRequest((), receipt=ReceiptKey(7, 8, 9)),
     AppendRequest((), marks_history=7, keeps_ids=True),
+    AppendRequest((), compares_data=True),
+    LookupIds("order-1", (bytes(16),), True),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)
@@ -277,6 +280,7 @@ RESULTS: list[Result | AllsourceError] = [
         12,
     ),
     DeletedPage(3, (("order-1", DeletedPart(4, 2, bytes(16), ("A", "B"))),), 9),
+    IdsPage(3, 1, (FoundAppend(7, 8, 9, (AppendedStream("order-1", 4, 5),), 2, 6, ((0, 4, 5),)),), True),
 ]
 
 

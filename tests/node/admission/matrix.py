@@ -39,6 +39,7 @@ from allsource.storage.model.deletions import Deletion, deletion, erasure, timer
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.labels import Condition
+from allsource.storage.model.stored_ids import LookupIds
 from allsource.storage.model.timers import CancelTimer, SetTimer
 from tests.node.users import grant
 
@@ -182,6 +183,8 @@ REQUESTS = [
     Row(ReadLag(1, 0), READ_ALL | OPS),
     Row(ReadLag(1, 0, "order-"), READ_ORDERS | OPS),
     Row(ReadLag(1, 0, prefixes=("order-", "payment-")), READ_ALL | OPS),
+    Row(LookupIds("order-1", (bytes(16),)), READ_ORDERS | APPEND_ORDERS),
+    Row(LookupIds("payment-1", (bytes(16),)), READ_ALL | APPEND_ALL),
     Row(FindEventId(1, bytes(16)), READ_ORDERS | OPS),
     Row(FindEvents(1, ("customer:7",)), READ_ORDERS),
     Row(ReadDeleted(1, 1, 9), READ_ALL),
@@ -275,6 +278,11 @@ ROUTES = [
     Route("GET /v1/tags/{tag}/events", "/v1/tags/invoice-7/events", READ_ALL),
     Route("GET /v1/streams/{stream}/timers", "/v1/streams/order-1/timers", READ_ORDERS),
     Route("GET /v1/timers", "/v1/timers", READ_ORDERS),
+    Route(
+        "GET /v1/streams/{stream}/appends",
+        f"/v1/streams/order-1/appends?event_id={UUID(int=1)}",
+        READ_ORDERS | APPEND_ORDERS,
+    ),
     Route("GET /v1/ids/{event_id}/events", f"/v1/ids/{UUID(int=1)}/events", READ_ORDERS | OPS),
     Route("GET /v1/events", "/v1/events?label=customer:7", READ_ORDERS),
     Route("POST /v1/erasures", "/v1/erasures", READ_ORDERS, {"labels": ["unused"]}),  # it finds nothing

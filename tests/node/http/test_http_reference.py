@@ -14,6 +14,7 @@ from aiohttp.test_utils import TestClient, TestServer
 import allsource.node.daemon  # loads every error that a node can raise
 from allsource.cluster.protocol.requests import TYPES_MAX
 from allsource.node.http.errors import status_of
+from allsource.node.http.ids import LOOKUP_IDS_MAX
 from allsource.node.http.queries import DEFAULT_LIMIT
 from allsource.storage.model.errors import AllsourceError, NotOwner, Rejected, StorageFault
 from allsource.storage.model.labels import LABELS_MAX
@@ -159,7 +160,10 @@ def tries() -> Iterator[tuple[str, str, str, bool]]:  # noqa: C901
                 yield from ((route, name, value, True) for value in ("", "order ", "x" * 128))
                 yield from ((route, name, value, False) for value in ("x" * 129, "\x00"))
             else:
-                yield from ((route, name, value, True) for value in allowed.split(", "))
+                examples = {f"up to {LOOKUP_IDS_MAX} UUIDs": "0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c"}
+                yield from (
+                    (route, name, value, True) for value in examples.get(allowed, allowed).split(", ")
+                )
                 yield route, name, "nonsense", False
 
 

@@ -74,6 +74,7 @@ FIELDS = {
     "receipt": Field(ReceiptKey(7, 8, 9), None, False),
     "marks_history": Field(7, None, False),
     "keeps_ids": Field(True, None, False),
+    "compares_data": Field(True, None, False),
 }
 
 
@@ -130,7 +131,12 @@ def test_the_names_of_many_parts_are_charged() -> None:
 
 
 def test_fast_paths_serve_only_the_fields_that_they_know() -> None:
-    assert [name for name in FIELDS if is_plain(with_field(name))] == ["parts", "partition", "after_us"]
+    assert [name for name in FIELDS if is_plain(with_field(name))] == [
+        "parts",
+        "partition",
+        "after_us",
+        "compares_data",
+    ]
     assert not is_plain(PLAIN._replace(parts=PLAIN.parts * 2))
 
 

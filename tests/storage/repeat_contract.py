@@ -1,0 +1,124 @@
+"""The part of the repository contract about lookups, and retries that differ in metadata or labels."""
+
+from datetime import timedelta
+from uuid import UUID, uuid4
+
+import pytest
+
+from allsource import EventIdConflict, InvalidRequest, NewEvent, StreamAppend, Timer, context
+from allsource.storage.appending.outputs import batch_handler
+
+HOUR = timedelta(hours=1)
+
+
+def some(count):
+    return [NewEvent.json("Noted", number, id=uuid4()) for number in range(count)]
+
+
+def traced(events, trace):
+    return [event._replace(metadata=b'{"trace":%d}' % trace) for event in events]
+
+
+def reminder(event, trace):
+    return [Timer("reminder", HOUR, traced([event], trace)[0], [f"trace:{trace}"])]
+
+
+class RepeatContract:
+    async def test_a_lookup_returns_the_result_of_the_whole_append(self, events):
+        a, b, c = some(3), some(2), some(1)
+        await events.append("{t}-a", some(1))
+        done = await events.append_many([("{t}-a", a, 1), ("{t}-b", b, 0), ("{t}-a", c, 4)])
+        await events.append("{t}-a", some(1))
+        ids = [a[0].id, a[1].id, b[0].id, UUID(bytes=c[0].id), uuid4()]
+        found = await events.lookup("{t}-a", ids)
+        result = done._replace(duplicate=True)
+        assert found == {ids[0]: (2, 4, result), ids[3]: (5, 5, result)}
+        assert found[ids[0]].result.timestamp_us == done.timestamp_us
+        assert await events.lookup("missing", ids) == await events.lookup("{t}-a", []) == {}
+
+    async def test_a_lookup_finds_each_event_of_a_batch_handler_in_several_pages(self, events):
+        sent = some(3)
+        with batch_handler():
+            done = await events.append("a", sent)
+        found = await events.lookup("a", [uuid4() for _ in range(999)] + [event.id for event in sent])
+        assert list(found.values()) == [(at, at, done._replace(duplicate=True)) for at in (1, 2, 3)]
+
+    async def test_a_lookup_finds_erased_and_recently_deleted_events(self, events):
+        sent = some(3)
+        done = await events.append("a", sent)
+        expected = {sent[0].id: (1, 3, done._replace(duplicate=True))}
+        for remove in (lambda: events.erase("a", [1]), lambda: events.truncate("a", 2)):
+            await remove()
+            assert await events.lookup("a", [sent[0].id, sent[1].id]) == expected
+        await events.delete("a", forever=True)
+        assert await events.lookup("a", [sent[0].id]) == expected
+
+    @pytest.mark.parametrize("ids", [bytes(16), None, [b"short"], [str(UUID(int=1))]])
+    async def test_a_lookup_rejects_what_is_no_list_of_ids(self, events, ids):
+        with pytest.raises(InvalidRequest):
+            await events.lookup("a", ids)
+
+    async def test_by_default_a_retry_has_the_same_metadata_and_labels(self, events):
+        sent = traced(some(2), 1)
+        await events.append("a", sent, labels=["x"], compare="data")
+        assert (await events.append("a", sent, labels=["x"])).duplicate
+        for other, labels in ((traced(sent, 2), ["x"]), (sent, ["y"])):
+            with pytest.raises(EventIdConflict):
+                await events.append("a", other, labels=labels)
+        with pytest.raises(InvalidRequest):
+            await events.append("a", sent, compare="ids")
+
+    async def test_a_retry_can_be_compared_by_ids_types_and_data(self, events):
+        first, second = sent = some(2)
+        done = await events.append("a", traced(sent, 1), 0, labels=["x"])
+        stored = await events.read_stream("a")
+        again = StreamAppend("a", traced(sent, 2), 0, labels=["y"])
+        assert await events.append(again, compare="data") == done._replace(duplicate=True)
+        assert await events.append_many([("a", sent, 0)], compare="data") == done._replace(duplicate=True)
+        for changed in ({"data": b"7"}, {"type": "Other"}, {"id": bytes(16)}):
+            with pytest.raises(EventIdConflict):
+                await events.append("a", [first, second._replace(**changed)], compare="data")
+        assert await events.read_stream("a") == stored
+
+    async def test_a_context_sets_the_comparison(self, events):
+        sent = some(2)
+        await events.append("a", traced(sent, 1), labels=["x"])
+        with context(metadata={"trace": 2}, labels=["y"]):
+            assert (await events.append("a", sent)).duplicate
+
+    async def test_a_longer_batch_with_other_metadata_stores_only_its_new_events(self, events):
+        sent = some(3)
+        with batch_handler():
+            await events.append("a", traced(sent[:2], 1), labels=["x"])
+            done = await events.append("a", traced(sent, 2), labels=["y"], compare="data")
+        assert done.streams == (("a", 1, 3),)
+        assert [event.labels for event in await events.read_stream("a")] == [("x",), ("x",), ("y",)]
+
+    @pytest.mark.parametrize("compare", ["all", "data"])
+    @pytest.mark.parametrize("with_events", [False, True])
+    async def test_a_retry_with_other_metadata_changes_no_timer(self, events, compare, with_events):
+        due, other, *sent = some(2 + with_events)
+
+        def append(trace, compare):
+            timers = reminder(due, trace)
+            return events.append("a", sent, timers=timers, cancel_timers=["other"], compare=compare)
+
+        await append(1, compare)
+        await events.append("a", [], timers=[Timer("other", HOUR, other)])
+        pending = await events.timers("a")
+        assert (await append(2, "data")).duplicate
+        assert await events.timers("a") == pending
+        await events.append("a", [], cancel_timers=["reminder"])
+        assert (await append(3, "data")).duplicate
+        assert [timer.name for timer in await events.timers("a")] == ["other"]
+
+    async def test_a_timer_with_other_data_or_other_changes_is_no_retry(self, events):
+        due, other = some(2)
+        await events.append("a", [], timers=[Timer("other", HOUR, other)])
+        await events.append("a", [], timers=reminder(due, 1))
+        due = due._replace(data=b"7")
+        assert not (await events.append("a", [], timers=reminder(due, 2), compare="data")).duplicate
+        await events.append("a", [], timers=reminder(due, 3), cancel_timers=["other"], compare="data")
+        assert [(timer.name, timer.event.data) for timer in await events.timers("a")] == [
+            ("reminder", b"7")
+        ]
