@@ -6,7 +6,6 @@ suspending. So `decide`, `evolve` and `metadata` can use thread-local state, suc
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
@@ -19,6 +18,7 @@ from allsource.storage.subscriptions.subscription import OnDeleted
 from allsource.typed.aggregate import Aggregate, Loaded
 from allsource.typed.codecs import Codec
 from allsource.typed.registry import EventTypes
+from allsource.typed.runners import ThreadRunner
 from allsource.typed.store import Typed
 from allsource.typed.updates import ATTEMPTS, Decided
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 V = TypeVar("V")
 S = TypeVar("S")
 _T = TypeVar("_T")
-_U = TypeVar("_U")
 
 
 class _NeverSuspending:
@@ -44,18 +43,6 @@ class _NeverSuspending:
             return method(*arguments, **options)
 
         return call
-
-
-class _InThread(Aggregate[S, V]):
-    """An aggregate that needs no event loop."""
-
-    async def _sleep(self, seconds: float) -> None:
-        time.sleep(seconds)  # noqa: ASYNC251
-
-    async def _both(
-        self, first: Callable[[], Coroutine[Any, Any, _T]], second: Callable[[], Coroutine[Any, Any, _U]]
-    ) -> tuple[_T, _U]:
-        return await first(), await second()
 
 
 def _completed(call: Coroutine[Any, Any, _T]) -> _T:
@@ -93,8 +80,10 @@ class BlockingAggregate(Generic[S, V]):
             raise InvalidRequest(
                 f"store must be a BlockingClient or a BlockingRepository, not {describe_value(store)}"
             )
-        self._target = _InThread(
-            Typed(cast("Base", _NeverSuspending(store)), types, metadata=metadata),
+        events = Typed(cast("Base", _NeverSuspending(store)), types, metadata=metadata)
+        events._runner = ThreadRunner(store)
+        self._target = Aggregate(
+            events,
             state,
             evolve,
             initial=initial,
@@ -115,12 +104,18 @@ class BlockingAggregate(Generic[S, V]):
         *,
         expected_version: Expectation = "any",
         key: str | None = None,
+        fingerprint: str | bytes | None = None,
         attempts: int = ATTEMPTS,
     ) -> AppendResult | None:
         """See `Aggregate.update`. `decide` is a plain function, and runs in the caller's thread."""
         return _completed(
             self._target.update(
-                stream, decide, expected_version=expected_version, key=key, attempts=attempts
+                stream,
+                decide,
+                expected_version=expected_version,
+                key=key,
+                fingerprint=fingerprint,
+                attempts=attempts,
             )
         )
 

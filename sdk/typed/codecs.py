@@ -14,6 +14,7 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import JSON
 from allsource.typed.comparison import lost_field
 from allsource.typed.fields import fields_of
+from allsource.typed.set_order import with_sorted_sets
 
 T = TypeVar("T")
 
@@ -101,9 +102,10 @@ def encoded(codec: Codec[T], value: T) -> bytes:
     try:
         data = codec.encode(value)
         back = codec.decode(data)
-        lost = lost_field(value, back) if isinstance(codec, _Msgspec | _Pydantic) else None
+        is_ours = isinstance(codec, _Msgspec | _Pydantic)
+        lost = lost_field(value, back) if is_ours else None
         if lost is None and (codec.encode(back) == data or is_same(codec, value, data)):
-            return data
+            return with_sorted_sets(value, data) if is_ours else data
     except Exception as error:  # a class's own validation may raise anything
         raise InvalidRequest(f"this {type(value).__name__} cannot be stored: {fault(error)}") from error
     raise InvalidRequest(

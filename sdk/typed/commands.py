@@ -1,7 +1,8 @@
 """The idempotency keys of `Aggregate.update`.
 
 A key determines the id of the first event that its call appends. A store indexes that id, so it knows the
-key for as long as it knows the event, and no other record is needed.
+key for as long as it knows the event, and no other record is needed. A digest of the call's fingerprint is
+in that event's metadata, and goes with it in an erasure.
 """
 
 from __future__ import annotations
@@ -9,11 +10,14 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from hashlib import blake2b
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from allsource.storage.appending.contexts import only
-from allsource.storage.model.answers import AppendedStream, AppendResult
+import msgspec
+
+from allsource.storage.model.answers import AppendResult
+from allsource.storage.model.append_context import members_of
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import (
     EventIdConflict,
@@ -21,17 +25,26 @@ from allsource.storage.model.errors import (
     NotFound,
     OutcomeUnknown,
     Rejected,
+    StreamDeleted,
     Unavailable,
     WrongExpectedVersion,
 )
-from allsource.storage.model.events import NewEvent
-from allsource.storage.model.expected import NEVER_MET
-from allsource.typed.bases import Base, pages
+from allsource.storage.model.events import Event, NewEvent
+from allsource.typed.store import Typed
+from allsource.typed.updates import Decision
 
 R = TypeVar("R")
 
 _GENERATED_VERSION = 7
 """The UUID version of an id that allsource has generated."""
+FINGERPRINT = "command_fingerprint"
+"""The key in an event's metadata."""
+
+
+class KeyReused(Rejected):
+    """A command's key has stored events for a call with another fingerprint. Nothing was stored."""
+
+    code = "key_reused"
 
 
 def id_of_key(stream: str, key: object) -> bytes:
@@ -43,48 +56,92 @@ def id_of_key(stream: str, key: object) -> bytes:
     return bytes(raw)
 
 
-def with_first_id(events: list[NewEvent], first_id: bytes) -> list[NewEvent]:
-    """Raises `InvalidRequest` if that would replace an id that the application has chosen."""
-    if events and events[0].id[6] >> 4 != _GENERATED_VERSION:
-        raise InvalidRequest(
-            "the key determines the id of the first event: drop the event's id, or the key"
-        )
-    return [first._replace(id=first_id) for first in events[:1]] + events[1:]
+class KeyedCommand:
+    """One call of `Aggregate.update` that has a key."""
 
+    def __init__(
+        self, events: Typed[Any], stream: str, key: object, fingerprint: object, attempts: int
+    ) -> None:
+        self._events, self._stream, self._attempts = events, stream, attempts
+        self._id = id_of_key(stream, key)
+        self._fingerprint = None if fingerprint is None else _digest(self._id, fingerprint)
 
-async def stored_result(base: Base, stream: str, first_id: bytes) -> AppendResult | None:
-    """The result of the append that has begun with this id. Both questions are appends that cannot succeed:
-    the first finds the versions, and the second repeats the stored events."""
-    with only(None):
-        try:
-            await base.append(stream, NewEvent("?", b"0", id=first_id), NEVER_MET)
-        except WrongExpectedVersion:
+    def may_be_in(self, history: list[Event] | None) -> bool:
+        """Whether the key may have been used, given all events of the stream if they are known."""
+        return history is None or self._id in [event.id for event in history]
+
+    async def earlier_result(self) -> AppendResult | None:
+        """The result of the call that has used the key, if any. Raises `KeyReused`."""
+        look_up = partial(self._events.base.lookup, self._stream, [self._id])
+        if (stored := (await resolving(look_up, self._attempts)).get(self._id)) is None:
             return None
-        except EventIdConflict as conflict:
-            if not (details := conflict.details).get("begun", [[0, 0, 0]])[0][1]:
+        await self._check_fingerprint(stored.first_version)
+        return stored.result
+
+    async def store(self, decision: Decision[Any], version: int) -> AppendResult:
+        """Append the decision, unless another call with the key is first. Raises `KeyReused`."""
+        values = self._events._events(decision.values, decision.metadata)
+        values[:1] = map(self._as_first, values[:1])
+        options = vars(decision) | {"values": values, "metadata": None, "expected_version": version}
+        try:
+            result = await resolving(partial(self._events.append, self._stream, **options), self._attempts)
+        except EventIdConflict:
+            if (stored := await self.earlier_result()) is None:
                 raise
-        ((_, first, last),) = details["begun"]
-        with suppress(NotFound, EventIdConflict, WrongExpectedVersion):
-            events = [
-                event
-                async for page in pages(base, stream, first, False, last + 1 - first)
-                for event in page
-            ]
-            if events and events[0].version == first and not any(event.erased for event in events):
-                again = list(map(NewEvent.again, events))
-                return await base.append(stream, again, NEVER_MET, labels=events[0].labels)
-    # Some of the events are deleted or erased, so the result has no token.
-    position, streams = details["first_position"], (AppendedStream(stream, first, last),)
-    return AppendResult(
-        details["partition"],
-        0,
-        position,
-        position + last - first,
-        streams,
-        True,
-        0,
-        details["timestamp_us"],
-    )
+            return stored
+        if result.duplicate and values:  # a retry need not have the same metadata
+            await self._check_fingerprint(result.streams[0].first_version)
+        return result
+
+    def _as_first(self, event: NewEvent) -> NewEvent:
+        """Raises `InvalidRequest` if that would replace an id that the application has chosen."""
+        if event.id[6] >> 4 != _GENERATED_VERSION:
+            raise InvalidRequest(
+                "the key determines the id of the first event: drop the event's id, or the key"
+            )
+        metadata = event.metadata
+        if self._fingerprint is not None:
+            if (members := members_of(metadata)) is None:
+                raise InvalidRequest("with a fingerprint, the first event's metadata must be a JSON object")
+            metadata = msgspec.json.encode({**members, FINGERPRINT: self._fingerprint})
+        return NewEvent(event.type, event.data, metadata, event.encoding, self._id)
+
+    async def _check_fingerprint(self, version: int) -> None:
+        if self._fingerprint is None:
+            return
+        stored = ""
+        with suppress(NotFound, StreamDeleted, ValueError):
+            page = await self._events.base.read_stream(self._stream, from_version=version, limit=1)
+            for event in page if isinstance(page, list) else page.events:
+                stored = msgspec.json.decode(
+                    (members_of(event.metadata) or {}).get(FINGERPRINT, b""), type=str
+                )
+        is_own = stored.partition(":")[0] == self._fingerprint.partition(":")[0]
+        if is_own and stored != self._fingerprint:
+            raise KeyReused(
+                f"this key was used for another command, whose events begin at version {version} of stream"
+                f" {self._stream!r}. Nothing was stored. A new command needs a new key",
+                stream=self._stream,
+                version=version,
+            )
+
+
+def keyed_command(
+    events: Typed[Any], stream: str, key: object, fingerprint: object, attempts: int
+) -> KeyedCommand | None:
+    """None for a call without a key. Raises `InvalidRequest`."""
+    if key is None and fingerprint is not None:
+        raise InvalidRequest("a fingerprint belongs to a key: pass key too")
+    return None if key is None else KeyedCommand(events, stream, key, fingerprint, attempts)
+
+
+def _digest(first_id: bytes, fingerprint: object) -> str:
+    """It begins with a part of the id, because a handler may copy metadata to another command's event. This
+    derivation must never change, or a repeated command is rejected."""
+    if not isinstance(fingerprint, str | bytes | bytearray):
+        raise InvalidRequest(f"fingerprint must be a text or bytes, not {describe_value(fingerprint)}")
+    raw = fingerprint.encode(errors="surrogatepass") if isinstance(fingerprint, str) else fingerprint
+    return f"{first_id[:4].hex()}:{blake2b(raw, digest_size=16, salt=first_id).hexdigest()}"
 
 
 async def resolving(append: Callable[[], Awaitable[R]], attempts: int) -> R:

@@ -68,13 +68,13 @@ class SnapshotStore(Generic[S]):
     """The snapshots of one class and schema version, for all streams."""
 
     def __init__(self, base: Base, codec: StateCodec[S], schema_version: int) -> None:
-        self._base, self._codec, self._schema_version = base, codec, schema_version
+        self._base, self.codec, self._schema_version = base, codec, schema_version
         self._is_scoped = False
         """Whether the grants required the scoped name last time, so that it is tried first."""
 
     def stream_of(self, stream: str, *, other: bool = False) -> str:
         """The snapshot stream that is tried first, or the other one."""
-        kind = f"{self._codec.name}.{self._schema_version} {self._codec.shape}"
+        kind = f"{self.codec.name}.{self._schema_version} {self.codec.shape}"
         return stream_of_snapshots(str(EntityId(stream)), kind, is_scoped=self._is_scoped != other)
 
     async def newest(self, stream: str) -> Newest:
@@ -90,7 +90,7 @@ class SnapshotStore(Generic[S]):
             return Newest("any")
         try:
             origin = _decode(event.metadata)
-            return Newest(event.version, origin, self._codec.decode(event.data, origin.unset))
+            return Newest(event.version, origin, self.codec.decode(event.data, origin.unset))
         except Exception as error:  # the class's own validation may raise anything
             _log.warning("the newest snapshot of %s cannot be read: %s", stream, fault(error))
         return Newest(event.version)
@@ -118,10 +118,10 @@ class SnapshotStore(Generic[S]):
 
     async def save(self, stream: str, state: S, origin: Origin, number: Expectation) -> None:
         """Raises `InexactState`, and the errors of an append."""
-        data, unset = self._codec.encode(state)
+        data, unset = self.codec.encode(state)
         noted = msgspec.to_builtins(msgspec.structs.replace(origin, unset=unset))
         event = NewEvent(
-            SNAPSHOT, data, json_of({"stream": stream, **noted}, "metadata"), self._codec.encoding
+            SNAPSHOT, data, json_of({"stream": stream, **noted}, "metadata"), self.codec.encoding
         )
         is_scoped, first, second = (
             self._is_scoped,
@@ -145,7 +145,7 @@ class SnapshotStore(Generic[S]):
         for version in range(1, self._schema_version + 1):  # release 0.6 has no common prefix
             for naming in (snapshot_stream, scoped_snapshot_stream):
                 with suppress(NotFound, StreamDeleted, AccessDenied):
-                    name = naming(f"{self._codec.name}.{version}", stream)
+                    name = naming(f"{self.codec.name}.{version}", stream)
                     await self._base.stream_info(name)
                     names.append(name)
         for name in names:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, nullcontext
 from types import TracebackType
 from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar, overload
@@ -11,7 +11,7 @@ from allsource.storage.appending.contexts import context
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import InvalidRequest, UpgradeRequired
+from allsource.storage.model.errors import EventIdConflict, InvalidRequest, UpgradeRequired
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.labels import Condition, Match, query_of
@@ -20,7 +20,9 @@ from allsource.storage.model.partition import check_stream_id, tag_of
 from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 from allsource.typed.bases import Base, append, checked_base, pages
+from allsource.typed.equal_retries import as_stored
 from allsource.typed.registry import EventTypes, Recorded, UnreadableEvent
+from allsource.typed.runners import Runner
 from allsource.typed.updates import ATTEMPTS, Decide, Decision, update
 from allsource.typed.updates import Values as Values
 
@@ -152,6 +154,7 @@ class Typed(Generic[V]):
         self.base = checked_base(events)
         self.types = types
         self._metadata = metadata
+        self._runner = Runner(events)
 
     async def append(
         self,
@@ -211,7 +214,13 @@ class Typed(Generic[V]):
         if isinstance(fail_if, Condition):  # the store rejects anything else
             fail_if = fail_if._replace(query=self.types._renames.widened(fail_if.query))
         with context(metadata=self._metadata()) if self._metadata else nullcontext():
-            return await append(self.base, parts, expected_tag, marks, fail_if)
+            marks = list(marks) if isinstance(marks, Iterator) else marks
+            try:
+                return await append(self.base, parts, expected_tag, marks, fail_if)
+            except EventIdConflict:
+                if (repeated := await as_stored(self.base, self.types, parts)) is None:
+                    raise
+            return await append(self.base, repeated, expected_tag, marks, fail_if)
 
     async def update(
         self,
@@ -247,7 +256,7 @@ class Typed(Generic[V]):
             except UpgradeRequired:  # in a rolling upgrade, the leader may now run release 0.4
                 return await self.append(stream, **vars(decision), fail_if=condition._replace(history=None))
 
-        return await update(load, decide, store, attempts)
+        return await update(self._runner, stream, load, decide, store, attempts)
 
     def _events(self, values: Values[V], metadata: Mapping[str, Any] | None) -> list[NewEvent]:
         several: Sequence[Any]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -12,9 +11,16 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.backoff import backoff_s
-from allsource.storage.model.errors import ConditionFailed, WrongExpectedVersion
+from allsource.storage.model.errors import (
+    ConditionFailed,
+    OutcomeUnknown,
+    Unavailable,
+    WrongExpectedVersion,
+)
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.timers import Timer
+from allsource.typed import command_queue
+from allsource.typed.runners import Runner
 
 V = TypeVar("V")
 S = TypeVar("S")
@@ -45,11 +51,12 @@ Decide: TypeAlias = Callable[[S], Decided[V] | Awaitable[Decided[V]]]
 
 
 async def update(
+    runner: Runner,
+    stream: str,
     load: Callable[[], Awaitable[tuple[S, G] | AppendResult]],
     decide: Decide[S, V],
     append: Callable[[Decision[V], G], Awaitable[AppendResult]],
     attempts: int,
-    sleep: Callable[[float], Awaitable[None]] | None = None,
 ) -> AppendResult | None:
     """`load` returns the state, and the expectation under which `append` stores a decision on that state.
     If it returns a result instead, the command was run before.
@@ -59,24 +66,32 @@ async def update(
     whole_number("attempts", attempts)
     conflicts = 0
     while True:
-        if isinstance(loaded := await load(), AppendResult):
-            return loaded
-        state, expectation = loaded
-        decided: Any = decide(state)
-        if inspect.isawaitable(decided):
-            decided = await decided
-        decision = (
-            decided if isinstance(decided, Decision) else Decision([] if decided is None else decided)
-        )
-        has_no_values = type(decision.values) in (list, tuple) and not decision.values
-        if has_no_values and not (decision.timers or decision.cancel_timers):
-            return None
+        queue = await command_queue.enter((runner.store_id, stream), runner.new_waiter)
         try:
-            return await append(decision, expectation)
-        except (WrongExpectedVersion, ConditionFailed):
-            conflicts += 1
-            if conflicts == attempts:
-                raise
-        await (sleep or asyncio.sleep)(
-            backoff_s(conflicts - 1, _FIRST_WAIT_S, _LONGEST_WAIT_S, random.random())
-        )
+            if isinstance(loaded := await load(), AppendResult):
+                return loaded
+            state, expectation = loaded
+            decided: Any = decide(state)
+            if (
+                decision := _decision_of(await decided if inspect.isawaitable(decided) else decided)
+            ) is None:
+                return None
+            try:
+                return await append(decision, expectation)
+            except (WrongExpectedVersion, ConditionFailed):
+                conflicts += 1
+                if conflicts == attempts:
+                    raise
+        except (Unavailable, OutcomeUnknown):
+            queue.give_up()
+            raise
+        finally:
+            queue.leave()
+        await runner.sleep(backoff_s(conflicts - 1, _FIRST_WAIT_S, _LONGEST_WAIT_S, random.random()))
+
+
+def _decision_of(decided: Any) -> Decision[Any] | None:
+    """None if there is nothing to append."""
+    decision = decided if isinstance(decided, Decision) else Decision([] if decided is None else decided)
+    has_no_values = type(decision.values) in (list, tuple) and not decision.values
+    return None if has_no_values and not (decision.timers or decision.cancel_timers) else decision

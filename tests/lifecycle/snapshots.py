@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from functools import reduce
 from hashlib import sha256
 from typing import Any
+from unittest.mock import patch
 
 from allsource.client import StreamDeleted
-from allsource.typed import Aggregate, Typed
+from allsource.typed import Aggregate, Typed, loading
 from tests.lifecycle.applications import binary_types
 from tests.lifecycle.model import Stored, Stream
 from tests.lifecycle.world import World, require
@@ -48,7 +49,8 @@ def fold(cls: type, events: Iterable[Stored]) -> Any:
 def aggregate_of(
     world: World, cls: type, *, every: int = 0, evolve: Callable[[Any, Any], Any] = evolve
 ) -> Aggregate[Any, Any]:
-    return Aggregate(Typed(world.client, binary_types()), cls, evolve, every=every, on_deleted="skip")
+    with patch.object(loading, "EVERY", 1):  # so that `every=0` uses the snapshots of a few events too
+        return Aggregate(Typed(world.client, binary_types()), cls, evolve, every=every, on_deleted="skip")
 
 
 def prefix_of(stream: str) -> str:

@@ -39,6 +39,7 @@ PURE = (
     "allsource.typed.fields",
     "allsource.typed.registry",
     "allsource.typed.renames",
+    "allsource.typed.set_order",
     "allsource.typed.states",
 )
 """Code that can be tested and simulated without a socket, a clock or randomness."""

@@ -9,6 +9,7 @@ import pytest
 from allsource.storage.repository import open_repository
 from allsource.testing import allsource_node
 from allsource.testing.node import MemoryNode
+from allsource.typed import loading
 from allsource.typed.bases import Base
 
 __all__ = ["allsource_node"]
@@ -27,3 +28,9 @@ async def base(request: pytest.FixtureRequest) -> AsyncIterator[Base]:
         address = f"allsource://{node.address}?secret={node.secret}"
     async with open_repository(address) as events:
         yield events
+
+
+@pytest.fixture
+def no_stream_is_short(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With `every=0`, a load then uses the snapshots of a stream of a few events."""
+    monkeypatch.setattr(loading, "EVERY", 1)

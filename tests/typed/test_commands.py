@@ -10,8 +10,9 @@ from uuid import uuid4
 import pytest
 
 import allsource
-from allsource import BlockingRepository, InvalidRequest, OutcomeUnknown, WrongExpectedVersion
-from allsource.typed import Aggregate, BlockingAggregate, Decision, Snapshots, Typed
+from allsource import BlockingRepository, InvalidRequest, NewEvent, OutcomeUnknown, WrongExpectedVersion
+from allsource.storage.appending.outputs import batch_handler
+from allsource.typed import Aggregate, BlockingAggregate, Decision, KeyReused, Snapshots, Typed
 from tests.support.snapshots import Sum
 from tests.typed.orders import OrderPaid, order_types
 
@@ -117,15 +118,18 @@ async def test_a_key_resolves_an_unknown_outcome(allsource_node, stored):
 
 
 async def test_the_search_for_a_key_is_repeated_after_an_unknown_outcome(sums, base, monkeypatch):
-    async def append(*arguments, **options):
+    """For a node of release 0.6, the search is an append."""
+    await sums.update("s", pay(1, 2))
+
+    async def lookup(*arguments, **options):
         if unknown:
             raise unknown.pop()
         return await original(*arguments, **options)
 
-    original, unknown = type(base).append, [OutcomeUnknown("no response")]
-    monkeypatch.setattr(type(base), "append", append)
+    original, unknown = type(base).lookup, [OutcomeUnknown("no response")]
+    monkeypatch.setattr(type(base), "lookup", lookup)
     result = await sums.update("s", lambda _: OrderPaid(5), key="k")
-    assert (result.streams[0].last_version, unknown) == (1, [])
+    assert (result.streams[0].last_version, unknown) == (3, [])
 
 
 @pytest.fixture(params=["client", "repository"])
@@ -161,3 +165,94 @@ def test_the_blocking_form_explains_an_async_store_or_function(store, allsource_
         BlockingAggregate(allsource_node.client(), order_types(), Sum, Sum.after)
     with pytest.raises(InvalidRequest, match="plain function"):
         BlockingAggregate(store, order_types(), Sum, Sum.after).update("s", lambda _: asyncio.sleep(0))
+
+
+async def test_a_key_with_another_fingerprint_is_rejected(sums):
+    first = await sums.update("s", pay(1, 2), key="k", fingerprint="1, 2")
+    for same in ("1, 2", b"1, 2", None):
+        assert await sums.update("s", never, key="k", fingerprint=same) == first._replace(duplicate=True)
+    with pytest.raises(KeyReused) as caught:
+        await sums.update("s", never, key="k", fingerprint="")
+    assert (caught.value.details["version"], await sums.load("s")) == (1, (Sum(3), 2))
+
+
+async def test_the_key_alone_decides_if_the_first_call_had_no_fingerprint(sums):
+    await sums.update("other", pay(1), key="k", fingerprint="a")
+    copied = (await sums._events.read_stream("other"))[0].event.metadata_json()
+    await sums.update("s", lambda _: Decision(OrderPaid(1), metadata=copied), key="k")
+    assert (await sums.update("s", never, key="k", fingerprint="b")).duplicate
+
+
+@pytest.mark.parametrize("amount", [1, 2])
+async def test_a_simultaneous_call_with_another_fingerprint_is_rejected(allsource_node, amount):
+    """With the same events, the store takes the second append for a retry."""
+    async with allsource_node.client(timeout_s=60) as one, allsource_node.client(timeout_s=60) as other:
+        first, second = (Aggregate(Typed(each, order_types()), Sum, Sum.after) for each in (one, other))
+
+        async def overtaken(state):
+            await first.update("s", pay(1), key="k", fingerprint="a")
+            return OrderPaid(amount)
+
+        with allsource.context(metadata={"user": "ada"}), pytest.raises(KeyReused):
+            await second.update("s", overtaken, key="k", fingerprint="b")
+        assert await first.load("s") == (Sum(1), 1)
+
+
+async def test_an_erasure_removes_the_fingerprint_and_leaves_the_key(sums):
+    await sums.update("s", pay(1), key="k", fingerprint="a")
+    await sums.erase("s")
+    assert (await sums.update("s", never, key="k", fingerprint="b")).duplicate
+
+
+async def test_an_invalid_fingerprint_is_rejected(sums):
+    for options in ({"fingerprint": "a"}, {"key": "k", "fingerprint": {"a": 1}}):
+        with pytest.raises(InvalidRequest, match="fingerprint"):
+            await sums.update("s", never, **options)
+    with pytest.raises(InvalidRequest, match="JSON object"):
+        await sums.update("s", lambda _: NewEvent("OrderPaid", b"1", b"[]"), key="k", fingerprint="a")
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+@pytest.mark.parametrize("events", [0, 10])
+async def test_a_command_on_a_short_stream_is_one_read_and_one_append(allsource_node, key, events):
+    async with allsource_node.client(timeout_s=60) as client:
+        orders = Typed(client, order_types())
+        for _ in range(events):
+            await orders.append("s", OrderPaid(1))
+        orders = Typed(calls := Recording(client), order_types())
+        await Aggregate(orders, Sum, Sum.after).update("s", pay(1), key=key)
+        assert calls.names == ["read_stream", "append"]
+
+
+async def test_long_streams_cost_no_read_of_their_beginning(base):
+    orders = Typed(calls := Recording(base), order_types())
+    sums = Aggregate(orders, Sum, Sum.after, every=5)
+    for stream, events in {"a": 7, "b": 7, "short": 2}.items():
+        await orders.append(stream, [OrderPaid(1)] * events)
+        await sums.take(stream)
+    for stream, paid, reads in [("a", 7, 3), ("b", 7, 2), ("short", 2, 2), ("short", 2, 1)]:
+        calls.names.clear()
+        assert (await sums.load(stream)).state == Sum(paid)
+        assert calls.names.count("read_stream") == reads
+
+
+class Recording:
+    """A store that notes the names of its calls."""
+
+    def __init__(self, store):
+        self._store, self.names = store, []
+
+    def __getattr__(self, name):
+        method = getattr(self._store, name)
+
+        async def call(*arguments, **options):
+            self.names.append(name)
+            return await method(*arguments, **options)
+
+        return call
+
+
+async def test_a_repeated_command_of_a_batch_handler_has_the_same_result(sums):
+    with batch_handler():
+        first = await sums.update("s", pay(1, 2, 3), key="k")
+        assert await sums.update("s", never, key="k") == first._replace(duplicate=True)

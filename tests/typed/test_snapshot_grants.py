@@ -12,6 +12,8 @@ from tests.support.snapshots import Sum, counting
 from tests.typed.orders import OrderPaid, order_types
 from tests.waiting import until
 
+pytestmark = pytest.mark.usefixtures("no_stream_is_short")
+
 APPEND = [grant("append", streams="order-*"), grant("append", tags="c7")]
 
 
@@ -31,12 +33,12 @@ def node(tmp_path):
 async def test_a_grant_on_a_prefix_covers_the_snapshots(node, user, stream):
     async with Client(node.address, secret=token_of(user).text) as client:
         orders = Typed(client, order_types())
-        sums = Snapshots(orders, Sum, Sum.after)
+        sums = Snapshots(orders, Sum, Sum.after, every=0)
         await orders.append(stream, [OrderPaid(1), OrderPaid(2)])
         await sums.take(stream)
         await orders.append(stream, OrderPaid(4))
         with counting(orders) as seen:
-            later = sums if user == "reader" else Snapshots(orders, Sum, Sum.after)
+            later = sums if user == "reader" else Snapshots(orders, Sum, Sum.after, every=0)
             assert await later.load(stream) == Loaded(Sum(7), 3)
         assert seen == [4]
         assert "{" not in sums.stream_of(stream), "it would use up the tag's numbers"
@@ -47,7 +49,7 @@ async def test_other_streams_stay_closed_and_consumers_get_no_snapshots(node):
         everything, orders = Typed(admin, order_types()), Typed(client, order_types())
         await everything.append("invoice-1", OrderPaid(1))
         await (shared := Snapshots(everything, Sum, Sum.after)).take("invoice-1")
-        sums = Snapshots(orders, Sum, Sum.after)
+        sums = Snapshots(orders, Sum, Sum.after, every=0)
         with pytest.raises(AccessDenied):
             await sums.load("invoice-1")
         with pytest.raises(AccessDenied):

@@ -18,6 +18,8 @@ from allsource.typed.bases import Base, append
 from tests.support.snapshots import Sum, counting
 from tests.typed.orders import OrderEvent, OrderPaid, order_types
 
+pytestmark = pytest.mark.usefixtures("no_stream_is_short")
+
 
 @pytest.fixture
 def orders(base: Base) -> Typed[OrderEvent]:
@@ -67,12 +69,12 @@ async def test_a_snapshot_is_taken_only_once_per_version(orders: Typed[OrderEven
     await sums.take("s")  # this version already has a snapshot
     kept = sums.stream_of("s")
     assert len(await _events(orders.base.read_stream, kept)) == 1
-    now = await sums._current("s")
+    now = await sums._loader._current("s")
     await orders.append("s", OrderPaid(1))
     await sums.take("s")
     assert now.last is not None
     with pytest.raises(WrongExpectedVersion):
-        await sums._save("s", now)
+        await sums._loader._save("s", now)
 
 
 async def test_a_snapshot_that_cannot_be_read_costs_only_time(

@@ -1,0 +1,119 @@
+"""Lets the commands of one process on one stream run one after the other.
+
+Of several commands that have loaded the same state, only one can append. The others would load and decide
+again, and most of a large burst would use up their attempts. So each attempt waits for the one before it.
+
+The queue only saves work: the expected version keeps commands correct. It is therefore given up whenever
+waiting does not help, and the commands then compete. That is so if an attempt takes `HELD_MAX_S`, as when
+its `decide` waits for another command, and if it finds the store unavailable, because the queued commands
+would otherwise time out one after the other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Hashable
+from contextlib import suppress
+from time import monotonic
+from typing import Protocol
+
+HELD_MAX_S = 2.0
+
+
+class Waiter(Protocol):
+    """A task or a thread in a queue."""
+
+    def set(self) -> None: ...
+
+    def is_set(self) -> bool: ...
+
+    async def wait_for(self, seconds: float) -> None:
+        """Return once it is set, or after this time."""
+
+
+class TaskWaiter(asyncio.Event):
+    """The waiter of a task."""
+
+    async def wait_for(self, seconds: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self.wait()
+
+
+class ThreadWaiter(threading.Event):
+    """The waiter of a thread. It blocks."""
+
+    async def wait_for(self, seconds: float) -> None:
+        self.wait(seconds)
+
+
+class CommandQueue:
+    """The attempt that is running on a stream, and those that wait for it."""
+
+    __slots__ = ("_key", "_since", "_waiters")
+
+    def __init__(self, key: Hashable) -> None:
+        self._key, self._since = key, monotonic()
+        self._waiters: deque[Waiter] = deque()
+
+    def leave(self) -> None:
+        """End the running attempt, and let the next one begin."""
+        with _mutex:
+            if self._waiters:
+                self._since = monotonic()
+                self._waiters.popleft().set()
+            elif _queues.get(self._key) is self:
+                del _queues[self._key]
+
+    def give_up(self) -> None:
+        """Let all waiting attempts begin. Later ones form a new queue."""
+        with _mutex:
+            if _queues.get(self._key) is self:
+                del _queues[self._key]
+            while self._waiters:
+                self._waiters.popleft().set()
+
+    async def _wait(self, waiter: Waiter) -> None:
+        try:
+            while not waiter.is_set():
+                if (left_s := self._since + HELD_MAX_S - monotonic()) > 0:
+                    await waiter.wait_for(left_s)
+                else:
+                    self.give_up()
+        except BaseException:
+            with _mutex:
+                if not (has_begun := waiter.is_set()):
+                    self._waiters.remove(waiter)
+            if has_begun:
+                self.leave()
+            raise
+
+
+async def enter(key: Hashable, new_waiter: Callable[[], Waiter]) -> CommandQueue:
+    """Wait for the earlier attempts with this key, which names a store and a stream. Call `leave` then."""
+    with _mutex:
+        if (queue := _queues.get(key)) is None:
+            queue = _queues[key] = CommandQueue(key)
+            return queue
+        queue._waiters.append(waiter := new_waiter())
+    await queue._wait(waiter)
+    return queue
+
+
+_queues: dict[Hashable, CommandQueue] = {}
+"""Only streams with a running command have one."""
+_mutex = threading.RLock()
+"""Reentrant, because the garbage collector can close an abandoned command at any time."""
+
+
+def _forget_queues() -> None:
+    global _mutex
+    _mutex = threading.RLock()
+    _queues.clear()
+
+
+if hasattr(os, "register_at_fork"):  # the threads that would leave them do not exist in the child
+    os.register_at_fork(after_in_child=_forget_queues)

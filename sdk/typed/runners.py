@@ -1,0 +1,45 @@
+"""How `Aggregate` waits: as a task of an event loop, or by blocking its thread (`blocking`)."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from allsource.typed.command_queue import TaskWaiter, ThreadWaiter, Waiter
+
+_T = TypeVar("_T")
+_U = TypeVar("_U")
+
+
+class Runner:
+    """Runs calls on a store in an event loop."""
+
+    new_waiter: Callable[[], Waiter] = TaskWaiter
+
+    def __init__(self, store: object) -> None:
+        self.store_id = id(store)
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def both(
+        self, first: Callable[[], Coroutine[Any, Any, _T]], second: Callable[[], Coroutine[Any, Any, _U]]
+    ) -> tuple[_T, _U]:
+        one, other = await asyncio.gather(first(), second())
+        return one, other
+
+
+class ThreadRunner(Runner):
+    """Runs calls on a blocking store. Its coroutines never suspend."""
+
+    new_waiter = ThreadWaiter
+
+    async def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251
+
+    async def both(
+        self, first: Callable[[], Coroutine[Any, Any, _T]], second: Callable[[], Coroutine[Any, Any, _U]]
+    ) -> tuple[_T, _U]:
+        return await first(), await second()

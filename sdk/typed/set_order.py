@@ -1,0 +1,59 @@
+"""Writes the members of each set in an event in a fixed order.
+
+The order of a set of texts differs from one process to the next. A worker that repeats an append after a
+crash would send other bytes, and get a conflict. The libraries can sort sets only together with the keys of
+dicts, whose order an event must keep.
+
+Sets of numbers or UUIDs keep their order. It does not depend on the process, and a retry must still match
+what an earlier release has stored.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+import msgspec
+
+from allsource.typed.fields import fields_of
+
+_SCALARS = frozenset((str, int, float, bool, Decimal, UUID, type(None)))
+_SAME_HASH_EVERYWHERE = frozenset((int, float, bool, Decimal, UUID))
+
+_items = msgspec.json.Decoder(list[msgspec.Raw]).decode
+_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def with_sorted_sets(value: Any, data: bytes) -> bytes:
+    """`data` is the JSON of the value. A part that does not have the value's structure stays as it is."""
+    if b"[" not in data or not _holds_set(value):
+        return data
+    if getattr(value, "__pydantic_root_model__", False):
+        return with_sorted_sets(value.root, data)
+    parts, fields = list(_parts(value)), fields_of(type(value))
+    if data.startswith(b"[") and len(items := _items(data)) == len(parts):
+        written = [with_sorted_sets(part, bytes(item)) for part, item in zip(parts, items, strict=True)]
+        return b"[%b]" % b",".join(sorted(written) if isinstance(value, set | frozenset) else written)
+    if data.startswith(b"{"):
+        members = _members(data)
+        held = dict(zip([field.key for field in fields] if fields else members, parts, strict=False))
+        pairs = [(key, with_sorted_sets(held.get(key), bytes(raw))) for key, raw in members.items()]
+        return b"{%b}" % b",".join(b"%b:%b" % (msgspec.json.encode(key), raw) for key, raw in pairs)
+    return data
+
+
+def _holds_set(value: Any) -> bool:
+    if isinstance(value, set | frozenset):
+        return not _SAME_HASH_EVERYWHERE.issuperset(map(type, value))
+    return any(_holds_set(part) for part in _parts(value) if type(part) not in _SCALARS)
+
+
+def _parts(value: Any) -> Iterable[Any]:
+    if fields := fields_of(type(value)):
+        return [None if field.has_serializer else getattr(value, field.name, None) for field in fields]
+    if isinstance(value, dict):
+        return value.values()
+    return value if isinstance(value, list | tuple | deque | set | frozenset) else ()

@@ -1,0 +1,109 @@
+"""The commands of one process on one stream wait for each other, as long as that helps."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from allsource import BlockingRepository, Match, Unavailable, open_repository
+from allsource.typed import Aggregate, BlockingAggregate, Typed, command_queue
+from tests.support.snapshots import Sum
+from tests.typed.orders import OrderPaid, order_types
+from tests.waiting import DEADLINE_S, until
+
+
+@pytest.fixture(autouse=True)
+def no_queue_is_left(monkeypatch):
+    monkeypatch.setattr(command_queue, "HELD_MAX_S", DEADLINE_S)
+    before = set(command_queue._queues)
+    yield
+    assert set(command_queue._queues) <= before
+
+
+@pytest.fixture
+async def sums():
+    async with open_repository("memory://") as store:
+        yield Aggregate(Typed(store, order_types()), Sum, Sum.after)
+
+
+def pay(state):
+    return OrderPaid(1)
+
+
+async def test_a_burst_decides_each_command_once_and_in_order(base):
+    decided = []
+
+    def command(number):
+        sums = Aggregate(Typed(base, order_types()), Sum, Sum.after)  # as in a request's dependency
+        return sums.update("s", lambda _: decided.append(number) or OrderPaid(1), attempts=1)
+
+    await asyncio.gather(*map(command, range(40)))
+    assert decided == list(range(40))
+
+
+async def test_updates_by_a_query_wait_too(base):
+    orders, query = Typed(base, order_types()), Match(types=["OrderPaid"])
+    await asyncio.gather(*[orders.update("{t}s", query, pay, attempts=1) for _ in range(10)])
+    assert len(await orders.read_stream("{t}s")) == 10
+
+
+def test_threads_wait_too():
+    with BlockingRepository("memory://") as store, ThreadPoolExecutor(8) as threads:
+        begin = threading.Barrier(8)
+
+        def commands(_):
+            sums = BlockingAggregate(store, order_types(), Sum, Sum.after)
+            begin.wait(DEADLINE_S)
+            return [sums.update("s", pay, attempts=1).streams[0].last_version for _ in range(5)]
+
+        assert sorted(each for some in threads.map(commands, range(8)) for each in some) == [*range(1, 41)]
+
+
+async def held(sums, outcome):
+    """A command that is deciding, until the future has its result."""
+    has_begun = asyncio.Event()
+    task = asyncio.create_task(sums.update("s", lambda _: has_begun.set() or outcome))
+    await has_begun.wait()
+    return task
+
+
+async def test_another_stream_does_not_wait(sums):
+    first = await held(sums, outcome := asyncio.Future())
+    await sums.update("other", pay)
+    assert not first.done()
+    outcome.set_result(None)
+    await first
+
+
+@pytest.mark.parametrize("cancelled", [0, 1, 2])
+async def test_a_cancelled_command_lets_the_others_run(sums, cancelled):
+    tasks = [await held(sums, outcome := asyncio.Future())]
+    tasks += [asyncio.create_task(sums.update("s", pay, attempts=1)) for _ in range(3)]
+    await asyncio.sleep(0)
+    if cancelled:
+        outcome.set_result(None)
+        await asyncio.sleep(0)  # the first waiter has its turn now, but has not begun
+    tasks.pop(cancelled).cancel()
+    await asyncio.gather(*tasks)
+    assert (await sums.load("s")).version == (2 if cancelled else 3)
+
+
+async def test_a_command_that_hangs_stalls_no_other(sums, monkeypatch):
+    monkeypatch.setattr(command_queue, "HELD_MAX_S", 0.01)
+    first = await held(sums, outcome := asyncio.Future())
+    await asyncio.gather(*[sums.update("s", pay) for _ in range(3)])
+    outcome.set_result(None)
+    assert (await first, (await sums.load("s")).version) == (None, 3)
+
+
+async def test_commands_do_not_time_out_one_after_the_other(sums):
+    first, deciding, rest = await held(sums, outcome := asyncio.Future()), [], asyncio.Future()
+    others = [asyncio.create_task(sums.update("s", lambda _: deciding.append(1) or rest)) for _ in range(3)]
+    await asyncio.sleep(0)
+    outcome.set_exception(Unavailable("the partition has no leader"))
+    with pytest.raises(Unavailable):
+        await first
+    await until(lambda: len(deciding) == 3)
+    rest.set_result(None)
+    await asyncio.gather(*others)
