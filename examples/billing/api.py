@@ -45,7 +45,9 @@ async def show(billing: Service, subscription: UUID, response: Response) -> Subs
 @app.patch("/subscriptions/{subscription}", status_code=204)
 async def change_plan(billing: Service, subscription: UUID, key: Key, etag: ETag, plan: ChosenPlan) -> None:
     version = int(etag.strip('"'))
-    await billing.change(subscription, lambda state: state.change_plan(plan), version, f"change {key}")
+    await billing.change(
+        subscription, lambda state: state.change_plan(plan), version, f"change {key}", plan
+    )
 
 
 @app.delete("/subscriptions/{subscription}", status_code=204)

@@ -69,6 +69,9 @@ class Subscription:
             raise Refused("the subscription is not active")
 
 
+Decide = Callable[[Subscription], BillingEvent]
+
+
 class Billing:
     """Its methods raise `Refused`, or `NotFound` for an unknown id."""
 
@@ -107,7 +110,8 @@ class Billing:
                 raise NotFound(f"there is no customer {customer}")
             return SubscriptionStarted(subscription, customer, plan, since)
 
-        await self.subscriptions.update(subscription_stream(subscription), decide, key=key)
+        stream = subscription_stream(subscription)
+        await self.subscriptions.update(stream, decide, key=key, fingerprint=f"{plan} {since}")
         return subscription
 
     async def subscription(self, subscription: UUID) -> Loaded[Subscription]:
@@ -117,10 +121,10 @@ class Billing:
         return loaded
 
     async def change(
-        self, subscription: UUID, decide: Callable[[Subscription], BillingEvent], version: int, key: str
+        self, subscription: UUID, decide: Decide, version: int, key: str, body: str = ""
     ) -> None:
         stream = subscription_stream(subscription)
-        await self.subscriptions.update(stream, decide, expected_version=version, key=key)
+        await self.subscriptions.update(stream, decide, expected_version=version, key=key, fingerprint=body)
 
     async def issue(self, subscription: UUID, since: datetime, month: int) -> None:
         """Issue the invoice of a month, counted from 1, and set the timer for the next."""

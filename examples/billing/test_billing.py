@@ -88,6 +88,10 @@ async def test_a_change_needs_the_current_version(api, worker):
             subscription, json={"plan": "pro"}, headers={**seen, "Idempotency-Key": key}
         )
         assert response.status_code == status
+    other = await api.patch(
+        subscription, json={"plan": "basic"}, headers={**seen, "Idempotency-Key": "upgrade"}
+    )
+    assert other.status_code == 422
     await worker.advance(timedelta(days=40))
     await api.delete(subscription, headers={"If-Match": '"2"', "Idempotency-Key": "cancel"})
     await worker.advance(timedelta(days=100))

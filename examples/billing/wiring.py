@@ -15,8 +15,9 @@ from starlette.types import Scope
 
 import allsource
 from allsource import AllsourceError, Client, InvalidRequest, NotFound, WrongExpectedVersion
+from allsource.typed import KeyReused
 
-STATUS = {InvalidRequest: 400, NotFound: 404, Refused: 409, WrongExpectedVersion: 412}
+STATUS = {InvalidRequest: 400, NotFound: 404, Refused: 409, WrongExpectedVersion: 412, KeyReused: 422}
 
 
 @asynccontextmanager
