@@ -327,6 +327,7 @@ async def test_commands(
         "Loaded(state=Account(balance=70), version=2)",
         "3 False",
         "3 True",
+        "422 Unprocessable Content",
         "412 Precondition Failed",
     ]
     assert await types_of(names["client"], "account-7") == ["Booked"] * 4

@@ -121,7 +121,12 @@ class Billing:
         return loaded
 
     async def change(
-        self, subscription: UUID, decide: Decide, version: int, key: str, body: str = ""
+        self,
+        subscription: UUID,
+        decide: Decide,
+        version: int,
+        key: str,
+        body: str = "",
     ) -> None:
         stream = subscription_stream(subscription)
         await self.subscriptions.update(stream, decide, expected_version=version, key=key, fingerprint=body)
