@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import NamedTuple, ParamSpec, TypeVar
 
 import msgspec
 
@@ -24,7 +24,6 @@ from allsource.client import (
     InvalidRequest,
     Mark,
     MarkRefused,
-    NewEvent,
     NotFound,
     OutcomeUnknown,
     PendingTimer,
@@ -32,16 +31,18 @@ from allsource.client import (
     Unavailable,
     WrongExpectedVersion,
 )
+from allsource.client.older_nodes import begun_before_0_5
 from allsource.config.schema import ScavengeSettings
+from allsource.storage.model import stored_ids
 from allsource.storage.model.answers import removals_of
-from allsource.storage.model.append import AppendRequest, append_part, deletion_request
+from allsource.storage.model.append import AppendRequest, deletion_request
 from allsource.storage.model.append_fields import UNDATED_US
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deleted_parts import Remembered
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.errors import Rejected, UpgradeRequired
 from allsource.storage.model.events import new_event_id
-from allsource.storage.model.expected import EXISTS, NEVER_MET
+from allsource.storage.model.expected import EXISTS
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.timer_state.timer_records import may_be_timer_id
 
@@ -49,6 +50,8 @@ CALL_S = 30.0
 """The client's timeout. A slow disk needs several seconds for 32 concurrent large appends."""
 _PAUSE_S = 0.5
 _PAGE = 1000
+_FIRST_IDS = 16
+"""A search for a known id begins with few ids. An older node needs a request for each known one."""
 _IDS_NOT_KEPT = (
     "allsource: a node may run a release before 0.5, so the cluster will forget the ids of these events"
     " once they are deleted and the deduplication window has passed"
@@ -105,10 +108,10 @@ class Destination:
         """The streams that began with such ids, as far as lookups have shown."""
         self._waits = self._has_warned = False
 
-    async def append(self, request: AppendRequest, *, is_lookup: bool = False) -> AppendResult:
-        """Send an append or a lookup, with `keeps_ids` if the cluster supports that."""
+    async def append(self, request: AppendRequest) -> AppendResult:
+        """Send an append, with `keeps_ids` if the cluster supports that."""
         send = self.client._append_reserved
-        if self.finds_kept_ids if is_lookup else self.keeps_ids:
+        if self.keeps_ids:
             with suppress(UpgradeRequired):
                 return await self.retrying(send, request._replace(keeps_ids=True), CALL_S)
         done = await self.retrying(send, request, CALL_S)
@@ -181,64 +184,57 @@ class Destination:
             )
         return False
 
+    async def _found(self, stream: str, ids: Sequence[bytes]) -> dict[bytes, stored_ids.StoredPart]:
+        """By id, the parts that these ids have begun in the stream's partition, even deleted ones. Those of
+        other streams have the versions 0. A node before 0.5 raises `EventIdConflict` if there are any."""
+        found: dict[bytes, stored_ids.StoredPart] = {}
+        while asked := tuple(ids[: stored_ids.IDS_MAX]):
+            request = stored_ids.LookupIds(stream, asked, self.finds_kept_ids)
+            page = await self.retrying(self.client._ids_page, request, CALL_S, needs_results=False)
+            found.update((asked[at], part) for at, part in stored_ids.parts_in(page))
+            if page.began_kept:
+                self.with_kept_ids.add(stream)
+            ids = ids[page.answered :]
+        return found
+
     async def parts_from(self, items: Sequence[Stored]) -> dict[bytes, StoredPart]:
         """By id, the parts that these events of one stream have begun, even deleted ones."""
-        found: dict[bytes, StoredPart] = {}
-        left, size = list({item.event.id: None for item in reversed(items)}), _PAGE
-        while asked := left[-size:]:
-            try:
-                conflict = await self._conflict(items[0].stream, asked)
-            except (InvalidRequest, AccessDenied):  # the cluster's limits may be lower
-                if not (size := len(asked) // 2):
-                    break  # the real append reports an error with its line
-                continue
-            if conflict is None:
-                left[-size:], size = [], min(2 * size, _PAGE)
-                continue
-            if not (begun := {asked[at]: versions for at, *versions in conflict.get("begun", ())}):
-                return await self._appends_from(items)
-            found |= {
-                event_id: StoredPart(first, last, conflict["timestamp_us"])
-                for event_id, (first, last) in begun.items()
-                if first
-            }
-            # A response covers one stored append, and the next one is probably of a similar size.
-            left[-size:], size = [each for each in asked if each not in begun], min(2 * len(begun), _PAGE)
-        return found
+        ids = list({item.event.id: None for item in items})
+        try:
+            found = await self._found(items[0].stream, ids) if ids else {}
+        except EventIdConflict:
+            return await self._appends_from(items)
+        except (InvalidRequest, AccessDenied):
+            return {}  # the real append reports an error with its line
+        return {
+            event_id: StoredPart(first, last, result.timestamp_us)
+            for event_id, (first, last, result) in found.items()
+            if first
+        }
 
     async def _appends_from(self, items: Sequence[Stored]) -> dict[bytes, StoredPart]:
         """A node of release 0.4 answers for one event at a time, and counts to the end of its append."""
         found, at = {}, 0
         while at < len(items):
-            if (part := await self.part_from(items[at])) is not None:
-                has_version = bool(items[at].version)  # without one, each row may begin a part
-                found[items[at].event.id] = part._replace(is_exact=has_version)
+            item = items[at]
+            calls = self.client._calls(partition_of(item.stream, self.partitions), CALL_S)
+            if begun := await self.retrying(begun_before_0_5, item.stream, item.event, item.labels, calls):
+                has_version = bool(item.version)  # without one, each row may begin a part
+                found[item.event.id] = part = StoredPart(*begun, is_exact=has_version)
                 at += part.last - part.first if has_version else 0
             at += 1
         return found
 
-    async def part_from(self, item: Stored) -> StoredPart | None:
-        """Ask by an append that cannot succeed whether this event began an append, even a deleted one."""
-        try:
-            done = await self.retrying(
-                self.client.append, item.stream, item.event, NEVER_MET, labels=item.labels, timeout_s=CALL_S
-            )
-        except EventIdConflict as conflict:
-            details = conflict.details
-            if "last_version" not in details:
-                return None
-            first = details.get("first_version") or details["stored"][0][1]
-            return StoredPart(first, details["last_version"], details["timestamp_us"])
-        except (WrongExpectedVersion, StreamDeleted, InvalidRequest, AccessDenied):
-            return None  # the real append reports an error with its line
-        return StoredPart(done.streams[0].first_version, done.streams[0].last_version, done.timestamp_us)
-
     async def append_with(self, stream: str, event_id: bytes) -> int | None:
         """The first position of the append in which this id began a part, even a deleted one. The append
         is in the stream's partition."""
-        with suppress(InvalidRequest, AccessDenied):
-            return (await self._conflict(stream, [event_id]) or {}).get("first_position")
-        return None
+        try:
+            part = (await self._found(stream, [event_id])).get(event_id)
+        except EventIdConflict as conflict:
+            return conflict.details.get("first_position")
+        except (InvalidRequest, AccessDenied):
+            return None
+        return None if part is None else part.result.first_position
 
     async def is_deleted_id(self, stream: str, event_id: bytes) -> bool:
         """Whether the stream's partition knows this id only as that of a deleted event."""
@@ -289,35 +285,20 @@ class Destination:
 
     async def first_known(self, stream: str, ids: Sequence[bytes]) -> int | None:
         """The index of the first of these distinct ids that began an append, even a deleted one."""
-        for start in range(0, len(ids), _PAGE):
-            end = min(start + _PAGE, len(ids))
-            if await self._knows_one(stream, ids[start:end]):
-                while (middle := (start + end) // 2) > start:
-                    is_before = await self._knows_one(stream, ids[start:middle])
-                    start, end = (start, middle) if is_before else (middle, end)
-                return start
+        start, size = 0, _FIRST_IDS
+        while asked := ids[start : start + size]:
+            try:
+                found = await self._found(stream, asked)
+            except EventIdConflict:  # it does not say which one
+                if (size := len(asked) // 2) == 0:
+                    return start
+                continue
+            except InvalidRequest:
+                return None
+            if found:
+                return start + min(map(asked.index, found))
+            start, size = start + size, min(8 * size, _PAGE)
         return None
-
-    async def _conflict(self, stream: str, ids: Sequence[bytes]) -> dict[str, Any] | None:
-        """The details about the earliest append in which one of these distinct ids began a part."""
-        parts = tuple(append_part(stream, NewEvent("?", b"0", id=each), NEVER_MET) for each in ids)
-        try:
-            await self.append(AppendRequest(parts), is_lookup=True)
-        except EventIdConflict as conflict:
-            return conflict.details
-        except (WrongExpectedVersion, StreamDeleted) as unknown:
-            if unknown.details.get("keeps_ids"):
-                self.with_kept_ids.add(stream)
-            return None
-        return {}
-
-    async def _knows_one(self, stream: str, ids: Sequence[bytes]) -> bool:
-        try:
-            return await self._conflict(stream, ids) is not None
-        except InvalidRequest:  # the cluster's limits are lower
-            if not (half := len(ids) // 2):
-                return False
-            return await self._knows_one(stream, ids[:half]) or await self._knows_one(stream, ids[half:])
 
     async def remove(
         self, command: Deletion, head: Head, timestamp_us: int, remembered: Remembered | None = None

@@ -11,7 +11,7 @@ conflict. For any other, it asks in the current way first, so the memory never c
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from time import monotonic
 from typing import Any, NamedTuple
@@ -32,6 +32,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import NEVER_MET
+from allsource.storage.model.labels import labels_of
 from allsource.storage.model.stored_ids import FoundAppend, IdsPage, LookupIds
 
 REMEMBER_S = 5.0
@@ -107,6 +108,23 @@ async def _by_failing_append(
         return error
 
 
+async def begun_before_0_5(
+    stream: str, event: NewEvent, labels: Iterable[str], calls: Calls
+) -> tuple[int, int, int] | None:
+    """The first and the last version and the time of the append that this event has begun, if any. A node
+    before 0.5 tells them only for the whole event."""
+    with suppress(InvalidRequest, AccessDenied):
+        own = labels_of("labels", labels)
+        part = append_part(stream, event, NEVER_MET)
+        answer = await _by_failing_append([part], calls.send, labels=(own,) if own else ())
+        if isinstance(answer, AppendResult):
+            return answer.streams[0].first_version, answer.streams[0].last_version, answer.timestamp_us
+        if "last_version" in (details := answer.details):
+            first = details.get("first_version") or details["stored"][0][1]
+            return first, details["last_version"], details["timestamp_us"]
+    return None
+
+
 def _part_with(stream: str, event_id: bytes) -> AppendPart:
     return append_part(stream, NewEvent("?", b"0", id=event_id), NEVER_MET)
 
@@ -116,7 +134,7 @@ async def _older_page(request: LookupIds, calls: Calls) -> IdsPage:
     ids = request.ids
     try:
         return await _appends_with(request, calls)
-    except InvalidRequest:
+    except (InvalidRequest, AccessDenied):  # a user's limits may be lower too
         if len(ids) == 1:
             raise
     except UpgradeRequired:

@@ -137,13 +137,12 @@ def test_copies_keep_their_expected_version_and_say_why_they_wait(cli, monkeypat
     remove(cli, "delete")
     expected, sizes, original = [], [], Destination.append
 
-    async def append(destination, request, *, is_lookup=False):
-        if not is_lookup:
-            expected.append(request.parts[0].expected)
-            sizes.append(len(request.parts))
-            if len(expected) < 40:
-                await destination.client.append("s", NewEvent.json("U", 0))
-        return await original(destination, request, is_lookup=is_lookup)
+    async def append(destination, request):
+        expected.append(request.parts[0].expected)
+        sizes.append(len(request.parts))
+        if len(expected) < 40:
+            await destination.client.append("s", NewEvent.json("U", 0))
+        return await original(destination, request)
 
     monkeypatch.setattr(Destination, "append", append)
     status, printed = cli.load(text, "--undelete")

@@ -234,6 +234,9 @@ async def command(world: World, stream: str, key: str) -> None:
     if earlier:
         is_repeated = result.duplicate and result.streams[0].first_version == earlier[0].version
         require(is_repeated, f"the command of {earlier[0]} is repeated with the result {result}")
+        found = await world.client.lookup(stream, [earlier[0].id])
+        is_found = [part.first_version for part in found.values()] == [earlier[0].version]
+        require(is_found, f"a lookup of {earlier[0]} returns {found}")
         world.seen["command repeated"] += 1
     elif not result.duplicate:
         note_stored(world, stream, [event._replace(id=id_of_key(stream, key))], result, labels)

@@ -154,3 +154,15 @@ async def test_grants_and_quotas(sqlite: Shop, tmp_path: Path) -> None:
             await held.retry(row)
         await drain_as("wide")
     assert sqlite.rows() == 0
+
+
+async def test_a_relay_needs_no_read_for_a_row_with_other_metadata(sqlite: Shop, tmp_path: Path) -> None:
+    relay = listed("relay", [grant("append"), grant("consume", groups="outbox:*")])
+    event = NewEvent.json("Placed")
+    for request in (1, 2):
+        sqlite.append("order-1", event._replace(metadata=b"%d" % request), labels=[f"request:{request}"])
+    with MemoryNode(users_file=write_users(tmp_path / "users.yaml", relay)) as node:
+        async with Client(node.address, secret=token_of("relay").text, timeout_s=60) as client:
+            await sqlite.drain(client)
+            assert (await client.append("order-1", NewEvent.json("Paid"))).streams[0].first_version == 2
+    assert sqlite.rows() == 0

@@ -424,9 +424,11 @@ class Removing:
         position = await destination.append_with(later.stream, part.first_id)
         if position is not None and position == await destination.append_with(later.stream, later.id):
             return later.timestamp_us
-        first = NewEvent(part.types[0], b"0", id=part.first_id)  # it matches once its data is scavenged
-        stored = await destination.part_from(Stored(later.stream, 0, first, place, labels=later.labels))
-        return 0 if stored is None else stored.timestamp_us
+        first = NewEvent(
+            part.types[0], b"0", id=part.first_id
+        )  # release 0.4 matches it once it is scavenged
+        stored = await destination.parts_from([Stored(later.stream, 0, first, place, labels=later.labels)])
+        return stored[first.id].timestamp_us if stored else 0
 
     async def _at_versions(self, removal: Removal, head: Head, known: int) -> list[Deletion]:
         """The commands for a stream that has the input's events, up to version `known`, in their places."""

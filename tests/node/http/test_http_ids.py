@@ -27,6 +27,7 @@ USERS = {
     "ada": [grant("read")],
     "orders": [grant("read", streams="order-*", tags="shop")],
     "operator": [grant("ops")],
+    "writer": [grant("append")],
 }
 
 
@@ -153,3 +154,44 @@ async def test_a_bad_id_or_cursor_is_rejected(store: Store) -> None:
     for path in ("7/events", f"{uuid4().hex}/events", f"{uuid4()}/events?from=3:1"):
         async with store.http.get(f"/v1/ids/{path}", headers=headers) as answer:
             assert (answer.status, (await answer.json())["error"]) == (400, "invalid")
+
+
+async def test_a_lookup_shows_what_the_caller_may_know(store: Store) -> None:
+    order, secret = NewEvent.json("T"), NewEvent.json("T")
+    done = await store.client.append_many(
+        [("order-{t}", [order, NewEvent.json("T")], 0), ("x-{t}", secret, 0)]
+    )
+
+    async def look_up(user: str, stream: str = "order-{t}") -> tuple[int, Any]:
+        params = [("event_id", str(UUID(bytes=each.id))) for each in (secret, order)]
+        headers = {"Authorization": f"Bearer {token_of(user).text}"}
+        async with store.http.get(
+            f"/v1/streams/{stream}/appends", params=params, headers=headers
+        ) as answer:
+            return answer.status, (await answer.json()).get("parts")
+
+    for user, streams in (("ada", ["order-{t}", "x-{t}"]), ("orders", ["order-{t}"])):
+        status, (part,) = await look_up(user)
+        assert (status, UUID(part["id"]).bytes, part["last_version"]) == (200, order.id, 2)
+        assert part["append"]["token"] == done.token
+        assert [each["stream"] for each in part["append"]["streams"]] == streams
+    assert await look_up("orders", "order-none") == (200, [])
+    assert await look_up("orders", "x-{t}") == (403, None)
+
+
+async def test_a_writer_can_ask_for_a_comparison_by_data(store: Store) -> None:
+    id_, headers = str(uuid4()), {"Authorization": f"Bearer {token_of('writer').text}"}
+
+    async def status(path: str, trace: int, compare: str, data: int = 1) -> int:
+        part = {
+            "events": [{"id": id_, "type": "T", "data": data, "metadata": trace}],
+            "labels": [str(trace)],
+        }
+        body = {"streams": [{"stream": "s", **part}]} if path == "/v1/append" else part
+        async with store.http.post(path, params={"compare": compare}, json=body, headers=headers) as answer:
+            return answer.status
+
+    assert await status("/v1/append", 1, "all") == 201
+    for path in ("/v1/append", "/v1/streams/s/events"):
+        assert [await status(path, 2, compare) for compare in ("data", "all", "ids")] == [200, 409, 400]
+        assert await status(path, 2, "data", data=2) == 409

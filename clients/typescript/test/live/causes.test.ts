@@ -25,6 +25,15 @@ async function newCause(metadata?: unknown) {
 }
 
 describe("causes", { concurrency: true }, () => {
+  test("a retry that is compared by its data may have another cause", async () => {
+    const [stream, event] = [newEventId(), { ...EVENT, id: newEventId() }];
+    await client.causedBy(await newCause()).append(stream, event);
+    await assert.rejects(client.append(stream, event), EventIdConflictError);
+    const effects = client.causedBy(await newCause());
+    assert.ok((await effects.append(stream, event, { compare: "data" })).duplicate);
+    assert.ok((await client.appendMany([{ stream, events: [event] }], { compare: "data" })).duplicate);
+  });
+
   test("events and timers get the keys after their own, and the label", async () => {
     const cause = await newCause();
     const [stream, label] = [newEventId(), `correlation:${cause.id}`];
