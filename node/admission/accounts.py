@@ -101,7 +101,7 @@ class Accounts:
         if not limits.has_rate:
             return reply
         events, size = _of_request(request)
-        if not events and not isinstance(request, PageRead | FindEvents | FindEventId | LookupIds):
+        if not events and not isinstance(request, PageRead | FindEvents | FindEventId):
             return reply
         account = self._accounts.setdefault(name, _Account())
         account.apply_limits(limits, self._now_us())
@@ -170,7 +170,9 @@ class _Account:
 
 
 def _of_request(request: Request) -> tuple[int, int]:
-    """Events and bytes that a request appends."""
+    """Events and bytes that a request appends. Each id of a lookup counts as an event."""
+    if isinstance(request, LookupIds):
+        return len(request.ids), 0
     if not isinstance(request, AppendRequest):
         return 0, 0
     size, _, events = cost_of(request)

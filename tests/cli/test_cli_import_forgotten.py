@@ -2,10 +2,12 @@
 
 from datetime import UTC, datetime, timedelta
 from random import Random
+from unittest.mock import Mock
 from uuid import UUID
 
 import pytest
 
+from allsource.storage.model.errors import UpgradeRequired
 from allsource.storage.model.partition import partition_of
 from tests.support.imports import Commands, event, joining, lines, refused, remove
 from tests.support.samples import slow_after
@@ -338,6 +340,8 @@ def test_a_new_row_before_stored_ones_is_not_skipped(in_window):
 
 def test_a_node_that_looks_up_one_id_at_a_time_suffices(in_window, monkeypatch):
     monkeypatch.setattr("allsource.storage.model.append_results._answer_to_probe", lambda *_: {})
+    unknown = Mock(side_effect=UpgradeRequired("no such request", nodes=[]))
+    monkeypatch.setattr("allsource.storage.reading.reader.ids_page", unknown)
     assert in_window.load(only_ids(1, 2, 3, 4, 5))[0] == 0
     remove(in_window, "delete")
     assert "--assume-new" in refused(in_window, only_ids(2, 6), "--skip-deleted")

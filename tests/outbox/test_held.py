@@ -69,7 +69,7 @@ async def test_retry_and_discard_while_a_relay_runs(shop: Shop, client: Client) 
 async def test_a_stream_continues_if_its_held_row_is_deleted_by_hand(
     shop: Shop, client: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("allsource.outbox.relay._REMINDER_S", 0)
+    monkeypatch.setattr("allsource.outbox.relay._LOG_INTERVAL_S", 0)
     shop.append("order-1", "Rejected", 5)
     shop.append("order-1", "Next")
     async with shop.relaying(client):

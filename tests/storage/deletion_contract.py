@@ -347,9 +347,12 @@ class DeletionContract:
         for event in sent:
             await events.append(A, event)
         await events.delete(A)
+        ids = [event.id for event in sent]
+        assert list(await events.lookup(A, ids)) == ids
         if scavenges:
             await store.settle()
         store.clock.now += timedelta(hours=25)
+        assert await events.lookup(A, ids) == {}
         again = [NewEvent.json("T", "new", id=event.id) for event in sent]
         results = [await events.append(A, event) for event in again]
         await store.settle()
