@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import whole_number
-from allsource.storage.model.errors import EventsDeleted, WrongExpectedVersion
+from allsource.storage.model.errors import EventsDeleted, NotFound, StreamDeleted, WrongExpectedVersion
 from allsource.storage.model.expected import Expectation, is_met, parse_expected, show_expected
 from allsource.storage.model.partition import check_stream_id
 from allsource.storage.model.snapshots import SNAPSHOT as SNAPSHOT
@@ -150,7 +150,12 @@ class Aggregate(Generic[S, V]):
         return await self._remove(stream, base.erase(stream, versions, expected_version=expected_version))
 
     async def _remove(self, stream: str, removal: Awaitable[AppendResult]) -> AppendResult:
-        result = await removal
+        try:
+            result = await removal
+        except (WrongExpectedVersion, NotFound, StreamDeleted) as error:
+            if not error.details.get("actual"):  # an earlier call may have deleted only the stream
+                await self.discard(stream)
+            raise
         await self.discard(stream)
         return result
 

@@ -79,14 +79,18 @@ def _is_serialized(cls: Any, name: str, info: Any) -> bool:
     """Whether a serializer of the pydantic class can apply to this field."""
     declared = cls.__pydantic_decorators__
     config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
-    encoded = tuple(each for each in config.get("json_encoders") or () if isinstance(each, type))
-    classes = [part for part in _parts(info.annotation) if isinstance(part, type)] if encoded else []
+    encoded = {get_origin(each) or each for each in config.get("json_encoders") or ()}
+    classes = [get_origin(part) or part for part in _parts(info.annotation)] if encoded else []
     return bool(
         declared.model_serializers
         or any({name, "*"} & {*each.info.fields} for each in declared.field_serializers.values())
-        or any({*encoded} & {*each.__mro__} or dataclasses.is_dataclass(each) for each in classes)
+        or any(encoded & {*getattr(each, "__mro__", ())} or _inherits_config(each) for each in classes)
         or _names_serializer(info.annotation, *info.metadata)
     )
+
+
+def _inherits_config(cls: Any) -> bool:
+    return dataclasses.is_dataclass(cls) or hasattr(cls, "_field_defaults")
 
 
 def _hints(cls: type[Any]) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 import pydantic
 import pytest
 
-from allsource import NewEvent, RetentionPolicy, open_repository
+from allsource import NewEvent, RetentionPolicy, WrongExpectedVersion, open_repository
 from allsource.storage.model.snapshots import is_snapshot_stream, scoped_snapshot_stream, snapshot_stream
 from allsource.typed import Aggregate, Typed
 from tests.support.snapshots import Sum, counting
@@ -260,6 +260,16 @@ async def test_a_removal_finds_the_snapshots_of_every_class_and_no_others(base, 
     left = {event.stream for event in await snapshots_in(base)}
     assert left == {each.stream_of(neighbour) for each in aggregates}
     assert all(map(is_snapshot_stream, left))
+
+
+@pytest.mark.parametrize("forever", [False, True])
+async def test_a_repeated_deletion_removes_the_snapshots_that_the_first_one_left(orders, forever):
+    sums = Aggregate(orders, Sum, Sum.after)
+    await sums.take("s")
+    await orders.base.delete("s", forever=forever, expected_version=2)
+    with pytest.raises(WrongExpectedVersion):
+        await sums.delete("s", forever=forever, expected_version=2)
+    assert await snapshots_in(orders.base) == []
 
 
 @pytest.mark.parametrize("naming", [snapshot_stream, scoped_snapshot_stream])
