@@ -19,7 +19,7 @@ from allsource.cli.options import NOTHING_CHANGED, confirm, dry_run_option, yes_
 from allsource.cli.output import note, say, to_type
 from allsource.client import AllsourceError, EventsDeleted
 from allsource.client.blocking import BlockingConsumer
-from allsource.client.consuming.rebuild import checked_table
+from allsource.client.read_models.rebuild import checked_table
 from allsource.storage.concurrency.threads import in_own_thread
 from allsource.storage.model.arguments import is_async
 from allsource.storage.model.group_filter import GroupFilter

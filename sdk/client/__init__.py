@@ -30,7 +30,6 @@ from allsource.client.arguments import tls_context
 from allsource.client.asgi import ContextMiddleware
 from allsource.client.blocking import BlockingClient
 from allsource.client.client import Client
-from allsource.client.consuming.blocking_tables import PsycopgTable
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import (
     ConsumerGroup,
@@ -40,8 +39,6 @@ from allsource.client.consuming.group import (
     ParkedEvent,
 )
 from allsource.client.consuming.options import Backoff, Context
-from allsource.client.consuming.sqlalchemy_table import SqlAlchemyTable
-from allsource.client.consuming.tables import PostgresTable, SqliteTable
 from allsource.client.errors import (
     ClientClosed,
     ConnectionRefused,
@@ -53,6 +50,9 @@ from allsource.client.errors import (
     UnreadableAnswer,
     WaitTimeout,
 )
+from allsource.client.read_models.blocking_tables import PsycopgTable
+from allsource.client.read_models.sqlalchemy_table import SqlAlchemyTable
+from allsource.client.read_models.tables import PostgresTable, SqliteTable
 from allsource.client.unpacking import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.requests import MarkState
 from allsource.storage.appending.contexts import context

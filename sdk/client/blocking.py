@@ -17,10 +17,10 @@ from typing import Any, Generic, TypeVar
 
 from allsource.client import arguments
 from allsource.client.client import Client
-from allsource.client.consuming.blocking_tables import TableThreads
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import ConsumerGroup
-from allsource.client.consuming.threads import START_GREENLET
+from allsource.client.read_models.blocking_tables import TableThreads
+from allsource.client.read_models.threads import START_GREENLET
 from allsource.cluster.protocol.requests import AppendResult
 from allsource.config import compat
 from allsource.storage.concurrency.forwarding import (

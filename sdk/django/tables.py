@@ -13,9 +13,9 @@ from typing import Any
 
 from django.db import connections, transaction
 
-from allsource.client.consuming.blocking_tables import BlockingTable, send_to_cursor
 from allsource.client.consuming.options import Context
-from allsource.client.consuming.tables import Outcome, Statement
+from allsource.client.read_models.blocking_tables import BlockingTable, send_to_cursor
+from allsource.client.read_models.tables import Outcome, Statement
 from allsource.django.connections import return_pooled
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest

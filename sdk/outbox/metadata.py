@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from allsource.client.consuming.tables import TABLE as MARKS
+from allsource.client.read_models.tables import TABLE as MARKS
 
 _OUTBOX, _RELAY = "allsource_outbox", "allsource_outbox_relay"
 

@@ -195,7 +195,7 @@ def test_a_consumer_runs_handlers_in_threads_up_to_its_concurrency_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The limit exceeds an event loop's default thread pool. Idle threads exit."""
-    monkeypatch.setattr("allsource.client.consuming.threads.IDLE_S", 0.01)
+    monkeypatch.setattr("allsource.client.read_models.threads.IDLE_S", 0.01)
     together = threading.Barrier(40)
     with MemoryNode(partitions=1) as node, node.blocking_client(timeout_s=60) as client:
 

@@ -46,7 +46,7 @@ MUTANTS = {
         "the preview shows 2 events, not 0",
     ),
     "restore-loses-a-tables-parked-events": Mutant(
-        "client.consuming.table_parking.TableParking.reconcile",
+        "client.read_models.table_parking.TableParking.reconcile",
         AsyncMock(),
         "start_member('ledger', 'logs'); break_handler('ledger', 'order-1'); stop_member('ledger', False);"
         " break_handler('ledger', 'log-1'); backup(False); start_member('ledger', 'logs');"

@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from allsource.client import Backoff, PostgresTable, PsycopgTable, SqlAlchemyTable, SqliteTable
-from allsource.client.consuming.tables import _CREATE, commits_each
+from allsource.client.read_models.tables import _CREATE, commits_each
 from allsource.django import DjangoTable
 
 SQLITE_MODES = {

@@ -18,15 +18,10 @@ isolation         runs one handler call alone in the process, to find the event 
 stopping          ends a partition's work at a failure, after the earlier events
 failures          records why a member stopped; log has its logger
 retry_reports     records the retry that a partition is in, which a successor continues
-tables            store the group's position in the user's database; table_parking adds dead letters to it
-blocking_tables   tables for libraries without `await`; threads runs them and blocking handlers
-sqlalchemy_table  the table for SQLAlchemy, with or without `await`
-row_locks         ends the transaction of a frozen member; held_positions notices a restore of the table
 database_errors   classifies the errors of the user's database
 outages           decides which of them are no attempt, and waits out an outage
-vitals            logs an outage of the cluster and a forgotten `advance`, and bounds early saves
+shared_state      logs an outage of the cluster and a forgotten `advance`, and bounds early saves
 waiting           waits until a group has handled an append; catching_up, everything stored so far
-rebuild           empties a projection and its table's positions together
 group             inspects and changes a group from outside
 options, store, retry
                   settings, the client interface, and retries of cluster calls

@@ -24,12 +24,12 @@ from allsource.client.consuming.outages import Allowance
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, Parking
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.retry_reports import Delay, Report, RetryReports
-from allsource.client.consuming.retrying_table import RetryingTable
+from allsource.client.consuming.shared_state import SharedState, named
 from allsource.client.consuming.stopping import Stopping
 from allsource.client.consuming.store import Access, ConsumerStore
-from allsource.client.consuming.table_parking import TableParking
-from allsource.client.consuming.vitals import Vitals, named
 from allsource.client.errors import HandlerFailed, Park, PartitionLost, RetryAfter
+from allsource.client.read_models.retrying_table import RetryingTable
+from allsource.client.read_models.table_parking import TableParking
 from allsource.storage.model.errors import AccessDenied, EventsDeleted
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import SYSTEM_PREFIX
@@ -38,7 +38,7 @@ from allsource.storage.model.stored_errors import CRASHED, HELD_UP, REMOVED
 
 AHEAD = 8
 """For each unit of `concurrency`, this many events may be queued, also after one that is slow."""
-CAREFUL_EVENTS = 100
+ISOLATED_EVENTS = 100
 """After a crash, the events that may have been running are handled one at a time, and this many more."""
 ALONE_S = 30.0
 """For this long after the claim, these events also run alone in the process. That bounds the cost of a kill
@@ -120,9 +120,9 @@ class Attempts:
         *,
         reports: RetryReports,
         database: RetryingTable | None = None,
-        vitals: Vitals,
+        shared: SharedState,
     ) -> None:
-        self._vitals, self._store = vitals, access.store
+        self._shared, self._store = shared, access.store
         self._reports = reports
         self._database = database
         self._member_slots = member_slots
@@ -136,7 +136,7 @@ class Attempts:
         self._stopping, self._given_up = stopping, stopping.given_up
         self._places = asyncio.Semaphore(options.concurrency)
         in_progress = max(options.batch, options.concurrency * AHEAD)
-        self._careful = in_progress + CAREFUL_EVENTS if claim.suspect else 0
+        self._to_isolate = in_progress + ISOLATED_EVENTS if claim.suspect else 0
         self._now = asyncio.get_running_loop().time
         self._alone_until = self._now() + ALONE_S
         self._has_begun = False
@@ -154,17 +154,17 @@ class Attempts:
             )
 
     @property
-    def is_careful(self) -> bool:
+    def is_isolating(self) -> bool:
         """Whether one of the next events may crash this process, so that they are handled one at a time."""
-        return self._careful > 0
+        return self._to_isolate > 0
 
     def end_care(self) -> None:
         """Handle further events normally, because no suspect is left."""
-        self._careful = 0
+        self._to_isolate = 0
 
     async def record_first(self) -> None:
-        """Record the first attempt that is not careful, before it starts."""
-        if not (self._has_begun or self.is_careful):
+        """Record the first attempt that is not isolated, before it starts."""
+        if not (self._has_begun or self.is_isolating):
             self._has_begun = True
             await self._record(None)
 
@@ -177,8 +177,8 @@ class Attempts:
             return True
         if self._parking.by_stream and not await self._release_streams(events):
             return False
-        if self.is_careful and events[0].position >= self._claim.suspect:
-            self._careful -= 1
+        if self.is_isolating and events[0].position >= self._claim.suspect:
+            self._to_isolate -= 1
             if not self._parking.holds_up(events[0]):
                 return await self._handle_suspect(events[0])
         free: list[Event] = []
@@ -336,7 +336,7 @@ class Attempts:
         return max(0.0, delay.failed_at + wait_s - time.monotonic())
 
     async def _report_losses(self, event: Event, report: Report) -> None:
-        if (count := self._vitals.losses.at(event)) >= LOSSES_MAX:
+        if (count := self._shared.losses.at(event)) >= LOSSES_MAX:
             why = f"the handler has raised PartitionLost {count} times in a row"
             LOG.get().warning("group %s: %s at %s", self._options.group, why, named(event))
             report(why, count, event)
@@ -391,7 +391,7 @@ class Attempts:
     async def _is_excused(self, error: BaseException, allowance: Allowance, report: Report) -> bool:
         """`Database.excuses`. The next attempt needs a position that is not in doubt."""
         is_decided = isinstance(error, Park | RetryAfter)  # even if a database's error is its cause
-        is_excused = not is_decided and await self._vitals.database.excuses(
+        is_excused = not is_decided and await self._shared.database.excuses(
             error, allowance, report, self._given_up
         )
         if self._database is not None and self._database.release_if_doubtful():
@@ -408,7 +408,7 @@ class Attempts:
     async def _returned(self, event: Event, context: Context) -> None:
         if self._database is not None:
             await self._database.returned(context)
-        await self._vitals.advances.returned(event, context)
+        await self._shared.advances.returned(event, context)
 
     async def _backs_off(
         self, events: list[Event], error: BaseException, context: Context, report: Report
@@ -460,7 +460,7 @@ class Attempts:
             if isinstance(error, PartitionLost):
                 raise error
         except PartitionLost:
-            self._vitals.losses.add(events[0])
+            self._shared.losses.add(events[0])
             raise
         return error
 

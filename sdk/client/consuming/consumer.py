@@ -25,11 +25,11 @@ from allsource.client.consuming.lost_start import has_lost_its_stream
 from allsource.client.consuming.options import Context, Handle, Options, ParkingTable, ReplayContext, Table
 from allsource.client.consuming.ordered_worker import OrderedWorker
 from allsource.client.consuming.partition_worker import PartitionWorker
-from allsource.client.consuming.rebuild import rebuild
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
+from allsource.client.consuming.shared_state import SharedState
 from allsource.client.consuming.store import Access, ConsumerStore
-from allsource.client.consuming.vitals import Vitals
 from allsource.client.errors import ClientClosed, HandlerFailed
+from allsource.client.read_models.rebuild import rebuild
 from allsource.cluster.protocol.requests import MemberShare
 from allsource.storage.appending.causes import HandlerCall
 from allsource.storage.appending.contexts import CONTEXT, only
@@ -241,7 +241,7 @@ class Consumer(Generic[_H]):
         self._has_start = self._has_group = False
         self._probed: object = None
         """Has `probe_database` for the handler's database, if the consumer has no table."""
-        self._vitals = Vitals(options)
+        self._shared = SharedState(options)
         self._partition_count = 0
         self._heard_at = -inf
         """When the coordinator last responded to a heartbeat."""
@@ -289,15 +289,15 @@ class Consumer(Generic[_H]):
         self._options = self._options.for_handler(self.handler)
         self._is_running = True
         self.member = self.member or _new_name()
-        self._vitals = Vitals(self._options, self._probed)
-        watching = asyncio.create_task(self._vitals.watch(self._troubles))
-        probing = asyncio.create_task(self._vitals.database.watch())
+        self._shared = SharedState(self._options, self._probed)
+        watching = asyncio.create_task(self._shared.watch(self._troubles))
+        probing = asyncio.create_task(self._shared.database.watch())
         try:
             await self._work()
         finally:
             watching.cancel()
             probing.cancel()
-            self._vitals.advances.report()
+            self._shared.advances.report()
             for task in self._worker_tasks.values():
                 task.cancel()
             await asyncio.gather(watching, probing, *self._worker_tasks.values(), return_exceptions=True)
@@ -421,9 +421,9 @@ class Consumer(Generic[_H]):
         try:
             share = await beat
         except (Unavailable, OutcomeUnknown) as error:
-            self._vitals.outages.heartbeat(error)
+            self._shared.outages.heartbeat(error)
             raise
-        self._vitals.outages.heartbeat(None)
+        self._shared.outages.heartbeat(None)
         self._heard_at = time.monotonic()
         return share
 
@@ -436,13 +436,13 @@ class Consumer(Generic[_H]):
             partition,
             self._slots,
             fenced_by,
-            vitals=self._vitals,
+            shared=self._shared,
         )
 
     def _ordered_worker(self, share: MemberShare) -> OrderedWorker:
         fenced_by = self._fenced_by.get(0, 0)
         return OrderedWorker(
-            self._access, self._options, self._handle, share.version, fenced_by, self._vitals
+            self._access, self._options, self._handle, share.version, fenced_by, self._shared
         )
 
     async def _fence(self) -> None:
@@ -543,7 +543,7 @@ def waits_for(consumer: Consumer[Any]) -> str:
     """What keeps a running member from its work, if anything. Any thread may ask."""
     if time.monotonic() - consumer._heard_at > SILENT_S:
         return "the cluster"
-    return "" if consumer._vitals.database.error is None else "its database"
+    return "" if consumer._shared.database.error is None else "its database"
 
 
 def release(consumer: Consumer[Any], partition: int) -> None:

@@ -19,16 +19,16 @@ from contextlib import aclosing, suppress
 from itertools import groupby
 from operator import attrgetter
 
-from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Context, Handle, Options
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.retry import RetryAbandoned, persist, unless_given_up
 from allsource.client.consuming.retry_reports import InheritedRetry
+from allsource.client.consuming.shared_state import SharedState
 from allsource.client.consuming.store import Access, ConsumerStore
-from allsource.client.consuming.tables import SqlTable
-from allsource.client.consuming.vitals import Vitals
 from allsource.client.errors import PartitionLost
+from allsource.client.read_models.last_commit import LastCommit
+from allsource.client.read_models.tables import SqlTable
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, EventsDeleted, MarkRefused
 from allsource.storage.model.events import Event
@@ -47,7 +47,13 @@ class OrderedWorker:
     `PartitionWorker`. `version` is that of the group's stream when the partitions were assigned."""
 
     def __init__(
-        self, access: Access, options: Options, handle: Handle, version: int, fenced_by: int, vitals: Vitals
+        self,
+        access: Access,
+        options: Options,
+        handle: Handle,
+        version: int,
+        fenced_by: int,
+        shared: SharedState,
     ) -> None:
         self._access, self._options, self._version = access, options, version
         self._given_up = asyncio.Event()
@@ -60,7 +66,7 @@ class OrderedWorker:
         one_call = asyncio.Semaphore()
         self._partitions = [
             _OrderedPartition(
-                self, access, options, handle, partition, one_call, fenced_by, self._given_up, vitals=vitals
+                self, access, options, handle, partition, one_call, fenced_by, self._given_up, shared=shared
             )
             for partition in range(access.feed.partition_count)
         ]
@@ -291,9 +297,9 @@ class _OrderedPartition(PartitionWorker):
         fenced_by: int,
         given_up: asyncio.Event,
         *,
-        vitals: Vitals,
+        shared: SharedState,
     ) -> None:
-        super().__init__(access, options, handle, partition, slots, fenced_by, vitals=vitals)
+        super().__init__(access, options, handle, partition, slots, fenced_by, shared=shared)
         self._owner, self._given_up = owner, given_up
         self._last_commit = owner.last_commit
         self._reports.inherited = owner.inherited
@@ -308,7 +314,7 @@ class _OrderedPartition(PartitionWorker):
     def is_plain(self) -> bool:
         """Whether none of its next events can be a suspect, be discarded, or be parked after another."""
         has_discarded = max(self.parking.discarded, default=0) > self.progress.position
-        return not (self.attempts.is_careful or self.parking.by_stream or has_discarded)
+        return not (self.attempts.is_isolating or self.parking.by_stream or has_discarded)
 
     def _update_unchecked(self) -> None:
         self._isolation.unchecked.discard(self)  # an event must not wait for suspects that come after it

@@ -34,10 +34,10 @@ from allsource.client.consuming.database_errors import (
     is_timeout,
     kind_of,
 )
-from allsource.client.consuming.held_positions import HeldPositions
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.retry import RetryAbandoned, pause, unless_given_up
 from allsource.client.consuming.retry_reports import Report
+from allsource.client.read_models.held_positions import HeldPositions
 from allsource.storage.model.arguments import is_async
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import InvalidRequest

@@ -38,7 +38,6 @@ from allsource.client.consuming.claim import (
     crashes_at,
 )
 from allsource.client.consuming.failures import record_failure
-from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.lost_start import lost_start
 from allsource.client.consuming.options import Handle, Options, ParkingTable
@@ -46,13 +45,14 @@ from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.prefetch import BoundedFeed, size_of, stage_bytes
 from allsource.client.consuming.retry import FIRST_S, RetryAbandoned, pause, persist, unless_given_up
 from allsource.client.consuming.retry_reports import RetryReports
-from allsource.client.consuming.retrying_table import RetryingTable, report_empty_table
+from allsource.client.consuming.shared_state import SharedState
 from allsource.client.consuming.stopping import Stopping
 from allsource.client.consuming.store import Access
-from allsource.client.consuming.table_parking import TableParking
-from allsource.client.consuming.tables import ahead_of_store
-from allsource.client.consuming.vitals import Vitals
 from allsource.client.errors import HandlerFailed, PartitionLost
+from allsource.client.read_models.last_commit import LastCommit
+from allsource.client.read_models.retrying_table import RetryingTable, report_empty_table
+from allsource.client.read_models.table_parking import TableParking
+from allsource.client.read_models.tables import ahead_of_store
 from allsource.storage.groups.group_records import discarded_event, newest_deletion, read_definition
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -133,9 +133,9 @@ class PartitionWorker:
         member_slots: asyncio.Semaphore,
         fenced_by: int = 0,
         *,
-        vitals: Vitals,
+        shared: SharedState,
     ) -> None:
-        self._vitals = vitals
+        self._shared = shared
         self._is_save_due = asyncio.Event()
         self._events: Subscription | None = None
         self.fenced_by = fenced_by
@@ -191,7 +191,7 @@ class PartitionWorker:
     def save_if_caught_up(self) -> None:
         """Move the mark without delay after the last event, because its writer may wait for that."""
         is_caught_up = self.progress.is_idle and not self.behind
-        if is_caught_up and not self._is_save_due.is_set() and self._vitals.early_saves.take():
+        if is_caught_up and not self._is_save_due.is_set() and self._shared.early_saves.take():
             self._is_save_due.set()
 
     def give_up(self) -> None:
@@ -288,9 +288,9 @@ class PartitionWorker:
             self._member_slots,
             reports=self._reports,
             database=self._table,
-            vitals=self._vitals,
+            shared=self._shared,
         )
-        self._vitals.advances.claimed(self._claim.position)
+        self._shared.advances.claimed(self._claim.position)
         self._update_unchecked()
         self.progress = HandledPositions(self._claim.position)
         # After a crash or a skip, a table can be ahead of the mark.
@@ -332,14 +332,14 @@ class PartitionWorker:
 
     def _update_unchecked(self) -> None:
         """Let events with a counted crash run, unless this partition has suspects without one."""
-        if self._claim.crashes or not self.attempts.is_careful:
+        if self._claim.crashes or not self.attempts.is_isolating:
             self._isolation.unchecked.discard(self)
 
     async def _claimed(self, *, only_new: bool = False, continues: bool = True) -> Claim:
         """With `continues`, a deleted group has had members ever since, so its "end" is the deletion."""
         options, partition = self._options, self.source.partition
         self.lineage = await persist(self._store.bind, self._given_up)
-        self._vitals.histories.setdefault(partition, current_history(self.lineage))
+        self._shared.histories.setdefault(partition, current_history(self.lineage))
         table = options.table
         if table is not None:
             table = self._table = RetryingTable(
@@ -348,7 +348,7 @@ class PartitionWorker:
                 self._given_up,
                 self.lineage,
                 self._reports,
-                database=self._vitals.database,
+                database=self._shared.database,
                 last=self._last_commit,
             )
 
@@ -357,8 +357,8 @@ class PartitionWorker:
 
         async def begin_new() -> int:
             fixed = await self._fixed_end() if continues and options.start == "end" else None
-            self._vitals.starts[partition] = await begin() if fixed is None else fixed
-            return self._vitals.starts[partition]
+            self._shared.starts[partition] = await begin() if fixed is None else fixed
+            return self._shared.starts[partition]
 
         async def begin_again() -> int:
             if handled := (await self._store.read_mark(partition, mark_of_group(options.group))).position:
@@ -385,14 +385,14 @@ class PartitionWorker:
 
     async def _fixed_end(self) -> int | None:
         """The "end" of a group whose position a deletion has removed, or a recovery has lost."""
-        partition, vitals = self.source.partition, self._vitals
+        partition, shared = self.source.partition, self._shared
         # The deletion has appended this link to the partition, atomically with its marks.
         deletion = await newest_deletion(self._store, self._links)
-        group, met_in = self._options.group, vitals.histories[partition]
+        group, met_in = self._options.group, shared.histories[partition]
         lost = await lost_start(self._access, group, self.source, self.lineage, met_in)
         if deletion is None:
             return lost
-        return max(deletion.position, min(lost or 0, vitals.starts.get(partition, 0)))
+        return max(deletion.position, min(lost or 0, shared.starts.get(partition, 0)))
 
     async def _check_new(self) -> None:
         """Raise `HandlerFailed` if a restore may have lost the position, and `start` could be after it."""
@@ -472,7 +472,7 @@ class PartitionWorker:
         """Handle events one at a time. Returns False if the rest is left to the next member."""
         at = 0
         while at < len(events):
-            size = 1 if self.attempts.is_careful else max(self._options.batch, 1)
+            size = 1 if self.attempts.is_isolating else max(self._options.batch, 1)
             some = events[at : at + size]
             at += size
             for event in some:
@@ -489,7 +489,7 @@ class PartitionWorker:
         """Handle streams concurrently, each in order. Returns False if the rest is left to the next
         member."""
         for event in events:
-            if self.attempts.is_careful:
+            if self.attempts.is_isolating:
                 if not await self.handle_in_turn([event]):
                     return False
                 continue

@@ -10,7 +10,7 @@ from typing import Any
 
 from django.db import migrations, models
 
-from allsource.client.consuming.tables import _CREATE as CREATE_MARKS
+from allsource.client.read_models.tables import _CREATE as CREATE_MARKS
 from allsource.outbox import Outbox
 
 _OPTIONS = {

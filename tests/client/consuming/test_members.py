@@ -82,7 +82,7 @@ async def test_a_reset_between_two_moves_of_marks_only_takes_the_partition(clien
 
     monkeypatch.setattr(holding_module, "MARK_EVERY_S", 600)
     monkeypatch.setattr(holding_module, "LAST_MARK_S", 600)
-    monkeypatch.setattr("allsource.client.consuming.vitals.EARLY_SAVES_BURST", 0)
+    monkeypatch.setattr("allsource.client.consuming.shared_state.EARLY_SAVES_BURST", 0)
     await client.append("bad", [NewEvent.json("E") for _ in range(2)])
     await member.run()
     assert [mark.name for mark in refused] == [mark_of_group("g")]
@@ -342,7 +342,7 @@ async def test_a_reset_does_not_count_as_a_member_crash(
     """Neither does the member's final mark update, which is rejected because of the reset."""
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
     monkeypatch.setattr(holding_module, "MARK_EVERY_S", 3600)
-    monkeypatch.setattr("allsource.client.consuming.vitals.EARLY_SAVES_BURST", 0)
+    monkeypatch.setattr("allsource.client.consuming.shared_state.EARLY_SAVES_BURST", 0)
     handled: list[int] = []
 
     @client.consumer("g", retry=Backoff(1), poison="park")

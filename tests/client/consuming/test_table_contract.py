@@ -24,10 +24,11 @@ from allsource.client import (
     SqlAlchemyTable,
     SqliteTable,
 )
-from allsource.client.consuming import attempts, consumer, outages, retry_reports, retrying_table, row_locks
-from allsource.client.consuming.blocking_tables import TableThreads
+from allsource.client.consuming import attempts, consumer, outages, retry_reports
 from allsource.client.consuming.database_errors import sqlstate_of
-from allsource.client.consuming.tables import _CREATE
+from allsource.client.read_models import retrying_table, row_locks
+from allsource.client.read_models.blocking_tables import TableThreads
+from allsource.client.read_models.tables import _CREATE
 from allsource.storage.model.partition import partition_of
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import until_state

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from allsource.client import Backoff, InvalidRequest, NewEvent, SqliteTable
-from allsource.client.consuming.blocking_tables import TableThreads
+from allsource.client.read_models.blocking_tables import TableThreads
 from allsource.testing.node import MemoryNode
 from tests.waiting import until
 

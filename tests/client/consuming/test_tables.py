@@ -26,10 +26,10 @@ from allsource.client import (
 )
 from allsource.client.consuming.attempts import redact
 from allsource.client.consuming.claim import claim
-from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.outages import Database
 from allsource.client.consuming.retry_reports import RetryReports
-from allsource.client.consuming.retrying_table import RetryingTable
+from allsource.client.read_models.last_commit import LastCommit
+from allsource.client.read_models.retrying_table import RetryingTable
 from allsource.storage.model.groups import mark_of_group
 from allsource.storage.model.history import Fork
 from allsource.testing.node import MemoryNode

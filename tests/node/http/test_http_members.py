@@ -903,7 +903,7 @@ async def test_a_node_that_is_cut_off_sends_its_workers_away(tmp_path, monkeypat
 @pytest.mark.long
 async def test_a_node_that_stops_gracefully_stores_the_positions_of_its_members(tmp_path, monkeypatch):
     monkeypatch.setattr(partition_worker, "MARK_EVERY_S", 3600)
-    monkeypatch.setattr("allsource.client.consuming.vitals.EARLY_SAVES_BURST", 0)
+    monkeypatch.setattr("allsource.client.consuming.shared_state.EARLY_SAVES_BURST", 0)
     async with running(tmp_path, 3) as nodes, nodes.client() as client:
         await fill(client, "s-1", 1, 2, 3)
         async with aiohttp.ClientSession(url_of(nodes, "n1")) as http:

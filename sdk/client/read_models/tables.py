@@ -37,9 +37,10 @@ from allsource.client.consuming.database_errors import (
     kind_of,
     sqlstate_of,
 )
-from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.options import BatchContext, Context, replay_row
-from allsource.client.consuming.row_locks import (
+from allsource.client.errors import HandlerFailed, PartitionLost
+from allsource.client.read_models.last_commit import LastCommit
+from allsource.client.read_models.row_locks import (
     BOUNDS_WAITS,
     OF_ALL_PARTITIONS,
     OF_PARTITION,
@@ -47,8 +48,7 @@ from allsource.client.consuming.row_locks import (
     YIELDS_TO_CLAIMS,
     claim_despite_locks,
 )
-from allsource.client.consuming.threads import Threads
-from allsource.client.errors import HandlerFailed, PartitionLost
+from allsource.client.read_models.threads import Threads
 from allsource.storage.appending.causes import check_batch_may_commit
 from allsource.storage.concurrency.threads import start_thread
 from allsource.storage.model.errors import InvalidRequest, StorageFault

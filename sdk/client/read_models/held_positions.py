@@ -12,8 +12,8 @@ from contextlib import contextmanager
 
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.database_errors import is_missing_table
-from allsource.client.consuming.last_commit import LastCommit
-from allsource.client.consuming.tables import SqlTable
+from allsource.client.read_models.last_commit import LastCommit
+from allsource.client.read_models.tables import SqlTable
 
 
 class HeldPositions:

@@ -13,11 +13,11 @@ from collections.abc import Callable
 from contextlib import aclosing, suppress
 from typing import Any
 
-from allsource.client.consuming.blocking_tables import OwnTable
 from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Options
 from allsource.client.consuming.store import Access
-from allsource.client.consuming.tables import SqlTable
+from allsource.client.read_models.blocking_tables import OwnTable
+from allsource.client.read_models.tables import SqlTable
 from allsource.storage.groups.group_control import ABOVE_CLAIMS
 from allsource.storage.groups.group_records import read_definition
 from allsource.storage.model.arguments import describe_value, is_async

@@ -11,10 +11,10 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from allsource.client.consuming import tables
-from allsource.client.consuming.blocking_tables import BlockingTable
 from allsource.client.consuming.options import Context
-from allsource.client.consuming.tables import Outcome, Statement, commits_each
+from allsource.client.read_models import tables
+from allsource.client.read_models.blocking_tables import BlockingTable
+from allsource.client.read_models.tables import Outcome, Statement, commits_each
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 

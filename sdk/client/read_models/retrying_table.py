@@ -11,14 +11,14 @@ from typing import TypeVar
 
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.database_errors import is_timeout, kind_of
-from allsource.client.consuming.last_commit import LastCommit
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Backoff, Context, Options, ParkingTable, Table
 from allsource.client.consuming.outages import Allowance, Database, waiting_for
 from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.consuming.retry_reports import Report, RetryReports
-from allsource.client.consuming.tables import TABLE, LineageTable, RowsTable, SqlTable
 from allsource.client.errors import HandlerFailed, PartitionLost
+from allsource.client.read_models.last_commit import LastCommit
+from allsource.client.read_models.tables import TABLE, LineageTable, RowsTable, SqlTable
 from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest
 from allsource.storage.model.history import Lineage, common_end, founding_of, lineage_of, pairs_of
 

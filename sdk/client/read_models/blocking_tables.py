@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from allsource.client.consuming.options import Context
-from allsource.client.consuming.tables import (
+from allsource.client.read_models.tables import (
     Outcome,
     SqliteTable,
     SqlTable,
@@ -23,7 +23,7 @@ from allsource.client.consuming.tables import (
     commits_each,
     with_placeholders,
 )
-from allsource.client.consuming.threads import Threads
+from allsource.client.read_models.threads import Threads
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import InvalidRequest
 

@@ -19,7 +19,7 @@ from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import replay_row
 from allsource.client.consuming.parking import Parking
-from allsource.client.consuming.retrying_table import RetryingTable
+from allsource.client.read_models.retrying_table import RetryingTable
 from allsource.storage.model.events import Event
 
 _DISCARDED, _OWED, _REPLAYED, _VOID = 2, 1, 0, -1

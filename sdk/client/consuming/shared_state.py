@@ -158,7 +158,7 @@ class Losses:
         self._last[event.partition] = event.position, self.at(event) + 1
 
 
-class Vitals:
+class SharedState:
     """The shared state of one run of a member."""
 
     def __init__(self, options: Options, probed: object = None) -> None:

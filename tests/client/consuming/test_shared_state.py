@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from allsource.client import Backoff, NewEvent, SqliteTable, Unavailable
-from allsource.client.consuming import consumer, vitals
+from allsource.client.consuming import consumer, shared_state
 from allsource.testing.node import MemoryNode
 from tests.support.consumers import Running, until_parked
 from tests.waiting import DEADLINE_S, until
@@ -51,7 +51,7 @@ async def test_a_warning_names_the_event_that_failed_and_no_other_of_its_batch(c
 
 
 async def test_an_outage_and_its_end_are_logged(node, client, caplog, monkeypatch):
-    monkeypatch.setattr(vitals, "TICK_S", 0.05)
+    monkeypatch.setattr(shared_state, "TICK_S", 0.05)
 
     @client.consumer("g")
     async def handle(event, context): ...
@@ -65,8 +65,8 @@ async def test_an_outage_and_its_end_are_logged(node, client, caplog, monkeypatc
 
 
 def test_a_long_outage_of_a_partition_is_logged_rarely_and_a_short_one_never(caplog):
-    log = vitals.OutageLog("g")
-    for ticks in (vitals.LATE_TICKS - 1, vitals.LATE_TICKS + vitals.REMINDER_TICKS):
+    log = shared_state.OutageLog("g")
+    for ticks in (shared_state.LATE_TICKS - 1, shared_state.LATE_TICKS + shared_state.REMINDER_TICKS):
         for troubles in [{3: Unavailable("no leader")}] * ticks + [{}]:
             log.heartbeat(None)
             log.tick(troubles)
@@ -77,7 +77,7 @@ def test_a_long_outage_of_a_partition_is_logged_rarely_and_a_short_one_never(cap
 async def test_only_a_handler_that_never_advances_is_reported(
     client, caplog, monkeypatch, advances_at, warnings
 ):
-    monkeypatch.setattr(vitals, "TICK_S", 3600)
+    monkeypatch.setattr(shared_state, "TICK_S", 3600)
     append, handled = await client.append("a", [NewEvent.json("T", number) for number in range(3)]), []
     with closing(sqlite3.connect(":memory:")) as db:
         table = SqliteTable(db)
