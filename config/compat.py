@@ -119,7 +119,7 @@ MODULES: dict[str, str] = {
     "client.consuming.table_schema": "client.read_models.tables",
     "client.consuming.tables": "client.read_models.tables",
     "client.consuming.threads": "client.read_models.threads",
-    "client.consuming.vitals": "client.consuming.shared_state",
+    "client.consuming.vitals": "client.consuming.shared_state client.read_models.advance_check",
     "client.encryption": "client.arguments",
     "client.facts": "client.paging",
     "client.following": "client.feed",

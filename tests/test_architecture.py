@@ -169,6 +169,22 @@ def test_the_import_uses_its_precautions_through_their_interface() -> None:
     assert used == {f"{package}.interface"}
 
 
+def test_the_member_of_a_group_imports_no_table_class() -> None:
+    """It uses `Positions`. Only the options name the protocol for which they check a user's table."""
+    member = [module for module in modules() if within(module.name, "allsource.client.consuming")]
+    imported = {one.target for module in member for one in imports_of(module)}
+    assert "allsource.client.consuming.positions" in imported
+    assert [target for target in imported if within(target, "allsource.client.read_models")] == []
+    naming = {module.path.name for module in member if "ParkingTable" in module.path.read_text()}
+    assert naming == {"options.py"}
+
+
+def test_only_the_release_gives_up_a_claim() -> None:
+    client = [module for module in modules() if within(module.name, "allsource.client")]
+    setting = [module.name for module in client if "given_up.set(" in module.path.read_text()]
+    assert setting == ["allsource.client.consuming.release"]
+
+
 def test_cycles_are_detected() -> None:
     chain = {("a", "b"), ("b", "c"), ("c", "d")}
     assert cycles_in(chain) == []

@@ -44,6 +44,7 @@ from allsource.client.opening import (
     two_clusters,
 )
 from allsource.client.paging import PAGE_EVENTS as PAGE_EVENTS
+from allsource.client.read_models.table_positions import positions_of
 from allsource.client.reads import PACKED_PAGE_EVENTS as PACKED_PAGE_EVENTS
 from allsource.client.writes import ClientWrites
 from allsource.cluster.protocol.handshake import DiallerConfig
@@ -272,7 +273,7 @@ class Client(ClientWrites):
             self._causation,
         ).check()
         access = self._access._replace(feed=self._feed.among(options.selection.prefix))
-        return lambda handler: Consumer(access, options, handler)
+        return lambda handler: Consumer(access, options, handler, positions_of=positions_of)
 
     def group(self, name: str) -> ConsumerGroup:
         """Return a handle to inspect, pause, reset or replay a consumer group."""

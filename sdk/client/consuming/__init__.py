@@ -10,6 +10,8 @@
 consumer          keeps this process in the group, and takes the partitions that the coordinator assigns
 prefetch          bounds the events that a member has fetched and not handled
 partition_worker  handles one partition, from its `claim` to its release
+positions         the interface to where positions are stored, which `read_models` implements for tables
+release           owns the state "given up" of a claim
 bound_store       keeps a delayed write from moving a mark after a restore
 lost_start        finds the start of a group whose mark a recovery has lost
 ordered_worker    passes the events of all partitions to their workers in one order
@@ -20,7 +22,7 @@ failures          records why a member stopped; log has its logger
 retry_reports     records the retry that a partition is in, which a successor continues
 database_errors   classifies the errors of the user's database
 outages           decides which of them are no attempt, and waits out an outage
-shared_state      logs an outage of the cluster and a forgotten `advance`, and bounds early saves
+shared_state      logs an outage of the cluster, and bounds early saves
 waiting           waits until a group has handled an append; catching_up, everything stored so far
 group             inspects and changes a group from outside
 options, store, retry

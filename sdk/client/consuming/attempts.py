@@ -22,14 +22,14 @@ from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import BatchContext, Context, Handle, Options, ReplayContext
 from allsource.client.consuming.outages import Allowance
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, Parking
+from allsource.client.consuming.positions import ClaimPosition
+from allsource.client.consuming.release import Reason
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.retry_reports import Delay, Report, RetryReports
 from allsource.client.consuming.shared_state import SharedState, named
 from allsource.client.consuming.stopping import Stopping
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.errors import HandlerFailed, Park, PartitionLost, RetryAfter
-from allsource.client.read_models.retrying_table import RetryingTable
-from allsource.client.read_models.table_parking import TableParking
 from allsource.storage.model.errors import AccessDenied, EventsDeleted
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import SYSTEM_PREFIX
@@ -103,7 +103,7 @@ class _Divided(Exception):
 
 
 class Attempts:
-    """Runs the handler for one partition. Once `stopping.given_up` is set, no further attempt starts.
+    """Runs the handler for one partition. Once the claim is given up, no further attempt starts.
     Each call takes one of the `member_slots`, which all partitions share."""
 
     def __init__(  # noqa: PLR0917
@@ -112,28 +112,26 @@ class Attempts:
         handle: Handle,
         claim: Claim,
         parking: Parking,
-        table: TableParking | None,
+        position: ClaimPosition,
         access: Access,
         record: Record,
         stopping: Stopping,
         member_slots: asyncio.Semaphore,
         *,
         reports: RetryReports,
-        database: RetryingTable | None = None,
         shared: SharedState,
     ) -> None:
         self._shared, self._store = shared, access.store
         self._reports = reports
-        self._database = database
         self._member_slots = member_slots
         self._options = options
         self._handle = handle
         self._claim = claim
         self._parking = parking
-        self._table = table
+        self._position = position
         self._isolation = access.isolation
         self._record = record
-        self._stopping, self._given_up = stopping, stopping.given_up
+        self._stopping, self._given_up = stopping, stopping.release.given_up
         self._places = asyncio.Semaphore(options.concurrency)
         in_progress = max(options.batch, options.concurrency * AHEAD)
         self._to_isolate = in_progress + ISOLATED_EVENTS if claim.suspect else 0
@@ -158,7 +156,7 @@ class Attempts:
         """Whether one of the next events may crash this process, so that they are handled one at a time."""
         return self._to_isolate > 0
 
-    def end_care(self) -> None:
+    def end_isolation(self) -> None:
         """Handle further events normally, because no suspect is left."""
         self._to_isolate = 0
 
@@ -189,7 +187,7 @@ class Attempts:
                     return False
                 free = []
             if self._parking.holds_up(event):
-                await self._park(event, HELD_UP, 0)
+                await self._position.park(event, HELD_UP, 0)
             else:
                 free.append(event)
         return not free or await self._handle_free(free)
@@ -221,9 +219,7 @@ class Attempts:
         parking = self._parking
         for position in parking.discarded.intersection(parking.by_stream.get(stream, ())):
             if position != self._replaying:  # that call may still succeed, so nothing overtakes it
-                if self._table is not None:
-                    await self._table.record_discard(stream, position)
-                parking.forget(stream, position)
+                await self._position.record_discard(stream, position)
         try:
             return await self._parking.next_event_of(stream)
         except EventsDeleted as error:
@@ -249,7 +245,7 @@ class Attempts:
         while crashes and self._isolation.unchecked and self._may_run_alone and not self._given_up.is_set():
             await self._delay(POLL_S)
         if crashes >= self._options.retry.attempts:
-            self.end_care()
+            self.end_isolation()
             if self._options.poison == "stop":  # the next run calls the handler again
                 await self._record(0)
             why = f"{crashes} {CRASHED} and no other event"
@@ -273,13 +269,12 @@ class Attempts:
             self._replaying = 0
 
     async def _replay(self, event: Event) -> bool:
-        table = self._table
         try:
             error = await self._attempt([event], is_replay=True)
         except RetryAbandoned:
             await self._parking.replay_abandoned(event)
             raise
-        if error is not None and not (table is not None and await table.is_replayed(event)):
+        if error is not None and not await self._position.is_replayed(event):
             # It may have been parked only for an earlier event, and have no error of its own yet.
             if not (self._given_up.is_set() or event.position in self._parking.crashed):
                 attempts = (
@@ -287,10 +282,7 @@ class Attempts:
                 )
                 await self._parking.failed_again(event, await _stored_text(error, event), attempts)
             return event.position in self._parking.discarded
-        if table is None:
-            await self._parking.replayed(event.stream, event.position)
-        else:
-            await table.record_replay(event)
+        await self._position.record_replay(event)
         return True
 
     async def _attempt(
@@ -325,10 +317,14 @@ class Attempts:
             # The error may quote data that was erased since, and this claim's record would keep it.
             report(REMOVED if event.erased else retry.error, retry.attempt, *events, delay=retry.delay)
             await self._delay(self._left_of(retry.delay, retry.attempt))
-            if await persist(lambda: was_removed(self._store, events), self._given_up):
-                self._given_up.set()  # as between two attempts of one claim
+            await self._release_if_removed(events)
             return min(retry.attempt, self._options.retry.attempts - 1)
         return 0
+
+    async def _release_if_removed(self, events: list[Event]) -> None:
+        """The next claim reads erased or deleted events again, with those that were prefetched."""
+        if await persist(lambda: was_removed(self._store, events), self._given_up):
+            self._stopping.release.begin(Reason.EVENTS_REMOVED)
 
     def _left_of(self, delay: Delay, attempt: int) -> float:
         """The time until the attempt after this one."""
@@ -376,17 +372,16 @@ class Attempts:
                 finally:
                     self._isolation.release(call)
             if error is None:
-                await self._returned(events[-1], context)
+                await self._position.returned(events[-1], context)
                 return None
             if await self._is_excused(error, allowance, report):
-                if self._database is not None and await self._database.has_committed(context):
+                if await self._position.has_committed(context):
                     return None
             elif await self._backs_off(events, error, context, report):
                 attempt += 1
             else:
                 return _ParkAsked(error, attempt) if isinstance(error, Park) else error
-            if await persist(lambda: was_removed(self._store, events), self._given_up):
-                self._given_up.set()  # the next claim reads them again, with those that were prefetched
+            await self._release_if_removed(events)
 
     async def _is_excused(self, error: BaseException, allowance: Allowance, report: Report) -> bool:
         """`Database.excuses`. The next attempt needs a position that is not in doubt."""
@@ -394,21 +389,15 @@ class Attempts:
         is_excused = not is_decided and await self._shared.database.excuses(
             error, allowance, report, self._given_up
         )
-        if self._database is not None and self._database.release_if_doubtful():
+        if self._position.release_if_doubtful():
             raise RetryAbandoned
         return is_excused
 
     def _check_held(self) -> None:
         """Raise `RetryAbandoned` unless a call may start."""
-        if self._database is not None:
-            self._database.release_if_doubtful()
+        self._position.release_if_doubtful()
         if self._given_up.is_set():
             raise RetryAbandoned
-
-    async def _returned(self, event: Event, context: Context) -> None:
-        if self._database is not None:
-            await self._database.returned(context)
-        await self._shared.advances.returned(event, context)
 
     async def _backs_off(
         self, events: list[Event], error: BaseException, context: Context, report: Report
@@ -455,8 +444,7 @@ class Attempts:
         """Call the handler once, and return its error."""
         error = await self._error_of(events, context)
         try:
-            if self._database is not None:
-                await self._database.check_advance(context.group)
+            await self._position.check_call(context)
             if isinstance(error, PartitionLost):
                 raise error
         except PartitionLost:
@@ -478,24 +466,14 @@ class Attempts:
             return error
         return None
 
-    async def _park(self, event: Event, reason: str, attempts: int) -> None:
-        table = self._table
-        if table is not None:
-            await table.open()
-        if not self._parking.is_parked(event):  # an event that is delivered again keeps its error
-            await self._parking.park(event, reason, attempts)
-        if table is not None:
-            await table.move_past(event)
-
     async def _give_in(self, event: Event, error: BaseException, attempts: int) -> bool:
         stored = await _stored_text(error, event)
         parks = self._options.poison == "park"
         if isinstance(error, LastAttempt):
-            can_replay = self._options.table is None or self._table is not None
-            attempts, parks = error.attempts, parks or (error.parks and can_replay)
+            attempts, parks = error.attempts, parks or (error.parks and self._position.can_replay)
         if parks:
-            if self._table is None or not await self._table.is_handled(event):
-                await self._park(event, stored, attempts)
+            if not await self._position.is_handled(event):
+                await self._position.park(event, stored, attempts)
                 LOG.get().warning(
                     "group %s: %s is parked, and holds back its stream", self._options.group, named(event)
                 )

@@ -22,14 +22,14 @@ from allsource.client.consuming.attempts import LastAttempt
 from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.lost_start import has_lost_its_stream
-from allsource.client.consuming.options import Context, Handle, Options, ParkingTable, ReplayContext, Table
+from allsource.client.consuming.options import Context, Handle, Options, ReplayContext
 from allsource.client.consuming.ordered_worker import OrderedWorker
 from allsource.client.consuming.partition_worker import PartitionWorker
+from allsource.client.consuming.positions import Positions, mark_positions
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.shared_state import SharedState
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.errors import ClientClosed, HandlerFailed
-from allsource.client.read_models.rebuild import rebuild
 from allsource.cluster.protocol.requests import MemberShare
 from allsource.storage.appending.causes import HandlerCall
 from allsource.storage.appending.contexts import CONTEXT, only
@@ -215,7 +215,14 @@ class Consumer(Generic[_H]):
     Calling the consumer calls the handler, which is useful in tests.
     """
 
-    def __init__(self, access: Access, options: Options, handler: _H) -> None:
+    def __init__(
+        self,
+        access: Access,
+        options: Options,
+        handler: _H,
+        *,
+        positions_of: Callable[[Options, object], Positions] = mark_positions,
+    ) -> None:
         """Raises `InvalidRequest` unless the handler is an `async def`."""
         if not is_async(handler):
             raise InvalidRequest(
@@ -241,7 +248,8 @@ class Consumer(Generic[_H]):
         self._has_start = self._has_group = False
         self._probed: object = None
         """Has `probe_database` for the handler's database, if the consumer has no table."""
-        self._shared = SharedState(options)
+        self._positions_of = positions_of
+        self._shared = SharedState(options, positions_of(options, None))
         self._partition_count = 0
         self._heard_at = -inf
         """When the coordinator last responded to a heartbeat."""
@@ -269,7 +277,9 @@ class Consumer(Generic[_H]):
         were deleted, it raises `EventsDeleted` and changes nothing, unless `on_deleted` is `"skip"`.
         """
         self._options = self._options.for_handler(self.handler)
-        await rebuild(self._access, self._options, clear, on_deleted, RELEASE_BEATS * BEAT_S)
+        await self._shared.positions.rebuild(
+            self._access, self._options, clear, on_deleted, RELEASE_BEATS * BEAT_S
+        )
 
     def stop(self) -> None:
         """Finish the events in progress and let `run` return, even if it has not started yet. If the
@@ -289,7 +299,7 @@ class Consumer(Generic[_H]):
         self._options = self._options.for_handler(self.handler)
         self._is_running = True
         self.member = self.member or _new_name()
-        self._shared = SharedState(self._options, self._probed)
+        self._shared = SharedState(self._options, self._positions_of(self._options, self._probed))
         watching = asyncio.create_task(self._shared.watch(self._troubles))
         probing = asyncio.create_task(self._shared.database.watch())
         try:
@@ -297,7 +307,7 @@ class Consumer(Generic[_H]):
         finally:
             watching.cancel()
             probing.cancel()
-            self._shared.advances.report()
+            self._shared.positions.close()
             for task in self._worker_tasks.values():
                 task.cancel()
             await asyncio.gather(watching, probing, *self._worker_tasks.values(), return_exceptions=True)
@@ -504,7 +514,7 @@ class Consumer(Generic[_H]):
                     if call.must_divide:
                         raise LastAttempt(_OVERLAPS, context.attempt, parks=False) from error
                     raise
-                if call.must_divide and not await _may_have_advanced(options.table, context):
+                if call.must_divide and not await self._shared.positions.may_have_committed(context):
                     raise LastAttempt(_OVERLAPS, context.attempt, parks=False)
                 if call.must_divide:
                     LOG.get().error("group %s: %s", context.group, _OVERLAP_CAUGHT)
@@ -520,13 +530,6 @@ class Consumer(Generic[_H]):
                 CONTEXT.reset(token)
 
         return batch if self._options.batch else singly
-
-
-async def _may_have_advanced(table: Table | None, context: Context) -> bool:
-    """Whether the call may have committed, so that another one would repeat its effects."""
-    if isinstance(table, ParkingTable):
-        return await table.position(context.row, context.partition) >= context.position
-    return table is not None
 
 
 def has_start(consumer: Consumer[Any]) -> bool:

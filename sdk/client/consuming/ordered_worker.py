@@ -22,13 +22,12 @@ from operator import attrgetter
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Context, Handle, Options
 from allsource.client.consuming.partition_worker import PartitionWorker
+from allsource.client.consuming.release import Reason, Release
 from allsource.client.consuming.retry import RetryAbandoned, persist, unless_given_up
 from allsource.client.consuming.retry_reports import InheritedRetry
 from allsource.client.consuming.shared_state import SharedState
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.errors import PartitionLost
-from allsource.client.read_models.last_commit import LastCommit
-from allsource.client.read_models.tables import SqlTable
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, EventsDeleted, MarkRefused
 from allsource.storage.model.events import Event
@@ -56,17 +55,17 @@ class OrderedWorker:
         shared: SharedState,
     ) -> None:
         self._access, self._options, self._version = access, options, version
-        self._given_up = asyncio.Event()
+        self._positions = shared.positions
+        self._release = Release(options.group)
+        self._given_up = self._release.given_up
         self.ended = asyncio.Event()
         """Set when no more events go to the handler."""
-        self.last_commit = LastCommit()
-        """One for all partitions, so that no effect commits after its cause was lost."""
         self.inherited: dict[tuple[int, int], InheritedRetry] = {}
         """One for all partitions, because a batch's retry is stored in the partition of its last event."""
         one_call = asyncio.Semaphore()
         self._partitions = [
             _OrderedPartition(
-                self, access, options, handle, partition, one_call, fenced_by, self._given_up, shared=shared
+                self, access, options, handle, partition, one_call, fenced_by, self._release, shared=shared
             )
             for partition in range(access.feed.partition_count)
         ]
@@ -103,7 +102,7 @@ class OrderedWorker:
 
     def give_up(self) -> None:
         """Finish the events in progress and release the partitions."""
-        self._given_up.set()
+        self._release.begin(Reason.REQUESTED)
 
     def look_at_claim(self) -> None:
         """Check that the claims are still valid."""
@@ -141,10 +140,10 @@ class OrderedWorker:
                     self._partitions[error.details["partition"]].stopping.reached_deleted(error)
                 except RetryAbandoned:
                     pass
-                self._given_up.set()
+                self._release.begin(Reason.DELIVERY_ENDED)
                 await replays
         finally:
-            self._given_up.set()
+            self._release.begin(Reason.DELIVERY_ENDED)
             self.ended.set()
 
     async def _prepare(self) -> bool:
@@ -154,7 +153,7 @@ class OrderedWorker:
         share = await persist(lambda: self._access.beat(self._options.group), self._given_up)
         if share.paused or share.version != self._version:
             return False
-        if self._options.table is None:
+        if not self._positions.are_transactional:
             await self.cut.load(self._given_up)
         return True
 
@@ -191,7 +190,7 @@ class OrderedWorker:
                 events.passed_all(delivery)
                 if events.is_caught_up:
                     for partition in partitions:
-                        partition.attempts.end_care()
+                        partition.attempts.end_isolation()
 
     async def _handle_delivery(self, delivery: Delivery) -> bool:
         """Returns False if the rest is left to the next member."""
@@ -224,8 +223,7 @@ class OrderedWorker:
         return True
 
     def _can_share_a_call(self, partitions: dict[int, int]) -> bool:
-        """An application's own class of table advances only one partition for each call."""
-        return isinstance(self._options.table, SqlTable | None) and all(
+        return self._positions.can_span_partitions and all(
             self._partitions[number].is_plain for number in partitions
         )
 
@@ -295,13 +293,14 @@ class _OrderedPartition(PartitionWorker):
         partition: int,
         slots: asyncio.Semaphore,
         fenced_by: int,
-        given_up: asyncio.Event,
+        release: Release,
         *,
         shared: SharedState,
     ) -> None:
-        super().__init__(access, options, handle, partition, slots, fenced_by, shared=shared)
-        self._owner, self._given_up = owner, given_up
-        self._last_commit = owner.last_commit
+        super().__init__(
+            access, options, handle, partition, slots, fenced_by, shared=shared, release=release
+        )
+        self._owner = owner
         self._reports.inherited = owner.inherited
         self.is_claimed = asyncio.Event()
 
@@ -327,7 +326,7 @@ class _OrderedPartition(PartitionWorker):
             self.give_up()
 
     async def _before_mark(self, position: int) -> None:
-        if self._options.table is None:
+        if not self._shared.positions.are_transactional:
             await self._owner.cut.save(self.source.partition, position)
 
     async def _replay_when_asked(self, links_read: int, work: asyncio.TaskGroup) -> None:

@@ -37,7 +37,6 @@ from allsource.client.consuming.database_errors import (
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.retry import RetryAbandoned, pause, unless_given_up
 from allsource.client.consuming.retry_reports import Report
-from allsource.client.read_models.held_positions import HeldPositions
 from allsource.storage.model.arguments import is_async
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import InvalidRequest
@@ -99,8 +98,16 @@ class Allowance:
 class Database:
     """The database of a table, as one run of a member sees it. Without a probe, it has no outages."""
 
-    def __init__(self, table: object, group: str, probed: object = None) -> None:
-        """`probed` has the probe of a consumer without a table."""
+    def __init__(
+        self,
+        table: object,
+        group: str,
+        probed: object = None,
+        *,
+        are_lost: Callable[[], Awaitable[bool]] | None = None,
+    ) -> None:
+        """`probed` has the probe of a consumer without a table. `are_lost` tells whether the database
+        lacks positions that this member has stored."""
         self._has_table = table is not None
         self._probe: Callable[[], Awaitable[object]] | None
         self._probe = getattr(probed or table, "probe_database", None)
@@ -115,7 +122,7 @@ class Database:
         self._servers: deque[object] = deque(maxlen=SERVERS_MAX)
         self._has_failed = False
         self._down_at = self._remind_at = 0.0
-        self.positions = HeldPositions(table, group)
+        self._are_lost = are_lost
         self.error: Exception | None = None
         """The error of the last probe."""
         self.failures = 0
@@ -136,7 +143,7 @@ class Database:
 
     async def _check_positions(self) -> None:
         epoch = self.epoch
-        if await self.positions.are_lost() and self.epoch == epoch:
+        if self._are_lost is not None and await self._are_lost() and self.epoch == epoch:
             LOG.get().warning(
                 "group %s: the table has older positions than this member has stored. It was restored or"
                 " emptied, or the database has lost commits. The member continues from the table's"

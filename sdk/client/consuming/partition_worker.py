@@ -40,19 +40,17 @@ from allsource.client.consuming.claim import (
 from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.lost_start import lost_start
-from allsource.client.consuming.options import Handle, Options, ParkingTable
+from allsource.client.consuming.options import Handle, Options
 from allsource.client.consuming.parking import Parking
+from allsource.client.consuming.positions import ClaimPosition
 from allsource.client.consuming.prefetch import BoundedFeed, size_of, stage_bytes
+from allsource.client.consuming.release import Reason, Release
 from allsource.client.consuming.retry import FIRST_S, RetryAbandoned, pause, persist, unless_given_up
 from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.consuming.shared_state import SharedState
 from allsource.client.consuming.stopping import Stopping
 from allsource.client.consuming.store import Access
 from allsource.client.errors import HandlerFailed, PartitionLost
-from allsource.client.read_models.last_commit import LastCommit
-from allsource.client.read_models.retrying_table import RetryingTable, report_empty_table
-from allsource.client.read_models.table_parking import TableParking
-from allsource.client.read_models.tables import ahead_of_store
 from allsource.storage.groups.group_records import discarded_event, newest_deletion, read_definition
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -134,6 +132,7 @@ class PartitionWorker:
         fenced_by: int = 0,
         *,
         shared: SharedState,
+        release: Release | None = None,
     ) -> None:
         self._shared = shared
         self._is_save_due = asyncio.Event()
@@ -149,7 +148,7 @@ class PartitionWorker:
         self._options = options
         self.source = EventSource("partition", partition)
         self._links = parked_stream(options.group, partition, access.feed.partition_count)
-        self._given_up = asyncio.Event()
+        self._release = release or Release(options.group)
         self._is_doubtful = False
         self.progress = HandledPositions(0)
         self.newest = 0
@@ -162,11 +161,13 @@ class PartitionWorker:
         self._handle = handle
         self._isolation = access.isolation
         self._crash_updates = 0
-        self._table: RetryingTable | None = None
-        self._last_commit = LastCommit()
         self._reports = RetryReports(
             self._store, options.group, partition, access.feed.partition_count, self._retry_text
         )
+
+    @property
+    def _given_up(self) -> asyncio.Event:
+        return self._release.given_up
 
     @property
     def behind(self) -> int:
@@ -196,7 +197,7 @@ class PartitionWorker:
 
     def give_up(self) -> None:
         """Finish the events in progress and release the partition."""
-        self._given_up.set()
+        self._release.begin(Reason.REQUESTED)
 
     def look_at_claim(self) -> None:
         """Check that the claim is still valid, because the group's mark may have been reset."""
@@ -227,7 +228,7 @@ class PartitionWorker:
     async def store_start(self, stop: asyncio.Event, *, continues: bool) -> None:
         """Give the group a position here, unless it has one or `stop` is set. A permanent error is left to
         the member that is assigned the partition, which records it. For `continues`, see `_claimed`."""
-        self._given_up = stop
+        self._release = Release(self._options.group, stop)
         with suppress(AlreadyStarted, RetryAbandoned, HandlerFailed):
             while not stop.is_set():
                 try:
@@ -272,37 +273,34 @@ class PartitionWorker:
             on_deleted=options.on_deleted,
         )
         links_read = await persist(self.parking.load, self._given_up)
-        table_parking = await self._table_parking()
+        await self._position.open(self._claim, self.parking)
         if self._claim.skipped:
             await self.parking.drop_deleted(self._claim.skipped)
-        self.stopping = Stopping(options, self._given_up, lambda: self.progress.position)
+        self.stopping = Stopping(options, self._release, lambda: self.progress.position)
         self.attempts = Attempts(
             self._options,
             self._handle,
             self._claim,
             self.parking,
-            table_parking,
+            self._position,
             self._access,
             self._record_attempt,
             self.stopping,
             self._member_slots,
             reports=self._reports,
-            database=self._table,
             shared=self._shared,
         )
-        self._shared.advances.claimed(self._claim.position)
         self._update_unchecked()
         self.progress = HandledPositions(self._claim.position)
         # After a crash or a skip, a table can be ahead of the mark.
-        self._marked = self._claim.position if self._table is None else 0
+        self._marked = 0 if self._shared.positions.are_transactional else self._claim.position
         try:
             async with asyncio.TaskGroup() as work:
                 beside = [
                     work.create_task(self._keep_marking()),
                     work.create_task(self._replay_when_asked(links_read, work)),
+                    work.create_task(self._position.watch(self._claim)),
                 ]
-                if self._table is not None:
-                    beside.append(work.create_task(self._table.watch(self._claim)))
                 await self._follow_and_finish(work)
                 for task in beside:
                     task.cancel()
@@ -322,14 +320,6 @@ class PartitionWorker:
             return REMOVED
         return await redact(text, *events)
 
-    async def _table_parking(self) -> TableParking | None:
-        if self._table is None or not isinstance(self._options.table, ParkingTable):
-            return None
-        history = current_history(self.lineage)
-        table = TableParking(self._table, self._options.group, self._claim, self.parking, history)
-        await table.reconcile()
-        return table
-
     def _update_unchecked(self) -> None:
         """Let events with a counted crash run, unless this partition has suspects without one."""
         if self._claim.crashes or not self.attempts.is_isolating:
@@ -340,17 +330,8 @@ class PartitionWorker:
         options, partition = self._options, self.source.partition
         self.lineage = await persist(self._store.bind, self._given_up)
         self._shared.histories.setdefault(partition, current_history(self.lineage))
-        table = options.table
-        if table is not None:
-            table = self._table = RetryingTable(
-                table,
-                options.retry,
-                self._given_up,
-                self.lineage,
-                self._reports,
-                database=self._shared.database,
-                last=self._last_commit,
-            )
+        position = self._shared.positions.for_claim(self._release, self.lineage, self._reports)
+        self._position: ClaimPosition = position
 
         async def begin() -> int:
             return await first_of(self._feed, self.source, options.start) - 1
@@ -362,11 +343,11 @@ class PartitionWorker:
 
         async def begin_again() -> int:
             if handled := (await self._store.read_mark(partition, mark_of_group(options.group))).position:
-                report_empty_table(options, partition, handled)
+                position.report_missing(partition, handled)
             return await begin()
 
         prefix = options.selection.prefix
-        take = partial(claim, self._store, options.group, partition, table, begin_again, prefix)
+        take = partial(claim, self._store, options.group, partition, position.table, begin_again, prefix)
         take = partial(take, lineage=self.lineage, begin_new=begin_new)
         try:
             claimed = await persist(
@@ -377,10 +358,8 @@ class PartitionWorker:
             raise PartitionLost(
                 f"another member claimed partition {partition} first", **refused.details
             ) from refused
-        if table is not None:
-            newest = await persist(lambda: self._feed.newest(self.source), self._given_up)
-            if claimed.position > newest:
-                raise ahead_of_store(options.group, partition, claimed.position, newest)
+        newest = partial(self._feed.newest, self.source)
+        await position.check_claimed(claimed, lambda: persist(newest, self._given_up))
         return claimed
 
     async def _fixed_end(self) -> int | None:
@@ -460,7 +439,7 @@ class PartitionWorker:
                 if wanted:
                     self.save_if_caught_up()
                 if span.next > span.newest:
-                    self.attempts.end_care()
+                    self.attempts.end_isolation()
                 self._update_unchecked()
 
     def check_history(self, history: int) -> None:
@@ -645,7 +624,7 @@ class PartitionWorker:
     async def replay(self, event: Event) -> bool:
         """Handle a parked event. Returns whether the replay of its stream continues. Raises as
         `Attempts.replay` does."""
-        if self._table is None or self.progress.position >= event.position:
+        if not self._shared.positions.are_transactional or self.progress.position >= event.position:
             return await self.attempts.replay(event)
         await pause(MARK_EVERY_S, self._given_up)  # a table that is before the event would apply it again
         return not self._given_up.is_set()

@@ -1,21 +1,19 @@
 """What all partitions of a member share: its budget for early saves, and the checks that it logs.
 
-A member keeps running through an outage of the cluster, and with a handler that never calls `advance`. Both
-look like a member at work, so each is logged, a bounded number of times.
+A member keeps running through an outage of the cluster. That looks like a member at work, so it is logged,
+a bounded number of times.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 
 from allsource.client.consuming.log import LOG
-from allsource.client.consuming.options import Context, Options, ParkingTable
-from allsource.client.consuming.outages import Database
+from allsource.client.consuming.options import Options
+from allsource.client.consuming.positions import Positions
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import Event
-from allsource.storage.model.printable import pluralize
 
 EARLY_SAVES_PER_S, EARLY_SAVES_BURST = 100, 20
 """How often a member may save a position as soon as a partition has caught up, which `wait_for` notices."""
@@ -24,8 +22,6 @@ TICK_S = 1.0
 LATE_TICKS = 5
 """An outage, or a handler without `advance`, is reported after this many ticks."""
 REMINDER_TICKS = 300
-CALLS_WITHOUT_ADVANCE = 1000
-"""A table that has advanced in an earlier run is reported only after this many calls without it."""
 
 
 def named(event: Event) -> str:
@@ -51,54 +47,6 @@ class SaveBudget:
             return False
         self._tokens -= 1
         return True
-
-
-class AdvanceCheck:
-    """Reports once that a handler with a table never calls `advance`. A handler may omit it for an event
-    without an effect, so the first call that has moved the table ends the check."""
-
-    def __init__(self, options: Options) -> None:
-        self._options = options
-        self._table = options.table if isinstance(options.table, ParkingTable) else None
-        """None once the check has ended."""
-        self._has_advanced_before = False
-        self._first = ""
-        self._calls = self._ticks = 0
-
-    def claimed(self, position: int) -> None:
-        """Note the table's position in a partition."""
-        self._has_advanced_before |= position > 0 and self._options.start == "beginning"
-
-    async def returned(self, event: Event, context: Context) -> None:
-        """Note a successful call of the handler, whose last event this is."""
-        if self._table is None:
-            return
-        with suppress(Exception):  # whatever the database's library raises; the next call is checked too
-            if await self._table.position(context.row, context.partition) >= context.position:
-                self._table = None
-            self._first = self._first or named(event)
-            self._calls += 1
-        if self._calls >= CALLS_WITHOUT_ADVANCE:
-            self.report()
-
-    def tick(self) -> None:
-        """Report calls without `advance` once they are some ticks old."""
-        self._ticks += bool(self._calls)
-        if self._ticks >= LATE_TICKS:
-            self.report()
-
-    def report(self) -> None:
-        """Log the warning, if the calls so far justify it."""
-        if self._table is not None and self._calls >= (
-            CALLS_WITHOUT_ADVANCE if self._has_advanced_before else 1
-        ):
-            self._table = None
-            LOG.get().warning(
-                "group %s: the handler has returned %s without committing the table's `advance`, first at"
-                " %s. These events are delivered again after a restart or a rebalance. Call `advance` in"
-                " the transaction of each event that has an effect",
-                *(self._options.group, pluralize(self._calls, "time"), self._first),
-            )
 
 
 class OutageLog:
@@ -161,11 +109,11 @@ class Losses:
 class SharedState:
     """The shared state of one run of a member."""
 
-    def __init__(self, options: Options, probed: object = None) -> None:
+    def __init__(self, options: Options, positions: Positions) -> None:
         self.early_saves = SaveBudget()
-        self.advances = AdvanceCheck(options)
+        self.positions = positions
         self.outages = OutageLog(options.group)
-        self.database = Database(options.table, options.group, probed)
+        self.database = positions.database
         self.losses = Losses()
         self.histories: dict[int, int] = {}
         """By partition, the history in which the member first met it."""
@@ -177,4 +125,4 @@ class SharedState:
         while True:
             await asyncio.sleep(TICK_S)
             self.outages.tick(await troubles())
-            self.advances.tick()
+            self.positions.tick()

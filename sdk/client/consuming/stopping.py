@@ -6,10 +6,10 @@ partition is released before that, nothing is reported, and the next member meet
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 
 from allsource.client.consuming.options import Options
+from allsource.client.consuming.release import Reason, Release
 from allsource.client.errors import HandlerFailed
 from allsource.storage.model.errors import EventsDeleted
 from allsource.storage.model.events import Event
@@ -17,10 +17,10 @@ from allsource.storage.model.printable import pluralize
 
 
 class Stopping:
-    """`handled` returns the position up to which all events are handled. A failure sets `given_up`."""
+    """`handled` returns the position up to which all events are handled. A failure begins the release."""
 
-    def __init__(self, options: Options, given_up: asyncio.Event, handled: Callable[[], int]) -> None:
-        self._options, self.given_up, self._handled = options, given_up, handled
+    def __init__(self, options: Options, release: Release, handled: Callable[[], int]) -> None:
+        self._options, self.release, self._handled = options, release, handled
         self.failure: HandlerFailed | EventsDeleted | None = None
         self._pending: tuple[int, HandlerFailed | EventsDeleted] | None = None
         """A position, and what becomes the `failure` once it is handled."""
@@ -46,7 +46,7 @@ class Stopping:
         """Call this when the handled position has advanced."""
         if self._pending is not None and self._pending[0] <= self._handled():
             self.failure = self.failure or self._pending[1]
-            self.given_up.set()  # other events in progress still finish
+            self.release.begin(Reason.FAILED)
 
     def allows(self, event: Event) -> bool:
         """Whether the event may start. Without concurrency, a batch must end for the position to move."""

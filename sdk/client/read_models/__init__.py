@@ -1,5 +1,8 @@
 """Read models: a group's positions in the application's database, committed with the handler's writes.
 
+table_positions   implements `consuming.positions`, through which a member uses this package
+retrying_table    retries a table's calls; last_commit notices that its database has lost commits
+advance_check     logs a forgotten `advance`
 tables            store the group's position in the user's database; table_parking adds dead letters to it
 blocking_tables   tables for libraries without `await`; threads runs them and blocking handlers
 sqlalchemy_table  the table for SQLAlchemy, with or without `await`

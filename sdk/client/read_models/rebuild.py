@@ -15,6 +15,7 @@ from typing import Any
 
 from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Options
+from allsource.client.consuming.positions import cannot_rebuild
 from allsource.client.consuming.store import Access
 from allsource.client.read_models.blocking_tables import OwnTable
 from allsource.client.read_models.tables import SqlTable
@@ -68,10 +69,7 @@ def checked_table(options: Options, clear: object) -> Any:
     """The consumer's table. Raises `InvalidRequest` unless it can be rebuilt with `clear`."""
     table = options.table
     if not (hasattr(table, "rebuild") and hasattr(table, "generation")):
-        raise InvalidRequest(
-            f"group {options.group!r} has no table with the methods `rebuild` and `generation`, such as a"
-            " SqliteTable or PostgresTable. Stop its consumers, delete their effects, and reset the group"
-        )
+        raise cannot_rebuild(options.group)
     is_awaited = isinstance(table, SqlTable) and table._sql_is_awaited
     is_known = isinstance(table, SqlTable | OwnTable)  # another class decides how it calls `clear`
     if not callable(clear) or (is_known and is_async(clear) != is_awaited):

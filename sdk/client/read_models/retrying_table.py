@@ -9,11 +9,11 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.database_errors import is_timeout, kind_of
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Backoff, Context, Options, ParkingTable, Table
 from allsource.client.consuming.outages import Allowance, Database, waiting_for
+from allsource.client.consuming.release import Reason, Release
 from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.consuming.retry_reports import Report, RetryReports
 from allsource.client.errors import HandlerFailed, PartitionLost
@@ -37,7 +37,7 @@ class RetryingTable:
         self,
         table: Table,
         retry: Backoff,
-        given_up: asyncio.Event,
+        release: Release,
         lineage: Lineage,
         reports: RetryReports,
         *,
@@ -49,7 +49,7 @@ class RetryingTable:
         self._lineage = lineage
         self._reports = reports
         self._retry = retry
-        self._given_up = given_up
+        self._release, self._given_up = release, release.given_up
         self._database, self._last = database, last
         self._epoch: int | None = None
         """The database's epoch before the position was read."""
@@ -156,16 +156,12 @@ class RetryingTable:
         """Release the partition if the database may have lost commits. The next claim finds out."""
         is_doubtful = self._epoch != self._database.epoch
         if is_doubtful:
-            self._given_up.set()
+            self._release.begin(Reason.POSITION_IN_DOUBT)
         return is_doubtful
 
-    async def watch(self, claim: Claim) -> None:
+    async def watch(self) -> None:
         """Report outages, also while a handler waits for its pool, until cancelled. Raises `PartitionLost`
         if such a handler delays a release. After a mere timeout, the handler may be healthy."""
-        with self._database.positions.holding(claim, self._last):
-            await self._watch()
-
-    async def _watch(self) -> None:
         database, was_releasing = self._database, False
         while True:
             with self._reports.retrying() as report:
@@ -198,7 +194,7 @@ class RetryingTable:
             )
             self._database.checks_left = CHECKED_CALLS
             self._database.epoch += 1
-            self._given_up.set()
+            self._release.begin(Reason.POSITION_IN_DOUBT)
             raise RetryAbandoned
 
     async def returned(self, context: Context) -> None:

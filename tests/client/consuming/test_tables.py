@@ -27,6 +27,7 @@ from allsource.client import (
 from allsource.client.consuming.attempts import redact
 from allsource.client.consuming.claim import claim
 from allsource.client.consuming.outages import Database
+from allsource.client.consuming.release import Release
 from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.read_models.last_commit import LastCommit
 from allsource.client.read_models.retrying_table import RetryingTable
@@ -333,12 +334,12 @@ async def test_a_role_that_may_not_add_the_lineage_column_needs_it_only_for_a_lo
         reports = RetryReports(None, "totals", 0, 1, redact)
         shared = {"database": Database(table, "totals"), "last": LastCommit()}
         assert (
-            await RetryingTable(table, Backoff(), asyncio.Event(), (), reports, **shared).claim(
+            await RetryingTable(table, Backoff(), Release("totals"), (), reports, **shared).claim(
                 "totals", 0, 1
             )
             is None
         )
         with pytest.raises(HandlerFailed):
-            await RetryingTable(table, Backoff(), asyncio.Event(), (Fork(4, 7),), reports, **shared).claim(
-                "totals", 0, 2
-            )
+            await RetryingTable(
+                table, Backoff(), Release("totals"), (Fork(4, 7),), reports, **shared
+            ).claim("totals", 0, 2)

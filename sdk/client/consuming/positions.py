@@ -1,0 +1,140 @@
+"""`Positions`: all that a member knows about where its group's positions are stored.
+
+The classes here are the interface, and also its implementation for a group whose positions are only its
+marks. Such a handler's effects are invisible to the member, so no failed call counts as committed.
+`read_models.table_positions` extends them for positions that move in the handler's transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from allsource.client.consuming.claim import Claim
+from allsource.client.consuming.options import Context, Options, Table
+from allsource.client.consuming.outages import Database
+from allsource.client.consuming.parking import Parking
+from allsource.client.consuming.release import Release
+from allsource.client.consuming.retry_reports import RetryReports
+from allsource.client.consuming.store import Access
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import Event
+from allsource.storage.model.history import Lineage
+from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
+
+
+class Positions:
+    """The positions of a group, as one run of a member uses them."""
+
+    are_transactional = False
+    """Whether they move with the handler's effects, so that the marks only report them."""
+    can_span_partitions = True
+    """Whether one call of the handler may have events of several partitions."""
+
+    def __init__(self, database: Database) -> None:
+        self.database = database
+
+    def for_claim(self, release: Release, lineage: Lineage, reports: RetryReports) -> ClaimPosition:
+        """The position of a partition that is about to be claimed, and has this lineage."""
+        return ClaimPosition()
+
+    async def may_have_committed(self, context: Context) -> bool:
+        """Whether a call that has returned may have moved its position, so that it must not be repeated."""
+        return False
+
+    def tick(self) -> None:
+        """Run the member's periodic checks."""
+
+    def close(self) -> None:
+        """Log what the checks have found and not yet reported."""
+
+    async def rebuild(
+        self,
+        access: Access,
+        options: Options,
+        clear: Callable[[Any], Any],
+        on_deleted: OnDeleted,
+        release_s: float,
+    ) -> None:
+        """See `Consumer.rebuild`. Members get `release_s` to finish their events in progress."""
+        check_on_deleted(on_deleted)
+        raise cannot_rebuild(options.group)
+
+
+class ClaimPosition:
+    """The position of one claim, with its parked events. The methods are in the order of their use. Those
+    that are awaited can raise `PartitionLost`, `RetryAbandoned` and `HandlerFailed`."""
+
+    table: Table | None = None
+    """What `claim` must fence in addition to the marks."""
+    can_replay = True
+    """Whether the replay of a parked event can be recorded."""
+
+    # -- the claim
+
+    def report_missing(self, partition: int, handled: int) -> None:
+        """Warn or raise, because `table` lacks the position of a group whose mark is at `handled`."""
+
+    async def check_claimed(self, claim: Claim, newest: Callable[[], Awaitable[int]]) -> None:
+        """Refuse a position that would skip events. `newest` reads the partition's last position."""
+
+    async def open(self, claim: Claim, parking: Parking) -> None:
+        """Take over the loaded list of parked events. Call it once, before any event is handled."""
+        self._parking = parking
+
+    async def watch(self, claim: Claim) -> None:
+        """Check the position beside the handler. The caller cancels it at the end of the claim."""
+
+    # -- a call of the handler
+
+    def release_if_doubtful(self) -> bool:
+        """Give up the claim if its position may have been lost, and return whether that is so."""
+        return False
+
+    async def check_call(self, context: Context) -> None:
+        """After any call, raise if it was not allowed to move the position."""
+
+    async def returned(self, event: Event, context: Context) -> None:
+        """Note a successful call, whose last event this is."""
+
+    async def has_committed(self, context: Context) -> bool:
+        """Whether a call that an outage has interrupted is known to have committed."""
+        return False
+
+    # -- parked events
+
+    async def is_handled(self, event: Event) -> bool:
+        """Whether the event's effects are committed, although its last attempt has raised."""
+        return False
+
+    async def park(self, event: Event, reason: str, attempts: int) -> None:
+        """Park an event. One that is delivered again keeps its error."""
+        if not self._parking.is_parked(event):
+            await self._parking.park(event, reason, attempts)
+
+    async def is_replayed(self, event: Event) -> bool:
+        """As `is_handled`, for the replay in progress."""
+        return False
+
+    async def record_replay(self, event: Event) -> None:
+        """Record that a parked event is handled."""
+        await self._parking.replayed(event.stream, event.position)
+
+    async def record_discard(self, stream: str, position: int) -> None:
+        """Take a discarded event off the list."""
+        self._parking.forget(stream, position)
+
+
+def mark_positions(options: Options, probed: object = None) -> Positions:
+    """The positions of a group without a table. `probed` has the probe of the handler's database."""
+    if options.table is not None:
+        raise InvalidRequest("create a consumer with a table through `Client.consumer`")
+    return Positions(Database(None, options.group, probed))
+
+
+def cannot_rebuild(group: str) -> InvalidRequest:
+    """The error for a group whose positions cannot be reset together with its effects."""
+    return InvalidRequest(
+        f"group {group!r} has no table with the methods `rebuild` and `generation`, such as a"
+        " SqliteTable or PostgresTable. Stop its consumers, delete their effects, and reset the group"
+    )

@@ -1,0 +1,149 @@
+"""The `Positions` of a group with a table. A member reaches this package only through these classes."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from allsource.client.consuming.claim import Claim
+from allsource.client.consuming.options import Context, Options, ParkingTable, Table
+from allsource.client.consuming.outages import Database
+from allsource.client.consuming.parking import Parking
+from allsource.client.consuming.positions import ClaimPosition, Positions, mark_positions
+from allsource.client.consuming.release import Release
+from allsource.client.consuming.retry_reports import RetryReports
+from allsource.client.consuming.store import Access
+from allsource.client.read_models.advance_check import AdvanceCheck
+from allsource.client.read_models.held_positions import HeldPositions
+from allsource.client.read_models.last_commit import LastCommit
+from allsource.client.read_models.rebuild import rebuild
+from allsource.client.read_models.retrying_table import RetryingTable, report_empty_table
+from allsource.client.read_models.table_parking import TableParking
+from allsource.client.read_models.tables import SqlTable, ahead_of_store
+from allsource.storage.model.events import Event
+from allsource.storage.model.history import Lineage, current_history
+from allsource.storage.subscriptions.subscription import OnDeleted
+
+
+def positions_of(options: Options, probed: object = None) -> Positions:
+    """The positions of a group with or without a table. For `probed`, see `mark_positions`."""
+    if options.table is None:
+        return mark_positions(options, probed)
+    return TablePositions(options, options.table, probed)
+
+
+class TablePositions(Positions):
+    """Positions that the handler moves with its table's `advance`."""
+
+    are_transactional = True
+
+    def __init__(self, options: Options, table: Table, probed: object) -> None:
+        self.held = HeldPositions(table, options.group)
+        super().__init__(Database(table, options.group, probed, are_lost=self.held.are_lost))
+        self.options, self._table = options, table
+        self.advances = AdvanceCheck(options)
+        # An application's own class of table advances only one partition for each call.
+        self.can_span_partitions = isinstance(table, SqlTable)
+        self._last_commits: WeakKeyDictionary[Release, LastCommit] = WeakKeyDictionary()
+        """The claims of an ordered member have one release. They also share their last commit, so that no
+        effect commits after its cause was lost."""
+
+    def for_claim(self, release: Release, lineage: Lineage, reports: RetryReports) -> ClaimPosition:
+        last = self._last_commits.setdefault(release, LastCommit())
+        table = RetryingTable(
+            self._table, self.options.retry, release, lineage, reports, database=self.database, last=last
+        )
+        kind = _ParkingPosition if isinstance(self._table, ParkingTable) else _TablePosition
+        return kind(self, table, last, current_history(lineage))
+
+    async def may_have_committed(self, context: Context) -> bool:
+        if isinstance(self._table, ParkingTable):
+            return await self._table.position(context.row, context.partition) >= context.position
+        return True
+
+    def tick(self) -> None:
+        self.advances.tick()
+
+    def close(self) -> None:
+        self.advances.report()
+
+    async def rebuild(
+        self,
+        access: Access,
+        options: Options,
+        clear: Callable[[Any], Any],
+        on_deleted: OnDeleted,
+        release_s: float,
+    ) -> None:
+        await rebuild(access, options, clear, on_deleted, release_s)
+
+
+class _TablePosition(ClaimPosition):
+    """The position in a table that has only the methods of `Table`."""
+
+    table: RetryingTable
+    can_replay = False
+
+    def __init__(
+        self, member: TablePositions, table: RetryingTable, last: LastCommit, history: int
+    ) -> None:
+        self.table = table
+        self._member, self._last, self._history = member, last, history
+
+    def report_missing(self, partition: int, handled: int) -> None:
+        report_empty_table(self._member.options, partition, handled)
+
+    async def check_claimed(self, claim: Claim, newest: Callable[[], Awaitable[int]]) -> None:
+        if claim.position > (end := await newest()):
+            raise ahead_of_store(self._member.options.group, claim.partition, claim.position, end)
+
+    async def open(self, claim: Claim, parking: Parking) -> None:
+        await super().open(claim, parking)
+        self._member.advances.claimed(claim.position)
+
+    async def watch(self, claim: Claim) -> None:
+        with self._member.held.holding(claim, self._last):
+            await self.table.watch()
+
+    def release_if_doubtful(self) -> bool:
+        return self.table.release_if_doubtful()
+
+    async def check_call(self, context: Context) -> None:
+        await self.table.check_advance(context.group)
+
+    async def returned(self, event: Event, context: Context) -> None:
+        await self.table.returned(context)
+        await self._member.advances.returned(event, context)
+
+    async def has_committed(self, context: Context) -> bool:
+        return await self.table.has_committed(context)
+
+
+class _ParkingPosition(_TablePosition):
+    """The position in a `ParkingTable`, which also has a copy of the list of parked events."""
+
+    can_replay = True
+
+    async def open(self, claim: Claim, parking: Parking) -> None:
+        self._copy = TableParking(self.table, self._member.options.group, claim, parking, self._history)
+        await self._copy.reconcile()
+        await super().open(claim, parking)
+
+    async def is_handled(self, event: Event) -> bool:
+        return await self._copy.is_handled(event)
+
+    async def park(self, event: Event, reason: str, attempts: int) -> None:
+        await self._copy.open()
+        await super().park(event, reason, attempts)
+        await self._copy.move_past(event)
+
+    async def is_replayed(self, event: Event) -> bool:
+        return await self._copy.is_replayed(event)
+
+    async def record_replay(self, event: Event) -> None:
+        await self._copy.record_replay(event)
+
+    async def record_discard(self, stream: str, position: int) -> None:
+        await self._copy.record_discard(stream, position)
+        await super().record_discard(stream, position)
