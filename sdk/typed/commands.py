@@ -17,10 +17,12 @@ from typing import Any, TypeVar
 import msgspec
 
 from allsource.storage.model.answers import AppendResult
+from allsource.storage.model.append import STREAMS_MAX
 from allsource.storage.model.append_context import members_of
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import (
     EventIdConflict,
+    EventsDeleted,
     InvalidRequest,
     NotFound,
     OutcomeUnknown,
@@ -30,6 +32,8 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event, NewEvent
+from allsource.storage.model.stored_ids import StoredPart
+from allsource.typed.bases import pages
 from allsource.typed.store import Typed
 from allsource.typed.updates import Decision
 
@@ -72,11 +76,27 @@ class KeyedCommand:
 
     async def earlier_result(self) -> AppendResult | None:
         """The result of the call that has used the key, if any. Raises `KeyReused`."""
-        look_up = partial(self._events.base.lookup, self._stream, [self._id])
-        if (stored := (await resolving(look_up, self._attempts)).get(self._id)) is None:
+        if (stored := await self._look_up()) is None:
             return None
         await self._check_fingerprint(stored.first_version)
+        if not stored.result.index and (later := await self._ids_stored_with(stored)):
+            # A node of release 0.6 describes only those events of a batch handler whose ids it gets.
+            stored = await self._look_up(*later) or stored
         return stored.result
+
+    async def _look_up(self, *other_ids: bytes) -> StoredPart | None:
+        look_up = partial(self._events.base.lookup, self._stream, [self._id, *other_ids])
+        return (await resolving(look_up, self._attempts)).get(self._id)
+
+    async def _ids_stored_with(self, stored: StoredPart) -> list[bytes]:
+        """The ids of the next events that may belong to the same append, because they have its time."""
+        ids: list[bytes] = []
+        with suppress(EventsDeleted, NotFound, StreamDeleted):
+            async for page in pages(
+                self._events.base, self._stream, stored.last_version + 1, False, STREAMS_MAX
+            ):
+                ids += [event.id for event in page if event.timestamp_us == stored.result.timestamp_us]
+        return ids
 
     async def store(self, decision: Decision[Any], version: int) -> AppendResult:
         """Append the decision, unless another call with the key is first. Raises `KeyReused`."""
