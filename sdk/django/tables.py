@@ -15,7 +15,8 @@ from django.db import connections, transaction
 
 from allsource.client.consuming.options import Context
 from allsource.client.read_models.blocking_tables import BlockingTable, send_to_cursor
-from allsource.client.read_models.tables import Outcome, Statement
+from allsource.client.read_models.search_path import is_present
+from allsource.client.read_models.tables import _CREATE, TABLE, Outcome, Statement
 from allsource.django.connections import return_pooled
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
@@ -52,3 +53,13 @@ class DjangoTable(BlockingTable):
     def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
         with connection.cursor() as cursor:
             return send_to_cursor(cursor, statement)
+
+
+def create_positions(connection: Any) -> None:
+    """Create the table of positions for a migration, unless the connection has it."""
+    with connection.cursor() as cursor:
+        if connection.vendor == "postgresql":
+            cursor.execute(f"SELECT {is_present(TABLE)}")
+            if cursor.fetchone()[0]:
+                return
+        cursor.execute(_CREATE)

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Protocol
 
+from allsource.client.read_models.search_path import hidden_copies
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, StorageFault, Unavailable
 from allsource.storage.postgres.driver import dial, quoted
 from allsource.storage.postgres.failures import connection_errors, explain, is_lost
@@ -52,6 +53,10 @@ class Database(Protocol):
     async def run(self, *statements: Statement) -> list[Any]:
         """Run the statements in one transaction. The last may be a SELECT, which returns the rows and may
         run after the commit."""
+        ...
+
+    async def hidden_outboxes(self) -> list[str]:
+        """The qualified names of the outbox tables that this one hides on the search path."""
         ...
 
     async def close(self) -> None:
@@ -121,6 +126,11 @@ class _Postgres:
         await connection.execute("COMMIT")
         return rows
 
+    async def hidden_outboxes(self) -> list[str]:
+        if self._schema:
+            return []
+        return [row[0] for row in await self.run((hidden_copies("allsource_outbox").lstrip(), ()))]
+
     def _inlined(self, text: str, values: Sequence[str]) -> str:
         first, *rest = text.split("?")
         for value, following in zip(values, rest, strict=True):
@@ -183,6 +193,9 @@ class _Sqlite:
             is_transient = any(name in getattr(error, "sqlite_errorname", "") for name in _SQLITE_TRANSIENT)
             raise (Unavailable if is_transient else StorageFault)(f"{self._path}: {error}") from None
         return found[-1]
+
+    async def hidden_outboxes(self) -> list[str]:
+        return []
 
     def _connect(self) -> sqlite3.Connection:
         self._connection = sqlite3.connect(f"{self._path.as_uri()}?mode=rw", isolation_level=None, uri=True)

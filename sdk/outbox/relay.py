@@ -102,6 +102,7 @@ class Relay:
         renewing = asyncio.create_task(self._renew(outbox))
         try:
             await self._warn_if_recreated(outbox)
+            await self._warn_if_stranded()
             await self._lead(Term(self._client, self._table, outbox), renewing)
         finally:
             self.is_active = False
@@ -125,6 +126,14 @@ class Relay:
         self._outbox = outbox
         if not was_served:
             await self._client.move_marks(0, [Mark(name, 0, 1)])
+
+    async def _warn_if_stranded(self) -> None:
+        for name in await self._table.stranded():
+            LOG.warning(
+                "%s has appends that are not stored, and this relay serves another outbox, which comes"
+                " earlier on the search path. To store them, run a relay with ?schema=NAME in its URL",
+                name,
+            )
 
     async def _lead(self, term: Term, renewing: asyncio.Task[None]) -> None:
         def must_end() -> bool:

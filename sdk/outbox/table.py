@@ -77,6 +77,15 @@ class OutboxTable:
         )
         return int(found[0][0])
 
+    async def stranded(self) -> list[str]:
+        """The hidden outboxes that have had a ready row for a minute, so probably have no relay."""
+        is_old = f"state = {READY} AND created_us / 1000 < {self._database.now_ms} - 60000"
+        return [
+            name
+            for name in await self._database.hidden_outboxes()
+            if await self._database.run((f"SELECT 1 FROM {name} WHERE {is_old} LIMIT 1", ()))
+        ]
+
     async def page(self) -> list[Row]:
         """The oldest ready rows. There is no cursor, so a row that commits late is in a later page."""
         return [

@@ -7,5 +7,6 @@ tables            store the group's position in the user's database; table_parki
 blocking_tables   tables for libraries without `await`; threads runs them and blocking handlers
 sqlalchemy_table  the table for SQLAlchemy, with or without `await`
 row_locks         ends the transaction of a frozen member; held_positions notices a restore of the table
+search_path       decides whether a connection to PostgreSQL already has a table
 rebuild           empties a projection and its table's positions together
 """

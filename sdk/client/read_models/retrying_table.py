@@ -87,6 +87,13 @@ class RetryingTable:
             lambda: self._table.claim(name, partition, generation), name, partition
         )
 
+    async def check_not_hidden(self, group: str, partition: int) -> None:
+        """Raise `HandlerFailed` if the group's position is in a table that the search path hides."""
+        if isinstance(table := self._table, SqlTable):
+            await self._with_retries(
+                lambda: table._sql_check_not_hidden(group, partition), group, partition
+            )
+
     async def position(self, name: str, partition: int) -> int:
         """See `ParkingTable`."""
         table = self._table

@@ -48,6 +48,7 @@ from allsource.client.read_models.row_locks import (
     YIELDS_TO_CLAIMS,
     claim_despite_locks,
 )
+from allsource.client.read_models.search_path import hidden_copies, is_present
 from allsource.client.read_models.threads import Threads
 from allsource.storage.appending.causes import check_batch_may_commit
 from allsource.storage.concurrency.threads import start_thread
@@ -212,6 +213,16 @@ class SqlTable(ABC):
     async def _sql_positions(self, group: str) -> dict[int, tuple[int, int]]:
         """The generation and the position of each of the group's partitions."""
         return {row[0]: (row[1], row[2]) for row in (await self._sql_execute(_POSITIONS, group)).rows}
+
+    async def _sql_check_not_hidden(self, group: str, partition: int) -> None:
+        """A started group has no position here. Raises `HandlerFailed` if a later table on the search path
+        has one. Only the user knows whether that row belongs to this group or to another tenant's."""
+        if self._sql_is_sqlite or not self._sql_has_own_rows:
+            return
+        for hidden, first in (await self._sql_execute(hidden_copies(TABLE))).rows:
+            query = f"SELECT position FROM {hidden} WHERE {_IS_ROW}"
+            if (await self._sql_value(query, group, partition) or 0) > 0:
+                raise _hidden_position(group, partition, hidden, first)
 
     async def probe_database(self) -> object:
         """See `ProbedTable`."""
@@ -577,6 +588,27 @@ def _outside(context: Context) -> InvalidRequest:
     )
 
 
+def _hidden_position(group: str, partition: int, hidden: str, first: str) -> HandlerFailed:
+    """The SQL moves the rows of the partitions that have no position in the first table. It reads the
+    lineage as JSON, because an old table lacks that column."""
+    name = "'{}'".format(group.replace("'", "''"))
+    sql = (
+        f"WITH moved AS (DELETE FROM {hidden} AS old WHERE split_part(name, '/', 1) = {name} AND partition"
+        f" NOT IN (SELECT partition FROM {first} WHERE name = {name} AND position > 0) RETURNING name,"
+        f" partition, position, generation, to_jsonb(old) ->> 'lineage') INSERT INTO {first} (name,"
+        " partition, position, generation, lineage) SELECT * FROM moved ON CONFLICT (name, partition) DO"
+        " UPDATE SET position = excluded.position, lineage = excluded.lineage;"
+    )
+    return HandlerFailed(
+        f"group {group!r} has its position for partition {partition} in {hidden}, which {first} hides on"
+        " the search path. Starting again would apply its events twice. If those rows belong to another"
+        f" read model, call the consumer's `rebuild`. Otherwise stop the group's workers, and run: {sql}",
+        partition=partition,
+        reason="hidden_table",
+        sql=sql,
+    )
+
+
 def ahead_of_store(group: str, partition: int, position: int, newest: int) -> HandlerFailed:
     """The error for a table whose position is past the partition's end, and would skip new events."""
     return HandlerFailed(
@@ -594,8 +626,9 @@ def ahead_of_store(group: str, partition: int, position: int, newest: int) -> Ha
 
 
 async def create_in_postgres(run: Run, table: str, create: str) -> None:
-    """Run `create` unless `table` exists. Raises `StorageFault`, with the SQL, if the role may not."""
-    if await run(f"SELECT to_regclass(quote_ident(current_schema()) || '.{table}')"):
+    """Run `create` unless the connection has `table` (`search_path`). Raises `StorageFault`, with the SQL,
+    if the role may not."""
+    if await run(f"SELECT {is_present(table)}"):
         return
     try:
         await run(create)

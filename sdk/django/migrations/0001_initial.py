@@ -10,7 +10,7 @@ from typing import Any
 
 from django.db import migrations
 
-from allsource.client.read_models.tables import _CREATE as CREATE_MARKS
+from allsource.django.tables import create_positions
 from allsource.outbox import Outbox
 
 
@@ -18,7 +18,7 @@ def create_tables(_: Any, schema_editor: Any) -> None:
     connection = schema_editor.connection
     if connection.vendor in ("postgresql", "sqlite"):
         Outbox().create(connection)
-        schema_editor.execute(CREATE_MARKS)
+        create_positions(connection)
 
 
 class Migration(migrations.Migration):

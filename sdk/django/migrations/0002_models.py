@@ -10,7 +10,7 @@ from typing import Any
 
 from django.db import migrations, models
 
-from allsource.client.read_models.tables import _CREATE as CREATE_MARKS
+from allsource.django.tables import create_positions
 from allsource.outbox import Outbox
 
 _OPTIONS = {
@@ -34,8 +34,8 @@ def complete_positions(_: Any, schema_editor: Any) -> None:
     connection = schema_editor.connection
     if connection.vendor not in _NEW_COLUMNS:
         return
+    create_positions(connection)
     with connection.cursor() as cursor:
-        cursor.execute(CREATE_MARKS)
         cursor.execute("SELECT * FROM allsource_marks LIMIT 0")
         present = [column[0] for column in cursor.description]
         for name, kind in _NEW_COLUMNS[connection.vendor].items():
