@@ -342,10 +342,8 @@ class PartitionWorker:
             return self._shared.starts[partition]
 
         async def begin_again() -> int:
-            if self._table is not None:
-                await self._table.check_not_hidden(options.group, partition)
-            if handled := (await self._store.read_mark(partition, mark_of_group(options.group))).position:
-                position.report_missing(partition, handled)
+            mark = await self._store.read_mark(partition, mark_of_group(options.group))
+            await position.report_missing(partition, mark.position)
             return await begin()
 
         prefix = options.selection.prefix

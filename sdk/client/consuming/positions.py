@@ -72,7 +72,7 @@ class ClaimPosition:
 
     # -- the claim
 
-    def report_missing(self, partition: int, handled: int) -> None:
+    async def report_missing(self, partition: int, handled: int) -> None:
         """Warn or raise, because `table` lacks the position of a group whose mark is at `handled`."""
 
     async def check_claimed(self, claim: Claim, newest: Callable[[], Awaitable[int]]) -> None:

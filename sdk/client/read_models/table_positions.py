@@ -91,8 +91,10 @@ class _TablePosition(ClaimPosition):
         self.table = table
         self._member, self._last, self._history = member, last, history
 
-    def report_missing(self, partition: int, handled: int) -> None:
-        report_empty_table(self._member.options, partition, handled)
+    async def report_missing(self, partition: int, handled: int) -> None:
+        await self.table.check_not_hidden(self._member.options.group, partition)
+        if handled:
+            report_empty_table(self._member.options, partition, handled)
 
     async def check_claimed(self, claim: Claim, newest: Callable[[], Awaitable[int]]) -> None:
         if claim.position > (end := await newest()):
