@@ -908,13 +908,16 @@ async def import_again(world: World, again: bool) -> None:
 
 @step(4)
 async def import_undelete(world: World) -> None:
-    """Bring the deleted events of the export back as copies, once. The next export begins a new file."""
+    """Bring the deleted events of the export back as copies, once, except for snapshots. The next export
+    begins a new file."""
     model, in_file = world.model, exported(world)
     lost = [e for e in model.events.values() if e.deleted and e.key in in_file]
     lost = [event for event in lost if not is_stored_again(world, event)]
     only_if(len({event.id for event in lost}) == len(lost))  # events with one id have one copy
     lost = [event for event in lost if model.streams[event.stream].state != "closed"]
     only_if(lost and (model.suspended or not model.policies))
+    world.seen["undelete that skips a snapshot"] += any(event.is_snapshot for event in lost)
+    lost = [event for event in lost if not event.is_snapshot]
     await export(world)
     for count in (len(lost), 0):
         text = (

@@ -96,6 +96,17 @@ def test_removed_snapshots_are_no_deleted_events() -> None:
     assert not [situation for situation in outcome.seen if "told of deleted events" in situation]
 
 
+def test_no_import_brings_a_removed_snapshot_back() -> None:
+    steps = """
+        load_states('order-1', 2); load_states('log-1', 2); export(); remove_snapshots(0, 'erase');
+        import_again(True); remove_snapshots(0, 'delete'); load_states('order-1', 2); export();
+        import_again(False); import_undelete(); load_states('log-1', 2); migrate()
+    """
+    outcome = run(0, parse(steps))
+    assert not outcome.failure, outcome.report("scripts/lifecycle")
+    assert outcome.seen["undelete that skips a snapshot"] == 1
+
+
 def test_a_row_for_a_closed_stream_is_held_and_discarded() -> None:
     outcome = run(0, parse("relay_outbox(False); delete('log-2', True); relay_outbox(True)"))
     assert not outcome.failure, outcome.report("scripts/lifecycle")

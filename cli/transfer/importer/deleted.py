@@ -7,6 +7,8 @@ good (`kept_ids`). Without any of these, `forgotten` decides.
 
 Versions are never reused, and the id would count as a retry. An event therefore comes back as a *copy*: at
 the end of its stream, with an id that is derived from the original one.
+
+A snapshot is a cache, and may hold data that was erased since. A deleted one is no loss, and stays deleted.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from allsource.client import AccessDenied, Event, NewEvent
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletions import INTACT, DeletionState
 from allsource.storage.model.recent import Recent
+from allsource.storage.model.snapshots import is_snapshot_stream
 
 IDS_MAX = 1_000_000
 """About how many ids of stored events are cached. An evicted stream is read again."""
@@ -111,8 +114,10 @@ class DeletedEvents:
         """Whether `without_stored` also sorts the events of intact streams. It accepts any order."""
         self.skipped = 0
         """How many events `without_stored` has found to be deleted."""
-        self.missing: dict[str, int] = {}
-        """By stream, the last skipped version whose absence the user does not expect."""
+        self.missing: set[str] = set()
+        """The streams with skipped events whose absence the user does not expect."""
+        self._last_skipped: dict[str, int] = {}
+        """For those and for snapshot streams, the last skipped version, until the input deletes it too."""
         self.imported_lines = 0
         """The last line that an earlier import has stored."""
         self.forgotten: Forgotten | None = None
@@ -201,10 +206,15 @@ class DeletedEvents:
 
     def removed(self, removal: Removal) -> None:
         """The input itself deletes events, so their absence is expected."""
-        if self.missing.get(removal.stream, NUMBER_MAX) < removal.state.first_version:
-            del self.missing[removal.stream]
-        if self._undelete and removal.earlier:  # they stay, so the versions after a gap cannot be kept
-            self._renumbered.add(removal.stream)
+        stream = removal.stream
+        if self._last_skipped.get(stream, NUMBER_MAX) < removal.state.first_version:
+            del self._last_skipped[stream]
+            self.missing.discard(stream)
+        if self._undeletes(stream) and removal.earlier:  # they stay, so versions after a gap cannot be kept
+            self._renumbered.add(stream)
+
+    def _undeletes(self, stream: str) -> bool:
+        return self._undelete and not is_snapshot_stream(stream)
 
     def is_absent(self, incoming: Stored) -> bool:
         """Whether `without_stored` is known to return this event as it is."""
@@ -235,7 +245,7 @@ class DeletedEvents:
         stream = events[0].stream
         state = self.state_of(stream)
         keeps_versions = self.by_version and stream not in self._renumbered
-        if keeps_versions and events[0].version >= state.first_version and stream not in self.missing:
+        if keeps_versions and events[0].version >= state.first_version and stream not in self._last_skipped:
             return events
         content = await self._content(stream)
         are_original = [
@@ -249,8 +259,9 @@ class DeletedEvents:
             for candidate, is_original in zip(events, are_original, strict=True)
         ]
         last_present = max((at for at, is_present in enumerate(are_present) if is_present), default=-1)
+        starts_deleted = events[0].version < state.first_version
         has_copies = self.by_version and are_present != are_original
-        if not keeps_versions or has_copies or (self._undelete and events[0].version < state.first_version):
+        if not keeps_versions or has_copies or (self._undeletes(stream) and starts_deleted):
             self.ends.setdefault(stream, content.version)
             self._renumbered.add(stream)
         outcomes: list[Stored | None] = []
@@ -306,7 +317,14 @@ class DeletedEvents:
             return True
         if state.forever and incoming.version and not self.by_version:
             return True  # whatever its version was here
-        if state is INTACT or (self.by_version and incoming.stream not in self._renumbered):
+        if state is INTACT:
+            return False
+        keeps_versions = self.by_version and incoming.stream not in self._renumbered
+        if is_snapshot_stream(incoming.stream):
+            # In doubt it counts as deleted. So does a successor that would reopen the stream.
+            is_empty = content.version < state.first_version
+            return not keeps_versions or (is_empty and incoming.stream in self._last_skipped)
+        if keeps_versions:
             return False
         forgotten = self.forgotten
         verdict = forgotten.verdict(incoming, content.ids, content.first_us) if forgotten else None
@@ -365,7 +383,7 @@ class DeletedEvents:
         if incoming.copy_id or not await self._destination.is_deleted_id(stream, incoming.event.id):
             return None
         first = _copy(incoming, INTACT)
-        if await self._destination.is_deleted_id(stream, first.copy_id):
+        if is_snapshot_stream(stream) or await self._destination.is_deleted_id(stream, first.copy_id):
             return list(filter(None, [await self._copy_or_skip(incoming, self.state_of(stream))]))
         if not self._undelete:
             raise at_line(incoming.place, StreamMismatch(_DELETED_ID))
@@ -394,12 +412,16 @@ class DeletedEvents:
         return erased.blanks_all(1, state.first_version - 1)
 
     async def _copy_or_skip(self, incoming: Stored, state: DeletionState) -> Stored | None:
-        if self._undelete and not state.forever:
+        stream = incoming.stream
+        if self._undeletes(stream) and not state.forever:
             return _copy(await self._verified(incoming, state), state)
         self.skipped += 1
         is_truncated = state.first_version > state.deleted_at + 1
-        if not (is_truncated and incoming.place.line <= self.imported_lines):  # as by a retention policy
-            self.missing[incoming.stream] = incoming.version or NUMBER_MAX
+        if is_snapshot_stream(stream):
+            self._last_skipped[stream] = incoming.version or NUMBER_MAX
+        elif not (is_truncated and incoming.place.line <= self.imported_lines):  # as by a retention policy
+            self._last_skipped[stream] = incoming.version or NUMBER_MAX
+            self.missing.add(stream)
         return None
 
 

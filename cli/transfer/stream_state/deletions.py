@@ -41,6 +41,7 @@ from allsource.storage.model.deletions import INTACT, Deletion, DeletionState, R
 from allsource.storage.model.errors import TimerFired, UpgradeRequired
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.snapshots import is_snapshot_stream
 
 _EVENT = struct.Struct(">Q16s")
 """A version and an event id."""
@@ -247,7 +248,7 @@ class InputStreams:
 
 class Removing:
     """Applies removals. `whole`: the input has every version of its streams. `renumbers`: its events may
-    be stored at other versions. With `undelete`, only a deletion forever deletes events."""
+    be stored at other versions. With `undelete`, it deletes only snapshots, and streams forever."""
 
     def __init__(self, destination: Destination, *, whole: bool, renumbers: bool, undelete: bool) -> None:
         self._destination = destination
@@ -282,7 +283,7 @@ class Removing:
         """Returns whether the cluster changed. `is_repeated`: an earlier import has applied it. Raises
         `StreamMismatch` or the cluster's error, with the line."""
         has_changed = False
-        if removal.state.deleted_at and self._spares(removal.state):
+        if removal.state.deleted_at and self._spares(removal):
             self.spared[removal.stream] = removal
         while (head := await self._destination.head(removal.stream)) is not None:
             try:
@@ -436,7 +437,7 @@ class Removing:
         first, deleted_at = state.first_version, state.deleted_at
         clipped = ((max(low, head.first_version), min(high, known)) for low, high in state.erased)
         commands = await self._erasure(stream, head, tuple(span for span in clipped if span[0] <= span[1]))
-        if self._spares(state) and head.has_events and head.first_version < first:
+        if self._spares(removal) and head.has_events and head.first_version < first:
             return commands
         skip_to = first - 1 if first - 1 > head.version else 0
         is_deleted = deleted_at == first - 1 >= max(head.version, 1)
@@ -491,7 +492,7 @@ class Removing:
         in_place = len(originals) == head.version + 1 - head.first_version
         if self._whole and in_place and all(map(int.__eq__, originals, originals.values())):
             return await self._at_versions(removal, head, head.version)
-        first = 1 if self._spares(state) else state.first_version
+        first = 1 if self._spares(removal) else state.first_version
         before = head.first_version
         while originals.get(before, first) < first:
             before += 1
@@ -520,7 +521,7 @@ class Removing:
         copies = removal.copies()
         async for event in self._destination.events(removal.stream, head.first_version, head.version):
             copies.add(event)
-        deletes = not self._spares(removal.state)
+        deletes = not self._spares(removal)
         if deletes and copies.doubt is not None:
             raise StreamMismatch(_IN_DOUBT.format(stream=removal.stream, **copies.doubt._asdict()))
         if deletes:  # this removal erases or deletes all that the previous one has erased
@@ -555,9 +556,9 @@ class Removing:
                 return False
         return True
 
-    def _spares(self, state: DeletionState) -> bool:
-        """Whether `--undelete` leaves this deletion out."""
-        return self._undelete and not state.forever
+    def _spares(self, removal: Removal) -> bool:
+        """Whether `--undelete` leaves this deletion out. A deleted snapshot may hold erased data."""
+        return self._undelete and not (removal.state.forever or is_snapshot_stream(removal.stream))
 
     async def _erasure(self, stream: str, head: Head, versions: Ranges) -> list[Deletion]:
         """The commands to erase these versions, unless they are erased. An event that was imported without
