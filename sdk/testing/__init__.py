@@ -13,6 +13,7 @@ and in a test::
 fixtures  `allsource_node` and `allsource_client`
 node      `MemoryNode`, for fixtures of another scope, and for programs without pytest
 working   `Application`: the consumers and the relay of a test, and the wait until they are idle
+freezing  keeps the node running while a test freezes time
 faults    the faults that can be injected
 
 The plugin is enabled by name, because an entry point would load it into every project that installs

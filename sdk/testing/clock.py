@@ -1,14 +1,18 @@
-"""The clock of a test's node, which the test can move forward."""
+"""The clock of a test's node, which follows a frozen clock, and which the test can move forward."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
-from datetime import timedelta
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from threading import Lock
 from typing import TYPE_CHECKING
 
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest, Unavailable
+from allsource.storage.model.times import rfc3339
 from allsource.storage.reading.timers import NEVER, TimerQueue
 
 if TYPE_CHECKING:
@@ -18,6 +22,11 @@ if TYPE_CHECKING:
 _STUCK_S = 60.0
 """How long a due timer may stay pending."""
 _ADVANCE_MAX = timedelta(days=100 * 366)
+_EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
+_STEP_US = 1_000_000
+"""A smaller step back is taken for a correction of the machine's clock, and is not logged."""
+
+_log = logging.getLogger("allsource.testing")
 
 
 def microseconds_of(delta: timedelta) -> int:
@@ -27,15 +36,59 @@ def microseconds_of(delta: timedelta) -> int:
     return delta // timedelta(microseconds=1)
 
 
-class AdjustableClock:
-    """The machine's time, plus all that `advance` has added."""
+def _program_us() -> int:
+    """Not `time.time_ns`, which freezegun freezes or not depending on the depth of the stack."""
+    return (datetime.now(UTC) - _EPOCH) // _MICROSECOND
 
-    def __init__(self) -> None:
+
+class AdjustableClock:
+    """The program's time, plus all that `advance` has added.
+
+    A test may freeze or move the program's time, and this clock follows it with two exceptions. It keeps
+    running, because an effect is dated later than its cause. And it does not go back behind a stored
+    timestamp, because timers count from those. `newest_us` returns the highest one.
+    """
+
+    def __init__(self, newest_us: Callable[[], int]) -> None:
+        self._newest_us = newest_us
         self._ahead_us = 0
         self._advancing = asyncio.Lock()
+        self._reading = Lock()
+        self._program_us, self._steady_us = 0, 0
+        """The last readings of the program's clock and of the monotonic one."""
+        self._frozen_us = 0
+        """How long the program's clock has stood still."""
+        self._refused_us = 0
+        """The steps back that this clock has not followed."""
+        self._left_us = NEVER
+        """The program's time before the first of those steps. A return to it undoes them."""
 
     def now_us(self) -> int:
-        return time.time_ns() // 1000 + self._ahead_us
+        with self._reading:
+            program_us, steady_us = _program_us(), time.monotonic_ns() // 1000
+            if program_us == self._program_us:
+                self._frozen_us += max(0, steady_us - self._steady_us)
+            elif program_us < self._program_us:
+                self._step_back(program_us)
+            elif program_us >= self._left_us:
+                self._refused_us = max(0, self._program_us + self._refused_us - program_us)
+                self._left_us = NEVER
+            self._program_us, self._steady_us = program_us, steady_us
+            return program_us + self._frozen_us + self._refused_us + self._ahead_us
+
+    def _step_back(self, program_us: int) -> None:
+        if program_us + self._ahead_us > self._newest_us():
+            self._frozen_us, self._refused_us, self._left_us = 0, 0, NEVER
+            return
+        self._refused_us += self._program_us - program_us
+        if self._left_us == NEVER:
+            self._left_us = self._program_us
+        if self._program_us - program_us > _STEP_US:
+            _log.warning(
+                "the test's clock went back to %s, but the node has stored later records, so its clock"
+                " continues. Freeze the time before you use the node, or compute due times from its now()",
+                rfc3339(program_us),
+            )
 
     async def advance(
         self, delta_us: int, member: ServingNode, storage: Storage, *, only_to_next: bool = False

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import secrets
 from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
 from datetime import datetime, timedelta
 from pathlib import Path
 from types import TracebackType
@@ -30,6 +30,7 @@ from allsource.storage.model.times import as_datetime
 from allsource.storage.platform import require_posix
 from allsource.testing.clock import AdjustableClock, microseconds_of
 from allsource.testing.faults import Faults
+from allsource.testing.freezing import check_clock, monotonic_clock_running
 from allsource.testing.working import TIMEOUT_MAX_S, Application, working
 
 if TYPE_CHECKING:
@@ -57,24 +58,25 @@ class MemoryNode:
         self._thread = LoopThread()
         self._node: RunningNode | None = None
         self._faults = Faults()
-        self._adjustable_clock = AdjustableClock()
+        self._adjustable_clock = AdjustableClock(self._newest_us)
+        self._running = ExitStack()
         self._away = 0
         """The number of open `away` blocks."""
 
     def __enter__(self) -> Self:
         require_posix("a node")
-        self._thread.start()
-        try:
+        with ExitStack() as stack:
+            stack.enter_context(monotonic_clock_running())
+            self._thread.start()
+            stack.callback(self._thread.stop, self._stop)
             self._thread.wait(self._start())
-        except BaseException:
-            self._thread.stop(self._stop)
-            raise
+            self._running = stack.pop_all()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._thread.stop(self._stop)
+        self._running.close()
 
     def client(self, **options: Any) -> Client:
         """A client of this node, to be opened with `async with`; `options` as for `Client`."""
@@ -85,7 +87,7 @@ class MemoryNode:
         return BlockingClient(self.address, secret=self.secret, **options)
 
     def now(self) -> datetime:
-        """The node's time, which `advance` moves ahead of the machine's."""
+        """The node's time, which `advance` moves ahead of the program's."""
         return as_datetime(self._adjustable_clock.now_us())
 
     def advance(self, delta: timedelta) -> None:
@@ -94,22 +96,27 @@ class MemoryNode:
         self._thread.wait(self._advance(microseconds_of(delta)))
 
     def working(
-        self, consumers: object = (), *, relay: str | None = None, timeout_s: float = 30.0
+        self,
+        consumers: object = (),
+        *,
+        relay: str | None = None,
+        timeout_s: float = 30.0,
+        real_retries: bool = False,
     ) -> AbstractAsyncContextManager[Application]:
         """Run consumers during an `async with` block, which gets an `Application`.
 
         `consumers` is a target of `run_worker`: a consumer, a list or a factory. Their clients must have
         this node's `address`, or else it raises `InvalidRequest`. `relay` is the URL of an outbox, whose
         relay then runs too. `timeout_s` bounds the start, each `settle`, and the stop. The end of the block
-        raises a handler's error that `settle` has not raised.
+        raises a handler's error that `settle` has not raised. With `real_retries`, the consumers keep their
+        `retry` and `poison`, and `settle` waits out their delays.
         """
 
         async def to_next_timer(most_us: int) -> int:
             return await self._thread.wait_async(self._advance(most_us, only_to_next=True))
 
-        return working(
-            self.client(), to_next_timer, consumers, relay, seconds("timeout_s", timeout_s, TIMEOUT_MAX_S)
-        )
+        timeout_s = seconds("timeout_s", timeout_s, TIMEOUT_MAX_S)
+        return working(self.client(), to_next_timer, consumers, relay, timeout_s, real_retries=real_retries)
 
     # -- faults: each `with` may stand in another one, also of its own kind
 
@@ -178,12 +185,17 @@ class MemoryNode:
         self._faults.intercept(part.member)
 
     async def _advance(self, delta_us: int, *, only_to_next: bool = False) -> int:
+        check_clock()
         assert self._node is not None
         parts = self._node.parts
         assert parts.participation.member is not None
         return await self._adjustable_clock.advance(
             delta_us, parts.participation.member, parts.storage, only_to_next=only_to_next
         )
+
+    def _newest_us(self) -> int:
+        member = None if self._node is None else self._node.parts.participation.member
+        return 0 if member is None else max(map(member.replica.last_timestamp_us, range(self._partitions)))
 
     def _settings(self) -> Settings:
         port, http_port = free_ports(2)

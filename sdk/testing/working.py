@@ -3,8 +3,8 @@
 Work moves in a cycle: a handler writes to the outbox, the relay sets a timer, and the timer appends an
 event for a handler. `settle` waits for the three in that order, until a whole round has added no event.
 
-The consumers get one attempt and `poison="stop"`. So the member itself decides what counts as a failure, as
-it does in production, and ends with the handler's error.
+Unless the test keeps their real retries, the consumers get one attempt and `poison="stop"`. So the member
+itself decides what counts as a failure, as it does in production, and ends with the handler's error.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ class Application:
         Raises a handler's first error, whatever its consumer's `retry` and `poison` are. The next call
         gives the handler that event again at once. `RetryAfter` is such an error, while `Park` parks the
         event, which then counts as handled. Raises `Rejected` while the outbox has a held row, and
-        `WaitTimeout` if work is left after the `timeout_s` of `working`.
+        `WaitTimeout` if work is left after the `timeout_s` of `working`. With `real_retries`, it raises
+        only an error that stops the consumer in production too.
         """
         await self._watched(self._rounds)
 
@@ -159,7 +160,13 @@ class Application:
 
 @asynccontextmanager
 async def working(
-    client: Client, to_next_timer: ToNextTimer, target: object, url: str | None, timeout_s: float
+    client: Client,
+    to_next_timer: ToNextTimer,
+    target: object,
+    url: str | None,
+    timeout_s: float,
+    *,
+    real_retries: bool,
 ) -> AsyncIterator[Application]:
     """`MemoryNode.working`. `client` is a new client of the node."""
 
@@ -177,7 +184,7 @@ async def working(
         if url is not None:
             jobs.append(Job("relay", Relay(client, url)))
         app = Application(client, to_next_timer, jobs, url, timeout_s)
-        for consumer in app._consumers:
+        for consumer in [] if real_retries else app._consumers:
             options = consumer._options
             stack.callback(setattr, consumer, "_options", options)
             consumer._options = options._replace(retry=options.retry._replace(attempts=1), poison="stop")

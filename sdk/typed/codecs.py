@@ -6,7 +6,7 @@ classes, dataclasses and NamedTuples use msgspec. Any other class needs its own 
 
 from __future__ import annotations
 
-from typing import Generic, Protocol, TypeVar, get_origin
+from typing import Any, Generic, Protocol, TypeVar, get_origin
 
 import msgspec
 
@@ -45,8 +45,23 @@ class _Msgspec(Generic[T]):
         for field in getattr(cls, "__attrs_attrs__", ()):
             if field.name.startswith("_"):
                 raise TypeError(f"msgspec leaves out private fields of attrs classes, as {field.name}")
-        self.encode = msgspec.json.Encoder().encode
-        self.decode = msgspec.json.Decoder(cls).decode
+        self.encode = msgspec.json.Encoder(enc_hook=_from_frozen).encode
+        self.decode = msgspec.json.Decoder(cls, dec_hook=_to_frozen).decode
+
+
+def _is_frozen_date(cls: Any) -> bool:
+    """freezegun replaces `date` and `datetime` with subclasses, which msgspec does not know."""
+    return getattr(cls, "__module__", "") == "freezegun.api" and hasattr(cls, "isoformat")
+
+
+def _from_frozen(value: Any) -> object:
+    if not _is_frozen_date(cls := type(value)):
+        raise TypeError(f"Encoding objects of type {cls.__name__} is unsupported")
+    return cls.__base__.fromisoformat(value.isoformat())
+
+
+def _to_frozen(cls: Any, value: object) -> object:
+    return msgspec.convert(value, cls.__base__) if _is_frozen_date(cls) else value
 
 
 class _Pydantic(Generic[T]):

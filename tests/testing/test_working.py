@@ -226,3 +226,28 @@ async def test_a_consumer_of_another_cluster_is_refused(allsource_node: MemoryNo
         with pytest.raises(InvalidRequest, match="elsewhere"):
             async with allsource_node.working(elsewhere):
                 pass
+
+
+@pytest.mark.parametrize("poison", ["park", "stop"])
+async def test_a_test_can_keep_the_real_retries(
+    allsource_node: MemoryNode, allsource_client: Client, poison: Any
+) -> None:
+    calls = []
+
+    @allsource_client.consumer("fragile", retry=Backoff(attempts=3, first_s=0.01), poison=poison)
+    async def fragile(event: Event, context: Context) -> None:
+        calls.append(event.type)
+        if event.type == "Broken" or len(calls) < 3:
+            raise KeyError(event.type)
+
+    async with allsource_node.working(fragile, real_retries=True) as app:
+        await allsource_client.append("order-1", NewEvent.json("Flaky"))
+        await app.settle()
+        await allsource_client.append("order-1", NewEvent.json("Broken"))
+        if poison == "stop":
+            with pytest.raises(KeyError, match="Broken"):
+                await app.settle()
+        else:
+            await app.settle()
+        assert calls == ["Flaky"] * 3 + ["Broken"] * 3
+        assert len(await allsource_client.group("fragile").parked()) == (poison == "park")
