@@ -274,7 +274,7 @@ async def test_a_webhook_repeats_its_key_until_it_is_refused(
 
     async def receive(request: web.Request) -> web.Response:
         received.append((request.headers["Idempotency-Key"], await request.json()))
-        return web.Response(status=(500, 429, 204, 410)[len(received) - 1], headers={"Retry-After": "0"})
+        return web.Response(status=(409, 429, 204, 410)[len(received) - 1], headers={"Retry-After": "0"})
 
     app = web.Application()
     app.router.add_post("/", receive)
@@ -290,6 +290,37 @@ async def test_a_webhook_repeats_its_key_until_it_is_refused(
     body = {"stream": "order-1", "type": "OrderPaid", "data": {"amount": 21}}
     assert received[:3] == [(str(event.uuid), body)] * 3
     assert (parked.version, parked.attempts, parked.error[-3:]) == (2, 1, "410")
+
+
+async def test_a_failing_order_holds_up_no_other_webhook(
+    load: Load, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    accepted: asyncio.Queue[str] = asyncio.Queue()
+
+    async def receive(request: web.Request) -> web.Response:
+        if (stream := (await request.json())["stream"]) == "order-{ada}-0":
+            return web.Response(status=503, headers={"Retry-After": "3600"})
+        accepted.put_nowait(stream)
+        return web.Response(status=204)
+
+    app = web.Application()
+    app.router.add_post("/", receive)
+    async with Server(app, host="127.0.0.1") as server:
+        monkeypatch.setenv("WEBHOOK_URL", str(server.make_url("/")))
+        module, streams = (
+            load("webhook", snippets("webhooks")[0]),
+            [f"order-{{ada}}-{n}" for n in range(100)],
+        )
+        async with module.client as client, asynccontextmanager(module.webhook)() as send:
+            for stream in streams:  # the tag puts them into one partition
+                await client.append(stream, NewEvent.json("OrderPaid", {}))
+            running = asyncio.create_task(send.run())
+            try:
+                async with asyncio.timeout(60):
+                    assert {await accepted.get() for _ in streams[1:]} == set(streams[1:])
+            finally:
+                send.stop()
+                await running
 
 
 def test_the_commands_for_a_stuck_event(monkeypatch: pytest.MonkeyPatch) -> None:

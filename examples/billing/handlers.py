@@ -16,7 +16,7 @@ RETRY = Backoff(attempts=20, first_s=1, most_s=60)  # about 14 minutes in all
 def renewals(billing: Billing) -> Consumer[Any]:
     wanted = types.event_types(SubscriptionStarted, RenewalDue)
 
-    @billing.client.consumer("renewals", types=wanted, retry=RETRY, poison="park")
+    @billing.client.consumer("renewals", types=wanted, retry=RETRY, poison="park", concurrency=4)
     async def renew(event: Event, context: Context) -> None:
         match types.to_value(event):
             case SubscriptionStarted(subscription, since=since):
@@ -50,12 +50,14 @@ def read_model(billing: Billing) -> Consumer[Any]:
 def webhook(billing: Billing, http: AsyncClient, url: str) -> Consumer[Any]:
     wanted = types.event_types(InvoiceIssued)
 
-    @billing.client.consumer("webhook", types=wanted, retry=RETRY, poison="park", total_concurrency=8)
+    @billing.client.consumer(
+        "webhook", types=wanted, retry=RETRY, poison="park", concurrency=8, total_concurrency=8
+    )
     async def send(event: Event, context: Context) -> None:
         response = await http.post(url, json=event.json(), headers={"Idempotency-Key": str(event.uuid)})
         if (seconds := response.headers.get("Retry-After", "")).isdecimal() and response.is_error:
             raise RetryAfter(min(int(seconds), 3600))
-        if response.is_client_error and response.status_code not in (408, 429):
+        if response.is_client_error and response.status_code not in (408, 409, 425, 429):
             raise Park(f"the receiver has refused the invoice with status {response.status_code}")
         response.raise_for_status()
 

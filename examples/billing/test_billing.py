@@ -1,6 +1,7 @@
 """The service on the node of the pytest plugin, with SQLite in place of PostgreSQL."""
 
 import asyncio
+import json
 from datetime import timedelta
 from types import SimpleNamespace
 from uuid import uuid4
@@ -8,7 +9,8 @@ from uuid import uuid4
 import handlers
 import pytest
 from api import app
-from httpx import ASGITransport, AsyncClient, MockTransport, Response
+from events import InvoiceIssued, types
+from httpx import ASGITransport, AsyncClient, HTTPStatusError, MockTransport, Response
 from tables import metadata
 from wiring import lifespan
 
@@ -142,11 +144,32 @@ async def test_a_payment_shows_at_once(api, worker):
 
 
 async def test_the_webhook_waits_or_gives_up_as_the_receiver_says(api, worker, receiver, allsource_client):
-    receiver.responses += [Response(429, headers={"Retry-After": "120"}), Response(422)]
+    receiver.responses += [Response(429, headers={"Retry-After": "120"}), Response(409), Response(422)]
     await subscribe(api)
     with pytest.raises(RetryAfter):
         await worker.settle()
+    with pytest.raises(HTTPStatusError, match="409"):
+        await worker.settle()
     await worker.settle()
-    first, second = receiver.requests
-    assert first.headers["Idempotency-Key"] == second.headers["Idempotency-Key"]
+    keys = [request.headers["Idempotency-Key"] for request in receiver.requests]
+    assert keys == [keys[0]] * 3
     assert len(await allsource_client.group("webhook").parked()) == 1
+
+
+async def test_an_invoice_that_waits_holds_up_no_other(allsource_node, allsource_client):
+    accepted = asyncio.Queue()
+
+    def receive(request):
+        if json.loads(request.content)["month"] == 1:
+            return Response(503, headers={"Retry-After": "3600"})
+        accepted.put_nowait(request)
+        return Response(204)
+
+    async with AsyncClient(transport=MockTransport(receive)) as http:
+        webhook = handlers.webhook(SimpleNamespace(client=allsource_client), http, "http://receiver.test")
+        async with allsource_node.working(webhook, real_retries=True), asyncio.timeout(60):
+            for month in range(1, 13):
+                issued = InvoiceIssued(uuid4(), uuid4(), month, 900)
+                await allsource_client.append(f"invoice-{month}", types.to_event(issued))
+            for _ in range(11):
+                await accepted.get()
