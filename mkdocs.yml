@@ -49,6 +49,7 @@ nav:
       - Typed events: guides/typed-events.md
       - Snapshots: guides/snapshots.md
       - Run commands: guides/commands.md
+      - Coordinate several aggregates: guides/sagas.md
       - Find out why an event happened: guides/causes.md
       - FastAPI: guides/fastapi.md
       - The outbox: guides/outbox.md

@@ -142,6 +142,8 @@ def test_the_command_line_reference_is_current() -> None:
         ("backpressure", "guides/appending"),
         ("pagination", "guides/reading"),
         ("dead letter", "guides/consumer-groups"),
+        ("saga", "guides/sagas"),
+        ("process manager", "guides/sagas"),
         ("quorum", "concepts"),
         ("leader", "concepts"),
         ("rate limit", "operating/users"),
