@@ -77,7 +77,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The consumer group {{ $labels.group }} of {{ $labels.cluster }} has retried one call for over 5 minutes."
-          description: "allsource groups show has the event and the error."
+          description: "allsource groups show has the event and the error, or the outage that the handler waits for."
       - alert: AllsourceConsumerGroupStalled
         # The age falls while a group catches up, as in a rebuild.
         expr: >-

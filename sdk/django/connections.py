@@ -9,7 +9,7 @@ from traceback import walk_tb
 from django.db import connections
 from django.db.utils import DatabaseErrorWrapper
 
-from allsource.client.consuming.database_errors import Cause, cause_of, error_chain
+from allsource.client.consuming.database_errors import Cause, ReadOnlyDatabase, cause_of, error_chain
 
 
 def return_pooled() -> None:
@@ -40,9 +40,11 @@ class Connections:
         for (alias, needs_primary), token in self._failed.copy().items():
             with connections[alias].cursor() as cursor:
                 if needs_primary:
-                    cursor.execute("SELECT pg_is_in_recovery()")
+                    cursor.execute("SELECT current_setting('transaction_read_only') = 'on'")
                     if cursor.fetchone()[0]:
-                        raise ConnectionError("the server is a standby, which accepts no writes")
+                        raise ReadOnlyDatabase(
+                            "the server is a standby or read-only, and accepts no writes"
+                        )
             connections[alias].close()
             if self._failed.get((alias, needs_primary)) is token:  # else it has failed again meanwhile
                 del self._failed[alias, needs_primary]

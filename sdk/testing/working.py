@@ -187,7 +187,9 @@ async def working(
         for consumer in [] if real_retries else app._consumers:
             options = consumer._options
             stack.callback(setattr, consumer, "_options", options)
-            consumer._options = options._replace(retry=options.retry._replace(attempts=1), poison="stop")
+            consumer._options = options._replace(
+                retry=options.retry._replace(attempts=1), poison="stop", waits_for_store=False
+            )
         try:
             await app._watched(app._joined)
             yield app

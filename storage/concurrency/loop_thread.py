@@ -242,7 +242,8 @@ class LoopThread:
         if self._is_finalizing():
             return Unavailable(
                 f"this {self._called} cannot be used while the interpreter shuts down: make the call "
-                "earlier, for example in an `atexit` handler"
+                "earlier, for example in an `atexit` handler",
+                reason="client_closed",
             )
         if self._is_left_behind:
             return InvalidRequest(
@@ -250,7 +251,9 @@ class LoopThread:
                 "open another one here"
             )
         if self._ended or self._loop is None:
-            return Unavailable(f"this {self._called} {self._ended or 'is not open: use `with`'}")
+            return Unavailable(
+                f"this {self._called} {self._ended or 'is not open: use `with`'}", reason="client_closed"
+            )
         return None
 
     @property

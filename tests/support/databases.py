@@ -41,7 +41,7 @@ SQLITE3 = [
 ON_SQLITE = (*SQLITE3, "sqlalchemy-sqlite", "django-sqlite")
 ON_POSTGRES = (
     *("asyncpg", "psycopg", "psycopg-function", "sqlalchemy-postgres", "django-postgres"),
-    *("async-asyncpg", "async-psycopg"),
+    *("async-asyncpg", "async-psycopg", "sqlalchemy-pg8000"),
 )
 EVERY_KIND = (
     *ON_SQLITE,
@@ -126,6 +126,7 @@ async def projection(kind, path, server):
         **{name: partial(_sqlalchemy_async, driver) for name, driver in ASYNC_DRIVERS.items()},
         **dict.fromkeys(("sqlalchemy-sqlite", "sqlalchemy-postgres"), _sqlalchemy),
         **dict.fromkeys(("django-sqlite", "django-postgres"), _django),
+        "sqlalchemy-pg8000": partial(_sqlalchemy, driver="pg8000"),
         "asyncpg": _asyncpg,
         "psycopg": _psycopg,
         "psycopg-function": _psycopg_function,
@@ -240,10 +241,15 @@ def _psycopg_function(path, server):
 
 
 @contextmanager
-def _sqlalchemy(path, server):
+def _sqlalchemy(path, server, driver="psycopg"):
     """A session on PostgreSQL, and a connection on SQLite."""
     if server is None:
         engine = sqlalchemy.create_engine(f"sqlite:///{path}", connect_args={"timeout": 60})
+    elif driver == "pg8000":
+        socket = str(next(server.directory.glob(".s.PGSQL.*[0-9]")))
+        engine = sqlalchemy.create_engine(
+            "postgresql+pg8000://postgres@/postgres", connect_args={"unix_sock": socket}
+        )
     else:
         engine = sqlalchemy.create_engine(server.dsn.replace("postgresql:", "postgresql+psycopg:"))
     table = SqlAlchemyTable(engine)

@@ -20,9 +20,9 @@ isolation         runs one handler call alone in the process, to find the event 
 stopping          ends a partition's work at a failure, after the earlier events
 failures          records why a member stopped; log has its logger
 retry_reports     records the retry that a partition is in, which a successor continues
-database_errors   classifies the errors of the user's database
+database_errors   classifies the errors of the store and of the user's database
 outages           decides which of them are no attempt, and waits out an outage
-shared_state      logs an outage of the cluster, and bounds early saves
+shared_state      logs outages of the cluster and partitions without progress, and bounds early saves
 waiting           waits until a group has handled an append; catching_up, everything stored so far
 group             inspects and changes a group from outside
 options, store, retry

@@ -20,7 +20,7 @@ from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.database_errors import kind_of
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import BatchContext, Context, Handle, Options, ReplayContext
-from allsource.client.consuming.outages import Allowance
+from allsource.client.consuming.outages import Allowance, Outage, wait_out
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, Parking
 from allsource.client.consuming.positions import ClaimPosition
 from allsource.client.consuming.release import Reason
@@ -352,7 +352,7 @@ class Attempts:
         position = events[-1].position
         kind = ReplayContext if is_replay else Context
         is_alone = crashes is not None or (is_replay and position in self._parking.crashed)
-        allowance = Allowance()
+        allowance, is_first = Allowance(), True
         while True:
             context = kind(self._options.group, claim.partition, position, claim.generation, attempt)
             if parts:
@@ -362,7 +362,7 @@ class Attempts:
                 call = await self._isolation.acquire(self._given_up, is_alone=is_alone)
                 try:
                     self._check_held()
-                    if is_replay and not await self._may_replay(events[0], attempt):
+                    if is_replay and not await self._may_replay(events[0], is_first=is_first):
                         return _Discarded()
                     if crashes is not None:
                         await self._record(crashes + 1)
@@ -374,8 +374,9 @@ class Attempts:
             if error is None:
                 await self._position.returned(events[-1], context)
                 return None
-            if await self._is_excused(error, allowance, report):
-                if await self._position.has_committed(context):
+            is_first = False
+            if (outage := await self._wait_out(events, error, allowance, report)) is not None:
+                if outage is Outage.DATABASE and await self._position.has_committed(context):
                     return None
             elif await self._backs_off(events, error, context, report):
                 attempt += 1
@@ -383,15 +384,22 @@ class Attempts:
                 return _ParkAsked(error, attempt) if isinstance(error, Park) else error
             await self._release_if_removed(events)
 
-    async def _is_excused(self, error: BaseException, allowance: Allowance, report: Report) -> bool:
-        """`Database.excuses`. The next attempt needs a position that is not in doubt."""
-        is_decided = isinstance(error, Park | RetryAfter)  # even if a database's error is its cause
-        is_excused = not is_decided and await self._shared.database.excuses(
-            error, allowance, report, self._given_up
+    async def _wait_out(
+        self, events: list[Event], error: BaseException, allowance: Allowance, report: Report
+    ) -> Outage | None:
+        """`wait_out`. The next attempt needs a position that is not in doubt."""
+        outage = await wait_out(
+            error,
+            self._shared.database,
+            allowance,
+            report,
+            self._given_up,
+            events=events,
+            waits_for_store=self._options.waits_for_store,
         )
         if self._position.release_if_doubtful():
             raise RetryAbandoned
-        return is_excused
+        return outage
 
     def _check_held(self) -> None:
         """Raise `RetryAbandoned` unless a call may start."""
@@ -427,9 +435,9 @@ class Attempts:
         await (pause(wait_s, self._given_up) if is_replay else self._delay(wait_s))
         return True
 
-    async def _may_replay(self, event: Event, attempt: int) -> bool:
+    async def _may_replay(self, event: Event, *, is_first: bool) -> bool:
         """Prepare an attempt at a parked event. Returns False if the event has been discarded."""
-        await (self._parking.replay_begins(event) if attempt == 1 else self._parking.read_discards())
+        await (self._parking.replay_begins(event) if is_first else self._parking.read_discards())
         return event.position not in self._parking.discarded
 
     async def _delay(self, seconds: float) -> None:
@@ -463,8 +471,22 @@ class Attempts:
         except (Exception, asyncio.CancelledError) as error:
             if task.cancelling() > cancellations and _follows_cancellation(error):
                 raise
-            return error
+            return self._verdict_in(error) if isinstance(error, BaseExceptionGroup) else error
         return None
+
+    def _verdict_in(self, group: BaseExceptionGroup[BaseException]) -> BaseException:
+        """The error of a `TaskGroup` that decides what follows, or else the group. A lost partition comes
+        first, then `Park`, then the longest `RetryAfter`."""
+        errors = list(_leaves_of(group))
+        delays = sorted((each for each in errors if isinstance(each, RetryAfter)), key=lambda e: -e.seconds)
+        verdicts = [each for kind in (PartitionLost, Park) for each in errors if isinstance(each, kind)]
+        if not (verdicts or delays):
+            return group
+        if not all(isinstance(each, PartitionLost | Park | RetryAfter) for each in errors):
+            LOG.get().warning(
+                "group %s: several tasks of the handler failed", self._options.group, exc_info=group
+            )
+        return [*verdicts, *delays][0]
 
     async def _give_in(self, event: Event, error: BaseException, attempts: int) -> bool:
         stored = await _stored_text(error, event)
@@ -519,6 +541,14 @@ async def _is_any_removed(store: ConsumerStore, partition: int, stream: str, pos
             return True
         positions = positions[count:]
     return False
+
+
+def _leaves_of(error: BaseException) -> Iterator[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        for each in error.exceptions:
+            yield from _leaves_of(each)
+    else:
+        yield error
 
 
 def _failed_of(events: list[Event], error: BaseException) -> list[Event]:

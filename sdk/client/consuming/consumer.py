@@ -27,7 +27,7 @@ from allsource.client.consuming.ordered_worker import OrderedWorker
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.positions import Positions, mark_positions
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
-from allsource.client.consuming.shared_state import SharedState
+from allsource.client.consuming.shared_state import Backlog, SharedState
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.errors import ClientClosed, HandlerFailed
 from allsource.cluster.protocol.requests import MemberShare
@@ -300,7 +300,7 @@ class Consumer(Generic[_H]):
         self._is_running = True
         self.member = self.member or _new_name()
         self._shared = SharedState(self._options, self._positions_of(self._options, self._probed))
-        watching = asyncio.create_task(self._shared.watch(self._troubles))
+        watching = asyncio.create_task(self._shared.watch(self._troubles, self._backlogs))
         probing = asyncio.create_task(self._shared.database.watch())
         try:
             await self._work()
@@ -332,6 +332,25 @@ class Consumer(Generic[_H]):
                 await self._access.feed.newest(EventSource("partition", partition))
             return False
         return True
+
+    async def _backlogs(self) -> dict[int, Backlog]:
+        """The held partitions with unhandled events. It asks the store, because a worker that hangs knows
+        of no new events."""
+        held = self.partitions
+        found = await asyncio.gather(*map(self._backlog, held))
+        return {partition: backlog for partition, backlog in zip(held, found, strict=True) if backlog}
+
+    async def _backlog(self, partition: int) -> Backlog | None:
+        newest = 0
+        with suppress(AllsourceError, TimeoutError):  # `OutageLog` reports an unavailable partition
+            async with asyncio.timeout(SILENT_S):
+                newest = await self._access.feed.newest(EventSource("partition", partition))
+        position = handled_position(self, partition)
+        if position is None or newest <= position:
+            return None
+        if awaited := waits_for(self):
+            return Backlog(position, f"the member waits for {awaited}")
+        return Backlog(position, self._held[0 if self._options.ordered else partition].activity)
 
     async def _work(self) -> None:
         options = self._options

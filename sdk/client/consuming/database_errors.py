@@ -1,7 +1,8 @@
-"""What an exception says about the application's database. This module is pure.
+"""What an exception says about the store or the application's database. This module is pure.
 
 The libraries are optional, so their errors are recognized by SQLSTATE, or by module and name. A handler or
-a framework may wrap an error, so the whole chain counts. `outages` decides what each cause costs.
+a framework may wrap an error, so the whole chain counts, with the members of exception groups. `outages`
+decides what each cause costs.
 """
 
 from __future__ import annotations
@@ -9,15 +10,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 from enum import Enum, auto
 
+from allsource.client.errors import ClientClosed, WaitTimeout
+from allsource.storage.model.errors import AllsourceError, OutcomeUnknown, Unavailable
+
 LOCK_NOT_AVAILABLE = "55P03"
 _CONFLICT_STATES = ("40001", "40P01", LOCK_NOT_AVAILABLE)
 """The SQLSTATEs of a serialization failure, a deadlock and a lock timeout."""
 _LOST_STATES = ("08", "57P")
 """The SQLSTATE classes of a broken connection, and of a server that shuts down or starts."""
-_READ_ONLY = "25006"
+_READ_ONLY, _DISK_FULL = "25006", "53100"
+_LASTING = (ClientClosed.code, "timeout")
+"""The `reason`s of a store's errors that recur however long the caller waits: its client is closed, or its
+own timeout is too short for a long read."""
 _SQLITE_BUSY = 5
-_DRIVERS = ("asyncpg", "psycopg", "psycopg2")
-_LIBRARIES = (*_DRIVERS, "psycopg_pool", "pg8000", "sqlite3")
+_DRIVERS = ("asyncpg", "psycopg", "psycopg2", "pg8000")
+_LIBRARIES = (*_DRIVERS, "psycopg_pool", "sqlite3")
 _POOL_TIMEOUTS = (("psycopg_pool", "PoolTimeout"), ("sqlalchemy", "TimeoutError"))
 _MISUSES = ("ProgrammingError", "ClientConfigurationError")
 
@@ -26,17 +33,23 @@ class RestoreInProgress(ConnectionError):
     """A probe has found that the table is being restored, so the application's tables may be incomplete."""
 
 
+class ReadOnlyDatabase(ConnectionError):
+    """A probe has found a server that accepts no writes. The group's state shows this class's name."""
+
+
 class Cause(Enum):
     """Why a call has failed. If the errors of a chain differ, the first member here counts."""
 
     CONFLICT = auto()
     """Another transaction was in the way: a serialization failure, a deadlock, or a lock."""
+    DISK_FULL = auto()
+    """PostgreSQL has no space left. A probe would not notice, because it needs none."""
     LOST_CONNECTION = auto()
     """A connection to PostgreSQL has ended, or could not be made."""
     POOL_TIMEOUT = auto()
     """A pool had no connection in time."""
     READ_ONLY = auto()
-    """PostgreSQL has refused a write, as a standby does."""
+    """PostgreSQL has refused a write, as a standby or a read-only primary does."""
     UNKNOWN = auto()
     """Another error of a database or of the network. Only a probe tells whether it is an outage."""
     CODE = auto()
@@ -52,12 +65,17 @@ def _own_cause(error: BaseException) -> Cause:
     state, library, name = _own_state(error), type(error).__module__.partition(".")[0], type(error).__name__
     if state in _CONFLICT_STATES or (getattr(error, "sqlite_errorcode", 0) or 0) & 0xFF == _SQLITE_BUSY:
         return Cause.CONFLICT
+    if state == _DISK_FULL:
+        return Cause.DISK_FULL
+    if getattr(error, "connection_invalidated", False):  # SQLAlchemy knows this for each of its drivers
+        return Cause.LOST_CONNECTION
     if library in _DRIVERS and (
         state.startswith(_LOST_STATES) or (not state and name == "OperationalError")
     ):
         return Cause.LOST_CONNECTION
     if library in _DRIVERS and name == "InterfaceError":
-        return Cause.LOST_CONNECTION if "closed" in str(error) else Cause.CODE
+        is_lost = library == "pg8000" or "closed" in str(error)  # pg8000 has no other class for the network
+        return Cause.LOST_CONNECTION if is_lost else Cause.CODE
     if (library, name) in _POOL_TIMEOUTS:
         return Cause.POOL_TIMEOUT
     if state == _READ_ONLY:
@@ -67,16 +85,48 @@ def _own_cause(error: BaseException) -> Cause:
     return Cause.CODE
 
 
-def error_chain(error: BaseException | None) -> Iterator[BaseException]:
-    """An exception, and those that it wraps or that led to it."""
-    seen = set()
-    while error is not None and id(error) not in seen:
+def store_outage_in(error: BaseException, outer: BaseException | None = None) -> AllsourceError | None:
+    """The error, within this one, with which the store has said that a later call may succeed. Of a chain
+    of the store's errors, only the last that was raised counts.
+
+    `outer` is an exception in whose `except` block the event loop runs. It is the context of every error.
+    """
+    earlier = [] if outer is None else list(error_chain(outer))
+    chain = (each for each in error_chain(error, ends_at=AllsourceError) if each not in earlier)
+    return next((each for each in chain if isinstance(each, AllsourceError) and _is_temporary(each)), None)
+
+
+def _is_temporary(error: AllsourceError) -> bool:
+    reason = error.details.get("reason") or error.details.get("cause")
+    if reason in _LASTING or isinstance(error, ClientClosed):
+        return False
+    if isinstance(error, WaitTimeout):  # otherwise a group is slow or paused, and the store is available
+        return reason == Unavailable.code
+    if isinstance(error, OutcomeUnknown) and reason:  # the code of the error that has ended the retries
+        return isinstance(AllsourceError.from_wire([reason, "", {}]), Unavailable | OutcomeUnknown)
+    return isinstance(error, Unavailable | OutcomeUnknown)
+
+
+def error_chain(
+    error: BaseException, *, ends_at: type[BaseException] | tuple[()] = ()
+) -> Iterator[BaseException]:
+    """An exception, and those that it wraps, groups or that led to it. The causes of an `ends_at` are left
+    out."""
+    seen, todo = set(), [error]
+    while todo:
+        if id(error := todo.pop()) in seen:
+            continue
         seen.add(id(error))
         yield error
-        error = error.__cause__ or error.__context__
+        if (cause := error.__cause__ or error.__context__) is not None and not isinstance(error, ends_at):
+            todo.append(cause)
+        if isinstance(error, BaseExceptionGroup):
+            todo += reversed(error.exceptions)
 
 
 def _own_state(error: BaseException) -> str:
+    if type(error).__module__.startswith("pg8000.") and error.args and isinstance(error.args[0], dict):
+        return str(error.args[0].get("C", ""))  # the fields of the server's message
     return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or "")
 
 

@@ -131,6 +131,8 @@ class Options(NamedTuple):
     names: TypeNames | None = None
     former_types: tuple[str, ...] = ()
     """The types that `names` has added to the selection."""
+    waits_for_store: bool = True
+    """False makes a temporary error of the store an attempt, for a test that has injected it."""
 
     def for_handler(self, handler: object) -> Options:
         """The options with the former names that the handler knows. Raises `InvalidRequest`.

@@ -100,6 +100,11 @@ class OrderedWorker:
         """Whether it starts no further events."""
         return self._given_up.is_set()
 
+    @property
+    def activity(self) -> str:
+        """What its partitions are doing. Each waits for all others."""
+        return ", or ".join(sorted({partition.activity for partition in self._partitions}))
+
     def give_up(self) -> None:
         """Finish the events in progress and release the partitions."""
         self._release.begin(Reason.REQUESTED)

@@ -1,15 +1,16 @@
-"""Decides which failures are no attempt, because the database has caused them, and waits out its outages.
+"""Decides which failures are no attempt, because the store or the database could not take the write.
 
-A conflict with another transaction is never an attempt, because a repetition can succeed.
+`wait_out` makes that decision for a handler. The store's errors say themselves whether they are temporary,
+and so does a conflict with another transaction. Such a call is repeated without a limit.
 
-For an outage, an exception alone does not tell: a handler may wrap it, or use other servers. So after each
-failure, the table probes its database. If the probe fails too, the consumer waits, and the attempt does not
-count.
+For an outage of the database, an exception alone does not tell: a handler may wrap it, or use other
+servers. So after each failure, the table probes whether its database accepts writes. If it does not, the
+consumer waits, and the attempt does not count.
 
 A probe that succeeds does not prove that the event is at fault. The database may have restarted since the
 failure, which the probe's result shows. Or the handler got a connection that an earlier restart has left
-dead in a pool, which the exception shows. An event can cause both itself, so it gets a bounded number of
-such free attempts.
+dead or read-only in a pool, which the exception shows. An event can cause both itself, so it gets a bounded
+number of such free attempts.
 
 A pool can hide an outage by blocking, and an idle member makes no calls. So a member also probes
 periodically. After a restart or an outage, the database may lack commits, and all positions are read again.
@@ -21,10 +22,12 @@ cancels no handler, gives only bounded free attempts, and is void if a handler h
 from __future__ import annotations
 
 import asyncio
-import logging
+import sys
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from enum import Enum, auto
+from math import inf
 from random import SystemRandom
 
 from allsource.client.consuming.database_errors import (
@@ -33,13 +36,16 @@ from allsource.client.consuming.database_errors import (
     cause_of,
     is_timeout,
     kind_of,
+    store_outage_in,
 )
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.retry import RetryAbandoned, pause, unless_given_up
 from allsource.client.consuming.retry_reports import Report
+from allsource.client.errors import Park, RetryAfter
 from allsource.storage.model.arguments import is_async
 from allsource.storage.model.backoff import backoff_s
-from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.errors import AllsourceError, InvalidRequest
+from allsource.storage.model.events import Event
 
 PROBE_EVERY_S, PROBE_TIMEOUT_S = 5.0, 30.0
 """A probe keeps its place in the queue of a busy pool until its timeout."""
@@ -73,8 +79,8 @@ class Allowance:
     """The free attempts that one call has left."""
 
     def __init__(self) -> None:
-        self.conflicts = 0
-        """How often another transaction was in the way, which has no bound."""
+        self.repeats = 0
+        """How often it was repeated for a cause that has no bound."""
         self.renew()
 
     def renew(self) -> None:
@@ -93,6 +99,29 @@ class Allowance:
     def wait_s(self) -> float:
         """The delay before the attempt that was taken last."""
         return PACE_S if FREE_ATTEMPTS - self._left > QUICK_ATTEMPTS else 0.0
+
+
+class Repeats:
+    """Paces the calls of one member that are repeated without a limit, and logs why they wait."""
+
+    def __init__(self, group: str) -> None:
+        self._group = group
+        self._logged_at: dict[str, float] = {}
+
+    def log(self, what: str, error: BaseException) -> None:
+        """Warn once in `REMIND_S` for each `what`, however many calls wait."""
+        now = asyncio.get_running_loop().time()
+        if now >= self._logged_at.get(what, -inf) + REMIND_S:
+            self._logged_at[what] = now
+            LOG.get().warning("group %s: %s, trying again: %r", self._group, what, error)
+
+    async def pause(
+        self, why: str, allowance: Allowance, report: Report, given_up: asyncio.Event, *events: Event
+    ) -> None:
+        """The delay is random, because calls that are repeated together conflict or overload again."""
+        allowance.repeats += 1
+        report(why, allowance.repeats, *events)
+        await pause(_jitter() * backoff_s(allowance.repeats, FIRST_S, MOST_S), given_up)
 
 
 class Database:
@@ -123,6 +152,7 @@ class Database:
         self._has_failed = False
         self._down_at = self._remind_at = 0.0
         self._are_lost = are_lost
+        self.repeats = Repeats(group)
         self.error: Exception | None = None
         """The error of the last probe."""
         self.failures = 0
@@ -187,20 +217,22 @@ class Database:
         finally:
             look.cancel()
 
-    async def excuses(
+    async def wait_if_at_fault(
         self, error: BaseException, allowance: Allowance, report: Report, given_up: asyncio.Event
     ) -> bool:
         """Whether a call has failed because of the database, and is to be repeated without counting. Waits
         until the database is available. Raises `RetryAbandoned`."""
         cause = cause_of(error)
-        if cause is Cause.CONFLICT:
-            await self._yield_to_conflict(error, allowance, report, given_up)
+        if cause in (Cause.CONFLICT, Cause.DISK_FULL):
+            if cause is Cause.DISK_FULL:
+                self.repeats.log("the disk of the database is full", error)
+            elif self._is_sqlite or allowance.repeats + 1 >= QUIET_CONFLICTS:
+                self.repeats.log("the database is busy", error)
+            await self.repeats.pause(waiting_for(error), allowance, report, given_up)
             return True
         if self._probe is None or not (self._has_table or cause in _SHOW_AN_OUTAGE):
             return False
-        lacks_connection = cause is Cause.POOL_TIMEOUT or (
-            cause is Cause.LOST_CONNECTION and not self._is_sqlite
-        )
+        lacks_connection = cause is Cause.POOL_TIMEOUT or (cause in _SHOW_AN_OUTAGE and not self._is_sqlite)
         if given_up.is_set() and not lacks_connection:
             return False
         now = asyncio.get_running_loop().time
@@ -218,17 +250,6 @@ class Database:
             await pause(allowance.wait_s, given_up)
             return True
         return False
-
-    async def _yield_to_conflict(
-        self, error: BaseException, allowance: Allowance, report: Report, given_up: asyncio.Event
-    ) -> None:
-        """The delay is random, because transactions that repeat together conflict again."""
-        count = allowance.conflicts = allowance.conflicts + 1
-        if count.bit_count() == 1:
-            level = logging.WARNING if self._is_sqlite or count >= QUIET_CONFLICTS else logging.DEBUG
-            LOG.get().log(level, "group %s: the database is busy, trying again: %r", self._group, error)
-        report(waiting_for(error), count)
-        await pause(_jitter() * backoff_s(count, FIRST_S, MOST_S), given_up)
 
     async def _look(self) -> Exception | None:
         """Probe once, and return the error."""
@@ -277,3 +298,39 @@ class Database:
         if is_new or self._has_failed:
             self.epoch += 1
         self._has_failed = False
+
+
+class Outage(Enum):
+    """What could not take a handler's write."""
+
+    STORE = auto()
+    DATABASE = auto()
+
+
+async def wait_out(
+    error: BaseException,
+    database: Database,
+    allowance: Allowance,
+    report: Report,
+    given_up: asyncio.Event,
+    *,
+    events: Sequence[Event],
+    waits_for_store: bool,
+) -> Outage | None:
+    """Decide whether a handler's failure is an attempt, and return None if it is. Otherwise wait until the
+    call is to be repeated. Raises `RetryAbandoned`."""
+    if isinstance(error, Park | RetryAfter):  # the handler has decided, whatever the cause was
+        return None
+    if waits_for_store and (refusal := store_outage_in(error, sys.exception())) is not None:
+        database.repeats.log("the handler waits for the store", refusal)
+        await database.repeats.pause(_waiting_for_store(refusal), allowance, report, given_up, *events)
+        if given_up.is_set():
+            raise RetryAbandoned
+        return Outage.STORE
+    return Outage.DATABASE if await database.wait_if_at_fault(error, allowance, report, given_up) else None
+
+
+def _waiting_for_store(error: AllsourceError) -> str:
+    """The message is left out, because it can name streams that a reader of the state may not see."""
+    named = [f"{key} {error.details[key]}" for key in ("partition", "limit") if key in error.details]
+    return f"the handler waits for the store: {', '.join([type(error).__name__, *named])}"

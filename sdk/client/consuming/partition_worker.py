@@ -185,6 +185,19 @@ class PartitionWorker:
         return hasattr(self, "attempts") and self.attempts.delayed > 0
 
     @property
+    def activity(self) -> str:
+        """What it is doing, for the log of a partition without progress."""
+        if not hasattr(self, "attempts"):
+            return "the claim is not complete"
+        if self._reports.is_retrying:
+            return "a call is being retried, and `allsource groups show` has its error"
+        return (
+            "the member waits for events from the store"
+            if self.progress.is_idle
+            else "a call has not returned"
+        )
+
+    @property
     def trouble(self) -> AllsourceError | None:
         """The error of the last read of the partition, if it has failed."""
         return None if self._events is None else self._events.trouble

@@ -94,6 +94,11 @@ class RetryReports:
         self._writes = 0
         self._task: asyncio.Task[None] | None = None
 
+    @property
+    def is_retrying(self) -> bool:
+        """Whether a call has failed, and is to be repeated."""
+        return bool(self._failing)
+
     async def open(self, generation: int) -> None:
         """Begin the claim with this generation, and read what the previous claims have left."""
         self.generation = generation
@@ -147,7 +152,11 @@ class RetryReports:
     def _failed(
         self, call: object, error: str, attempt: int, *events: Event, delay: Delay | None = None
     ) -> None:
-        since = self._failing[call].since if call in self._failing else time.monotonic()
+        before = self._failing.get(call)
+        since = time.monotonic() if before is None else before.since
+        if delay is None and before is not None and before.delay is not None:
+            # A wait for an outage keeps the attempts that have counted, so that a successor continues them.
+            attempt, events, delay = before.attempt, before.events, before.delay
         if delay is not None and delay.since is not None:
             since = delay.since
         self._failing[call] = _Failing(since, error, attempt, events, delay)

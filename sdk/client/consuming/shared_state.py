@@ -1,13 +1,15 @@
 """What all partitions of a member share: its budget for early saves, and the checks that it logs.
 
-A member keeps running through an outage of the cluster. That looks like a member at work, so it is logged,
-a bounded number of times.
+A member keeps running through an outage of the cluster, and while a partition makes no progress. Both look
+like a member at work, so each is logged, at a bounded rate.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import count
+from typing import NamedTuple
 
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Options
@@ -21,7 +23,8 @@ TICK_S = 1.0
 """The checks count ticks and not time, so a stalled process does not report an outage."""
 LATE_TICKS = 5
 """An outage, or a handler without `advance`, is reported after this many ticks."""
-REMINDER_TICKS = 300
+REMINDER_TICKS = 60
+"""How often a lasting outage, or a partition without progress, is logged."""
 
 
 def named(event: Event) -> str:
@@ -90,6 +93,46 @@ class OutageLog:
         self._outage_ticks += 1
 
 
+class Backlog(NamedTuple):
+    """A held partition that has events after the handled `position`."""
+
+    position: int
+    reason: str
+    """What the next event waits for."""
+
+
+class StallLog:
+    """Logs the partitions that have events and make no progress, whatever the cause is."""
+
+    def __init__(self, group: str) -> None:
+        self._group = group
+        self._remind_at = 0
+        self._stalled: dict[int, tuple[int, int]] = {}
+        """By partition with unhandled events, its position and the first tick at that position."""
+
+    def check(self, tick: int, backlogs: dict[int, Backlog]) -> None:
+        """`backlogs` has the held partitions with unhandled events. Call it twice in `REMINDER_TICKS`."""
+        before, self._stalled = self._stalled, {}
+        for partition, backlog in backlogs.items():
+            position, since = before.get(partition, (-1, tick))
+            self._stalled[partition] = backlog.position, since if position == backlog.position else tick
+        late = {
+            partition: since
+            for partition, (_, since) in sorted(self._stalled.items())
+            if tick - since >= REMINDER_TICKS
+        }
+        if late and tick >= self._remind_at:
+            self._remind_at = tick + REMINDER_TICKS
+            by_reason: dict[str, list[int]] = {}
+            for partition in late:
+                by_reason.setdefault(backlogs[partition].reason, []).append(partition)
+            LOG.get().warning(
+                "group %s: events wait, and there has been no progress for at least %.0f s. %s",
+                *(self._group, (tick - min(late.values())) * TICK_S),
+                ". ".join(f"Partitions {numbers}: {reason}" for reason, numbers in by_reason.items()),
+            )
+
+
 class Losses:
     """Counts how often in a row a handler has lost its partition at the same event."""
 
@@ -98,8 +141,8 @@ class Losses:
 
     def at(self, event: Event) -> int:
         """The count for the first event of a call."""
-        position, count = self._last.get(event.partition, (0, 0))
-        return count if position == event.position else 0
+        position, losses = self._last.get(event.partition, (0, 0))
+        return losses if position == event.position else 0
 
     def add(self, event: Event) -> None:
         """Count a loss."""
@@ -113,6 +156,7 @@ class SharedState:
         self.early_saves = SaveBudget()
         self.positions = positions
         self.outages = OutageLog(options.group)
+        self.stalls = StallLog(options.group)
         self.database = positions.database
         self.losses = Losses()
         self.histories: dict[int, int] = {}
@@ -120,9 +164,15 @@ class SharedState:
         self.starts: dict[int, int] = {}
         """By partition, the start that the member has last determined for its group."""
 
-    async def watch(self, troubles: Callable[[], Awaitable[dict[int, AllsourceError]]]) -> None:
-        """Run the checks until cancelled. For `troubles`, see `OutageLog.tick`."""
-        while True:
+    async def watch(
+        self,
+        troubles: Callable[[], Awaitable[dict[int, AllsourceError]]],
+        backlogs: Callable[[], Awaitable[dict[int, Backlog]]],
+    ) -> None:
+        """Run the checks until cancelled. For the arguments, see `OutageLog.tick` and `StallLog.check`."""
+        for tick in count(1):
             await asyncio.sleep(TICK_S)
             self.outages.tick(await troubles())
             self.positions.tick()
+            if tick % (REMINDER_TICKS // 2) == 0:
+                self.stalls.check(tick, await backlogs())

@@ -243,7 +243,7 @@ class RetryingTable:
                 what = f"group {group!r}: the table failed in partition {partition}"
                 if self._given_up.is_set():
                     raise RetryAbandoned from error
-                if await self._database.excuses(error, allowance, report, self._given_up):
+                if await self._database.wait_if_at_fault(error, allowance, report, self._given_up):
                     continue
                 if attempt >= self._retry.attempts:
                     failure = HandlerFailed(f"{what}: {error!r}", partition=partition)

@@ -32,6 +32,7 @@ from weakref import WeakValueDictionary
 
 from allsource.client.consuming.database_errors import (
     Cause,
+    ReadOnlyDatabase,
     RestoreInProgress,
     cause_of,
     kind_of,
@@ -120,7 +121,7 @@ class ProbedTable(Protocol):
 
     async def probe_database(self) -> object:
         """Run a trivial query, and return a value that changes when the database restarts. Raises if the
-        database is unavailable, and `InvalidRequest` if waiting cannot help."""
+        database accepts no writes, and `InvalidRequest` if waiting cannot help."""
         ...
 
 
@@ -231,7 +232,7 @@ class SqlTable(ABC):
         try:
             if self._sql_is_sqlite:
                 return await self._sql_value("SELECT 1")
-            start, is_standby, *table = (await self._sql_execute(_PROBE)).rows[0]
+            start, is_standby, is_read_only, *table = (await self._sql_execute(_PROBE)).rows[0]
         except Exception as error:
             if cause_of(error) is Cause.CODE:
                 raise InvalidRequest(f"the table cannot use its database: {kind_of(error)}") from error
@@ -239,7 +240,9 @@ class SqlTable(ABC):
                 raise
             return None
         if is_standby:
-            raise ConnectionError("the server is a standby, which accepts no writes")
+            raise ReadOnlyDatabase("the server is a standby, which accepts no writes")
+        if is_read_only:
+            raise ReadOnlyDatabase("the database is read-only: `default_transaction_read_only` is on")
         self._sql_check_complete(*table)
         return start
 
@@ -523,7 +526,8 @@ _SQLITE_LOCKS: WeakValueDictionary[int, threading.RLock] = WeakValueDictionary()
 _NUMBERED = re.compile(r"\$(\d)")
 
 _PROBE = f"""
-SELECT pg_postmaster_start_time(), pg_is_in_recovery(), CAST(own.oid AS bigint), relhasindex,
+SELECT pg_postmaster_start_time(), pg_is_in_recovery(), current_setting('transaction_read_only') = 'on',
+CAST(own.oid AS bigint), relhasindex,
 'pg_restore' IN (SELECT application_name FROM pg_stat_activity WHERE datname = current_database())
 FROM to_regclass('{TABLE}') AS found LEFT JOIN pg_class AS own ON own.oid = found"""
 _IS_ROW = "name = $1 AND partition = $2"

@@ -26,7 +26,7 @@ from allsource.client import (
 )
 from allsource.client.consuming import attempts, consumer, outages, retry_reports
 from allsource.client.consuming.database_errors import sqlstate_of
-from allsource.client.read_models import retrying_table, row_locks
+from allsource.client.read_models import retrying_table, row_locks, tables
 from allsource.client.read_models.blocking_tables import TableThreads
 from allsource.client.read_models.tables import _CREATE
 from allsource.storage.model.partition import partition_of
@@ -164,6 +164,44 @@ async def test_a_restart_of_the_database_parks_nothing(view, clients, server, ca
         await append(clients, range(8, 12))
         await until_applied(view, task, range(12))
     assert await clients[0].group("g").parked() == []
+    assert set(view.attempts) == {1}
+
+
+@on_postgres
+async def test_a_read_only_primary_parks_nothing(view, clients):
+    def set_read_only(value):
+        view.query(f"ALTER SYSTEM SET default_transaction_read_only = {value}")
+        view.query("SELECT pg_reload_conf()")
+        return until(lambda: view.query("SHOW transaction_read_only") == [(value,)])
+
+    await append(clients, range(2))
+    async with running(view.member(*clients, poison="park")) as task:
+        await until_applied(view, task, range(2))
+        try:
+            await set_read_only("on")
+            await append(clients, range(2, 4))
+            await until_state(clients[0], lambda state: any("ReadOnly" in r.error for r in state.retries))
+        finally:
+            await set_read_only("off")
+        await until_applied(view, task, range(4))
+    assert set(view.attempts) == {1}
+
+
+@on_postgres
+async def test_a_lock_timeout_is_no_attempt(view, clients, server, monkeypatch):
+    monkeypatch.setattr(tables, "BOUNDS_WAITS", row_locks.YIELDS_TO_CLAIMS)
+    view.query("INSERT INTO applied VALUES (0)")
+
+    def update(numbers, execute):
+        return execute("UPDATE applied SET number = 0 WHERE number = 0")
+
+    view.inside = update
+    async with running(view.member(*clients, poison="park")) as task:
+        with psycopg.connect(server.dsn) as report:
+            report.execute("SELECT * FROM applied FOR UPDATE")
+            await append(clients, [1])
+            await until_state(clients[0], lambda state: any("55P03" in r.error for r in state.retries))
+        await until_applied(view, task, range(2))
     assert set(view.attempts) == {1}
 
 
@@ -315,7 +353,9 @@ async def test_commits_end_the_wait_for_a_busy_pool_and_attempts_count(monkeypat
     commits = asyncio.create_task(commit())
     try:
         async with asyncio.timeout(DEADLINE_S):
-            assert not await database.excuses(ValueError(), outages.Allowance(), print, asyncio.Event())
+            assert not await database.wait_if_at_fault(
+                ValueError(), outages.Allowance(), print, asyncio.Event()
+            )
     finally:
         commits.cancel()
     assert database.error is None
@@ -407,7 +447,7 @@ async def test_an_event_that_ends_its_own_connection_is_no_outage(view, clients,
 
 @pytest.mark.postgres
 @pytest.mark.parametrize("view", ["psycopg"], indirect=True)
-async def test_a_restart_excuses_an_error_that_hides_its_cause(view, clients, server):
+async def test_an_error_that_hides_its_cause_is_no_attempt_after_a_restart(view, clients, server):
     loop = asyncio.get_running_loop()
 
     async def restart_server():  # a server ends with the thread that has started it

@@ -1,0 +1,305 @@
+"""Tests each sentence of "Failures of a handler" in docs/guarantees.md. test_table_contract.py has the
+outages of a read model's database, for each kind of table."""
+
+import asyncio
+import sqlite3
+from contextlib import closing
+
+import psycopg
+import pytest
+
+from allsource.client import Backoff, HandlerFailed, NewEvent, Park, PartitionLost, RetryAfter, SqliteTable
+from allsource.client.consuming import consumer, outages, retry_reports, shared_state
+from allsource.client.consuming.database_errors import store_outage_in
+from allsource.client.errors import ClientClosed, WaitTimeout
+from allsource.node.consumer_groups import coordinator
+from allsource.storage.model import errors
+from allsource.storage.model.append_results import unknown_because
+from allsource.storage.model.errors import NoOwner, OutcomeUnknown, Unavailable
+from allsource.testing.node import MemoryNode
+from tests.client.consuming.members import running, until_state
+from tests.support.consumers import until_parked
+from tests.waiting import DEADLINE_S, until
+
+ONCE = Backoff(1)
+NO_LEADER = NoOwner("no leader for stream 'private-1'", partition=7)
+
+
+@pytest.fixture
+def node(monkeypatch):
+    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
+    monkeypatch.setattr(coordinator, "SETTLING_US", 50_000)
+    monkeypatch.setattr(retry_reports, "QUIET_S", 0.02)
+    monkeypatch.setattr(outages, "MOST_S", 0.01)
+    monkeypatch.setattr(outages, "FIRST_S", 0.01)
+    with MemoryNode(partitions=2) as node:
+        yield node
+
+
+@pytest.fixture
+async def client(node):
+    async with node.client(timeout_s=60) as client:
+        await client.append("s", NewEvent.json("T", 0))
+        yield client
+
+
+class Handler:
+    """Raises `errors` in turn, and then `error` for as long as it is set."""
+
+    def __init__(self, *errors, error=None):
+        self.errors, self.error, self.attempts = list(errors), error, []
+
+    def blocking(self, event, context):
+        self.attempts.append(context.attempt)
+        if (error := self.errors.pop(0) if self.errors else self.error) is not None:
+            raise error
+
+    def member(self, client, **options):
+        @client.consumer("g", **{"retry": ONCE, "poison": "park", "types": ["T"], **options})
+        async def handle(event, context):
+            self.blocking(event, context)
+
+        return handle
+
+
+def caused_by(cause, error=None):
+    error = error or RuntimeError("could not reserve")
+    error.__cause__ = cause
+    return error
+
+
+async def caught_up(client):
+    await client.group("g").caught_up(timeout_s=DEADLINE_S)
+
+
+def lines(caplog, text):
+    return [message for message in caplog.messages if text in message]
+
+
+# 1. A failure is an attempt, unless the write could not be taken.
+
+
+async def test_a_handler_that_fails_for_its_own_reason_after_an_outage_uses_its_attempts(client):
+    handler = Handler(NO_LEADER, ValueError(), NO_LEADER, NO_LEADER, error=ValueError("own"))
+    async with running(handler.member(client, retry=Backoff(2, 0.001))):
+        await until_parked(client, 1)
+    assert handler.attempts == [1, 1, 2, 2, 2]
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        ClientClosed("closed"),
+        unknown_because(ClientClosed("closed")),
+        unknown_because(errors.AccessDenied("quota", limit="tag_bytes")),
+        OutcomeUnknown("the erasure stopped", cause="access_denied"),
+        Unavailable("the read timed out", reason="timeout"),
+        WaitTimeout("another group is paused", reason="paused"),
+        caused_by(OutcomeUnknown("no response"), errors.WrongExpectedVersion("s", 1, 2)),
+        ExceptionGroup("tasks", [ValueError(), ConnectionError("another service")]),
+    ],
+    ids=repr,
+)
+def test_an_error_that_waiting_does_not_end_is_no_outage(error):
+    assert store_outage_in(error) is None
+
+
+async def test_a_call_on_a_closed_blocking_client_is_an_attempt(node, client):
+    with node.blocking_client() as closed:
+        pass
+
+    @client.consumer("g", retry=ONCE)
+    async def handle(event, context):
+        closed.append("t", NewEvent.json("U", 0))
+
+    with pytest.raises(HandlerFailed, match="closed"):
+        await asyncio.wait_for(handle.run(), DEADLINE_S)
+
+
+def test_an_outage_before_the_event_loop_began_does_not_explain_later_failures(node):
+    async def main():
+        async with node.client() as client:
+            await client.append("s", NewEvent.json("T", 0))
+            await asyncio.wait_for(
+                Handler(ValueError(), KeyError()).member(client, poison="stop").run(), DEADLINE_S
+            )
+
+    try:
+        raise Unavailable("no node could be reached")
+    except Unavailable:
+        with pytest.raises(HandlerFailed, match="ValueError"):
+            asyncio.run(main())
+
+
+# 2. What is no attempt. 3. The call is repeated without a limit.
+
+TEMPORARY = [
+    *(kind("now") for kind in (NoOwner, errors.NoMajority, errors.QueueFull, errors.DiskFull)),
+    errors.Overloaded("rate", limit="events_per_s"),
+    OutcomeUnknown("no response"),
+    unknown_because(NO_LEADER),
+    WaitTimeout("no leader", reason="unavailable"),
+    caused_by(NO_LEADER),
+    caused_by(ExceptionGroup("outer", [ValueError(), ExceptionGroup("inner", [caused_by(NO_LEADER)])])),
+    *(kind() for kind in (psycopg.errors.SerializationFailure, psycopg.errors.DiskFull)),
+    ExceptionGroup("tasks", [psycopg.errors.DeadlockDetected(), psycopg.errors.LockNotAvailable()]),
+]
+
+
+@pytest.mark.parametrize("options", [{}, {"batch": 9}, {"batch": 9, "ordered": True}, {"concurrency": 4}])
+async def test_temporary_errors_are_no_attempts(client, options):
+    handler = Handler(*TEMPORARY)
+    async with running(handler.member(client, **options)):
+        await caught_up(client)
+    assert handler.attempts == [1] * (len(TEMPORARY) + 1)
+
+
+async def test_a_blocking_handler_is_repeated_beyond_every_bound(node, client, monkeypatch):
+    monkeypatch.setattr(outages, "FREE_ATTEMPTS", 1)
+    handler = Handler(*[NO_LEADER] * 10)
+    with node.blocking_client() as blocking:
+        member = blocking.consumer("g", retry=ONCE, poison="park")(handler.blocking)
+        task = asyncio.create_task(asyncio.to_thread(member.run))
+        try:
+            await caught_up(client)
+        finally:
+            member.stop()
+            await task
+    assert handler.attempts == [1] * 11
+
+
+async def test_a_replay_waits_and_is_continued_by_the_next_member(client):
+    handler = Handler(ValueError(), error=NO_LEADER)
+    async with running(handler.member(client)):
+        await until_parked(client, 1)
+        await client.group("g").replay()
+        await until(lambda: len(handler.attempts) > 5)
+    handler.error = None
+    async with running(handler.member(client)):
+        await until_parked(client)
+    assert set(handler.attempts) == {1}
+
+
+async def test_a_member_stops_while_it_waits_and_the_next_continues_the_attempts(client):
+    handler, retry = Handler(ValueError(), ValueError(), error=NO_LEADER), Backoff(5, 0.001)
+    async with running(handler.member(client, retry=retry)):
+        await until(lambda: len(handler.attempts) > 8)
+    successor = Handler()
+    async with running(successor.member(client, retry=retry)):
+        await caught_up(client)
+    assert successor.attempts == [3]
+
+
+async def test_a_test_still_gets_the_unknown_outcome_that_it_has_injected(node, client):
+    @client.consumer("g", types=["T"])
+    async def handle(event, context):
+        if not injected:
+            injected.append(node.leave_next_append_unknown(stored=True))
+            await client.append("t", NewEvent.json("U", 0), timeout_s=0.5)
+
+    injected = []
+    with pytest.raises(OutcomeUnknown):
+        async with node.working(handle) as app:
+            await app.settle()
+
+
+# 4. The state and the log name the reason.
+
+
+async def test_the_state_and_the_log_name_the_reason(client, caplog, monkeypatch):
+    handler = Handler(error=caused_by(NO_LEADER))
+    async with running(handler.member(client)):
+        (retry,) = (await until_state(client, lambda state: state.retries)).retries
+        assert (retry.stream, retry.error) == ("s", "the handler waits for the store: NoOwner, partition 7")
+        await until(lambda: len(handler.attempts) > 5)
+        (line,) = lines(caplog, "waits for the store")
+        assert "no leader" in line
+        monkeypatch.setattr(outages, "REMIND_S", 0)
+        await until(lambda: len(lines(caplog, "waits for the store")) > 1)
+        handler.error = None
+        await until_state(client, lambda state: not state.retries)
+
+
+# 5. A partition without progress is logged.
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("stuck", ["the claim is not complete", "a call has not returned"])
+async def test_a_partition_without_progress_is_logged(client, caplog, monkeypatch, ordered, stuck):
+    monkeypatch.setattr(shared_state, "TICK_S", 0.02)
+    monkeypatch.setattr(shared_state, "REMINDER_TICKS", 4)
+    may_end = asyncio.Event()
+
+    class SlowTable(SqliteTable):
+        async def claim(self, *arguments):
+            if "claim" in stuck:
+                await may_end.wait()
+            return await super().claim(*arguments)
+
+    with closing(sqlite3.connect(":memory:")) as db:
+
+        @client.consumer("g", table=SlowTable(db), ordered=ordered)
+        async def handle(event, context):
+            await may_end.wait()
+
+        async with running(handle):
+            try:
+                await until(lambda: len(lines(caplog, stuck)) > 1)
+            finally:
+                may_end.set()
+
+
+def test_a_stall_is_logged_once_a_minute_and_progress_never(caplog):
+    log, step = shared_state.StallLog("g"), shared_state.REMINDER_TICKS // 2
+    for tick in range(step, 9 * step, step):
+        log.check(tick, {0: shared_state.Backlog(tick, "busy"), 1: shared_state.Backlog(5, "stuck")})
+    assert [line.partition("at least ")[2] for line in caplog.messages] == [
+        f"{seconds} s. Partitions [1]: stuck" for seconds in (60, 120, 180)
+    ]
+
+
+# 6. `Park` and `RetryAfter` decide, also from a `TaskGroup`.
+
+
+async def in_tasks(*raised):
+    async def fail(error):
+        if isinstance(error, tuple):
+            await in_tasks(*error)
+        raise error
+
+    async with asyncio.TaskGroup() as tasks:
+        for error in raised:
+            tasks.create_task(fail(error))
+
+
+@pytest.mark.parametrize(
+    "raised",
+    [
+        [Park("gone")],
+        [(Park("gone"),)],
+        [RetryAfter(0), NO_LEADER, Park("gone")],
+        [caused_by(NO_LEADER, Park("gone"))],
+    ],
+)
+async def test_park_works_from_a_task_group(client, raised):
+    @client.consumer("g", retry=Backoff(3, 3600, 3600))
+    async def handle(event, context):
+        await in_tasks(*raised)
+
+    async with running(handle):
+        await until_parked(client, 1)
+    assert [(each.error, each.attempts) for each in await client.group("g").parked()] == [("gone", 1)]
+
+
+async def test_retry_after_and_a_lost_partition_work_from_a_task_group(client, caplog):
+    steps = [[PartitionLost("taken"), Park("no")], [RetryAfter(0), KeyError("too")]]
+    steps += [[RetryAfter(0), RetryAfter(3600)]]
+
+    @client.consumer("g", retry=Backoff(3, 3600, 3600))
+    async def handle(event, context):
+        await in_tasks(*steps.pop(0))
+
+    async with running(handle):
+        state = await until_state(client, lambda state: [each.attempt for each in state.retries] == [2])
+    assert state.retries[0].error == "RetryAfter(3600)"
+    assert "KeyError" in caplog.text
