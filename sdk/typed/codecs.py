@@ -57,7 +57,7 @@ def _is_frozen_date(cls: Any) -> bool:
 def _from_frozen(value: Any) -> object:
     if not _is_frozen_date(cls := type(value)):
         raise TypeError(f"Encoding objects of type {cls.__name__} is unsupported")
-    return cls.__base__.fromisoformat(value.isoformat())
+    return msgspec.convert(value.isoformat(), cls.__base__)
 
 
 def _to_frozen(cls: Any, value: object) -> object:
