@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from pathlib import Path
@@ -17,9 +17,9 @@ from allsource.cli.group_waits import TIMEOUT_MAX_S, with_progress
 from allsource.cli.loop import run_loop
 from allsource.cli.options import NOTHING_CHANGED, confirm, dry_run_option, yes_option
 from allsource.cli.output import note, say, to_type
-from allsource.client import AllsourceError, EventsDeleted
+from allsource.client import AllsourceError, Consumer, EventsDeleted
 from allsource.client.blocking import BlockingConsumer
-from allsource.client.read_models.rebuild import checked_table
+from allsource.client.read_models.rebuild import check_nothing_deleted, checked_table, store_progress
 from allsource.storage.concurrency.threads import in_own_thread
 from allsource.storage.model.arguments import is_async
 from allsource.storage.model.group_filter import GroupFilter
@@ -78,22 +78,55 @@ async def _rebuild(
         job = _chosen(await start(loaded, stack), group)
         assert job.consumer is not None
         checked_table(job.consumer._options, clear)
+        is_strict = job.consumer._options.on_deleted == "raise"
+        if not skip_deleted or is_strict:
+            await _check_deleted(job.value, job.consumer, skip_deleted=skip_deleted)
         if dry_run:
             say(f"group {job.name} would be emptied and rebuilt")
             say(NOTHING_CHANGED)
             return
-        try:
-            await _call(job.value.rebuild, clear, on_deleted="skip" if skip_deleted else "raise")
-        except EventsDeleted as error:
-            raise click.ClickException(
-                error.message.replace('on_deleted="skip"', "--skip-deleted")
-            ) from None
-        note(
-            f"group {job.name} starts from the beginning. If this command ends early, its workers continue;"
-            f" wait for them with `{to_type('groups', 'wait', job.name)}`"
-        )
+        await _call(job.value.rebuild, clear, on_deleted="skip" if skip_deleted else "raise")
+        advice = f"its workers continue; wait for them with `{to_type('groups', 'wait', job.name)}`"
+        if skip_deleted and is_strict:
+            job.consumer._options = job.consumer._options._replace(on_deleted="skip")
+            advice = "run it again, because the group's workers stop at deleted events"
+        note(f"group {job.name} starts from the beginning. If this command ends early, {advice}")
         await _run_until_caught_up(job.value, job.name, job.consumer._options.filter)
+        if skip_deleted and is_strict:
+            await _in_loop_of(job.value, store_progress(job.consumer._access, job.consumer._options))
         say(f"group {job.name} is rebuilt")
+
+
+async def _check_deleted(given: Any, consumer: Consumer, *, skip_deleted: bool) -> None:
+    """Refuse a rebuild that lacks deleted events without the flag, or that would stop running workers."""
+    name, client = consumer._options.group, _client_of(given)
+    try:
+        await _in_loop_of(given, check_nothing_deleted(consumer._access, consumer._options))
+    except EventsDeleted as error:
+        found = f"group {name}: events of stream {error.details['stream']!r} were deleted"
+        if not skip_deleted:
+            raise click.ClickException(
+                f"{found}, so a rebuild may lack their effects. Nothing was changed. To rebuild from the"
+                " remaining events, pass --skip-deleted"
+            ) from None
+        if any(each.member for each in (await _call(client.group(name).state)).partitions):
+            raise click.ClickException(
+                f'{found}, and its running workers would fail there, because they have on_deleted="raise".'
+                " Nothing was changed. Stop the workers until the rebuild has finished"
+            ) from None
+
+
+async def _in_loop_of(consumer: Any, work: Coroutine[Any, Any, None]) -> None:
+    if not isinstance(consumer, BlockingConsumer):
+        return await work
+    try:
+        await in_own_thread(partial(consumer._thread.wait, work))
+    finally:
+        consumer._threads.close()
+
+
+def _client_of(consumer: Any) -> Any:
+    return consumer._client if isinstance(consumer, BlockingConsumer) else consumer._access.store
 
 
 def _chosen(jobs: list[Job], group: str | None) -> Job:
@@ -109,8 +142,7 @@ def _chosen(jobs: list[Job], group: str | None) -> Job:
 
 
 async def _run_until_caught_up(consumer: Any, name: str, wanted: GroupFilter) -> None:
-    client = consumer._client if isinstance(consumer, BlockingConsumer) else consumer._access.store
-    group = client.group(name)
+    group = _client_of(consumer).group(name)
 
     async def caught_up() -> None:
         # Until the consumer has stored a new filter, the wait would pass over the events that only it has.

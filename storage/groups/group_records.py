@@ -306,7 +306,8 @@ class DeadLetters:
         """The parked positions of each stream that has any."""
         self.asked: set[str] = set()
         """The streams whose next parked event is due for a replay."""
-        self._begun: set[str] = set()
+        self.begun: set[str] = set()
+        """The streams whose next parked event has gone to a handler, with no outcome yet."""
         self.version = 0
         """The version of the last link."""
 
@@ -323,12 +324,12 @@ class DeadLetters:
         self.version = link.version
         if parked := parked_event(link):
             if parked.position in self.parked:  # its replay has failed
-                self._begun.discard(parked.stream)
+                self.begun.discard(parked.stream)
             self.parked[parked.position] = parked
             self.by_stream.setdefault(parked.stream, set()).add(parked.position)
             self.discarded.pop(parked.position, None)
         elif link.type == DELETED:
-            for known in (self.parked, self.discarded, self.by_stream, self.asked, self._begun):
+            for known in (self.parked, self.discarded, self.by_stream, self.asked, self.begun):
                 known.clear()
         elif discarded := discarded_event(link):
             if self._unpark(discarded.position, continues=True) or "time_us" in link.json():
@@ -342,7 +343,7 @@ class DeadLetters:
             self.asked.update(self.by_stream.keys() & {stream} if stream else self.by_stream)
         elif link.type == REPLAY_BEGUN and stream in self.by_stream:
             self.asked.discard(stream)
-            self._begun.add(stream)
+            self.begun.add(stream)
         elif link.type == REPLAYED and (record := _record(link, _Link)):
             self._unpark(record.position, continues=not about.reset)
             self.discarded.pop(record.position, None)
@@ -353,7 +354,7 @@ class DeadLetters:
             return False
         stream, left = event.stream, self.by_stream.get(event.stream, set())
         left.discard(position)
-        self._begun.discard(stream)
+        self.begun.discard(stream)
         if not left:
             self.by_stream.pop(stream, None)
             self.asked.discard(stream)
@@ -363,7 +364,7 @@ class DeadLetters:
 
     def is_replaying(self, stream: str) -> bool:
         """Whether a replay of the stream was requested or has begun, and has no outcome yet."""
-        return stream in self.asked or stream in self._begun
+        return stream in self.asked or stream in self.begun
 
     def of_stream(self, stream: str) -> list[ParkedEvent]:
         """A stream's parked events, in order."""

@@ -5,7 +5,8 @@ import asyncio
 import sqlite3
 import subprocess
 import sys
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from allsource.client.consuming import consumer
 from allsource.node.consumer_groups import coordinator
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page, replaced
+from tests.waiting import until
 
 APPLICATION = """
 import os, sqlite3
@@ -37,10 +39,13 @@ def record(db, table, event, context):
         table.advance(context)
         db.execute("INSERT INTO seen VALUES (?)", [amount])
 
+def options():
+    return {"retry": Backoff(1), "on_deleted": os.environ.get("ON_DELETED", "skip")}
+
 def blocking():
     db, table = opened()
     types = os.environ.get("TYPES", "").split()
-    seen = connect(BlockingClient).consumer("seen", types=types, table=table, retry=Backoff(1))
+    seen = connect(BlockingClient).consumer("seen", types=types, table=table, **options())
     try:
         yield seen(lambda event, context: record(db, table, event, context))
     finally:
@@ -52,7 +57,7 @@ async def several():
         record(db, table, event, context)
     try:
         async with connect(Client) as client:
-            seen = client.consumer("seen", table=table, retry=Backoff(1))
+            seen = client.consumer("seen", table=table, **options())
             yield [client.consumer("mail")(handle), seen(handle)]
     finally:
         db.close()
@@ -139,9 +144,44 @@ def test_a_rebuild_waits_for_the_events_of_a_new_filter(allsource, monkeypatch, 
 def test_deleted_events_need_a_flag(node, allsource):
     with node.blocking_client(timeout_s=60) as client:
         client.delete("order-2")
-    assert "--skip-deleted" in allsource("rebuild shop:blocking --clear shop:clear --yes", 1)
+    for flag in ("--dry-run", "--yes"):
+        assert "--skip-deleted" in allsource(f"rebuild shop:blocking --clear shop:clear {flag}", 1)
     allsource("rebuild shop:blocking --clear shop:clear --yes --skip-deleted")
     assert query("SELECT * FROM seen") == [(1,), (3,)]
+
+
+@pytest.mark.parametrize("target", TARGETS)
+def test_the_flag_overrides_a_consumer_that_stops_at_deleted_events(node, allsource, monkeypatch, target):
+    monkeypatch.setenv("ON_DELETED", "raise")
+    rebuild = f"rebuild {target} --clear shop:clear --yes"
+    allsource(rebuild)
+
+    @contextmanager
+    def worker():
+        with (
+            contextmanager(sys.modules["shop"].blocking)() as member,
+            member._client,
+            ThreadPoolExecutor(1) as thread,
+        ):
+            running = thread.submit(member.run)
+            try:
+                asyncio.run(until(lambda: running.done() or len(member.partitions) == 2))
+                yield
+            finally:
+                member.stop()
+                running.result()
+
+    with node.blocking_client(timeout_s=60) as client:
+        with worker():
+            client.delete("order-3")
+            assert "Stop the workers" in allsource(f"{rebuild} --skip-deleted", 1)
+        assert sorted(query("SELECT * FROM seen")) == [(1,), (2,), (3,)]
+        allsource(f"{rebuild} --skip-deleted")
+        assert sorted(query("SELECT * FROM seen")) == [(1,), (2,)]
+        client.append("order-3", NewEvent.json("OrderPaid", {"amount": 4}))
+        with worker():
+            client.group("seen").caught_up(timeout_s=60)
+    assert sorted(query("SELECT * FROM seen")) == [(1,), (2,), (4,)]
 
 
 def test_wrong_arguments_change_nothing(node, allsource):

@@ -275,8 +275,11 @@ class Attempts:
             await self._parking.replay_abandoned(event)
             raise
         if error is not None and not await self._position.is_replayed(event):
-            # It may have been parked only for an earlier event, and have no error of its own yet.
-            if not (self._given_up.is_set() or event.position in self._parking.crashed):
+            if self._given_up.is_set():  # as for any event, the next member repeats the attempt
+                await self._parking.replay_abandoned(event)
+            elif event.position in self._parking.crashed:  # its error keeps later replays isolated
+                await self._parking.keep_parked(event.position)
+            else:  # it may have been parked only for an earlier event, and have no error of its own yet
                 attempts = (
                     error.attempts if isinstance(error, LastAttempt) else self._options.retry.attempts
                 )

@@ -10,6 +10,10 @@ followed by the live links. So the cost of a claim depends on what is parked now
 A parked event that was deleted is dropped when a replay or a later event of its stream reaches it. With
 `on_deleted="raise"`, only a skip drops it.
 
+Every replay that has begun gets an outcome, because `caught_up` waits for one. A member that releases the
+partition asks for the replay again. After a member that has died, the next one keeps the event parked: the
+replay may have been the cause.
+
 A discard is a link that an operator appends. It moves the parking mark, so a member cannot write another
 link before it has read the discard. A member of release 0.4 loses its claim instead, and claims again.
 
@@ -107,6 +111,8 @@ class Parking:
         self._writing = asyncio.Lock()
         self._begun = 0
         """The position of the last event whose replay has begun."""
+        self._interrupted: dict[str, int] = {}
+        """The position of each stream's replay that an earlier claim has left without an outcome."""
         self.links = links
         self.by_stream: dict[str, dict[int, None]] = {}
         """Positions of events that wait for a replay, by their stream, in order."""
@@ -130,11 +136,41 @@ class Parking:
         parked, version = letters.by_stream, letters.version
         self.by_stream = {stream: dict.fromkeys(sorted(parked[stream])) for stream in parked}
         self.replay_requested = [stream for stream in parked if stream in letters.asked]
+        self._interrupted = {stream: min(parked[stream]) for stream in letters.begun - letters.asked}
         self.discarded, self._version = set(letters.discarded), version
         left = sum(map(len, parked.values())) + len(self.discarded)
         if count - left > STALE_LINKS_MAX and left <= REWRITE_LINKS_MAX:
             self._version = await self._rewrite_links(version)
         return self._version
+
+    async def end_interrupted_replays(self) -> None:
+        """Give the replays of earlier claims their outcome. Call it after a table has recorded the one
+        whose effects are committed."""
+        for stream, position in self._interrupted.items():
+            if position in self.by_stream.get(stream, ()):
+                LOG.get().warning(
+                    "%s: the replay of %r was interrupted at position %d, so the event stays parked",
+                    *(self.links, stream, position),
+                )
+                await self.keep_parked(position)
+            elif stream in self.by_stream:
+                self.replay_requested.append(stream)
+
+    async def keep_parked(self, position: int) -> None:
+        """End a replay without a new error, by repeating the event's last link."""
+
+        async def last_link() -> list[NewEvent]:
+            links = [
+                NewEvent(PARKED, link.data, link.metadata)
+                async for link in links_that_count(self._store, self.links)
+                if link.type == PARKED and link.json()["position"] == position
+            ]
+            return links[-1:]
+
+        async with self._writing:
+            links = await persist(last_link, self._given_up)
+            if links and any(position in waiting for waiting in self.by_stream.values()):
+                await self._append(links, unless_discarded=position)
 
     async def _rewrite_links(self, version: int) -> int:
         """Invalidate the links up to this version and rewrite the live ones. Returns the new last

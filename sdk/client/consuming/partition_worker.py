@@ -287,6 +287,7 @@ class PartitionWorker:
         )
         links_read = await persist(self.parking.load, self._given_up)
         await self._position.open(self._claim, self.parking)
+        await self.parking.end_interrupted_replays()
         if self._claim.skipped:
             await self.parking.drop_deleted(self._claim.skipped)
         self.stopping = Stopping(options, self._release, lambda: self.progress.position)

@@ -14,9 +14,10 @@ from contextlib import aclosing, suppress
 from typing import Any
 
 from allsource.client.consuming.group import ConsumerGroup
-from allsource.client.consuming.options import Options
+from allsource.client.consuming.options import Options, ParkingTable
 from allsource.client.consuming.positions import cannot_rebuild
 from allsource.client.consuming.store import Access
+from allsource.client.errors import PartitionLost
 from allsource.client.read_models.blocking_tables import OwnTable
 from allsource.client.read_models.tables import SqlTable
 from allsource.storage.groups.group_control import ABOVE_CLAIMS
@@ -39,8 +40,7 @@ async def rebuild(
     name, table = options.group, checked_table(options, clear)
     partitions = range(access.feed.partition_count)
     if on_deleted == "raise":
-        for partition in partitions:
-            await _check_nothing_deleted(access, options, partition)
+        await check_nothing_deleted(access, options)
     group, share = ConsumerGroup(access, name), await access.beat(name)
     before = await table.generation(name)
     await group.pause()
@@ -65,6 +65,19 @@ async def rebuild(
     await group.resume()
 
 
+async def store_progress(access: Access, options: Options) -> None:
+    """After a member has stopped, move the table past the events for which it did not call `advance`.
+    Otherwise a member with `on_deleted="raise"` would meet deleted ones again."""
+    name, table = options.group, options.table
+    if not isinstance(table, ParkingTable):
+        return
+    for partition in range(access.feed.partition_count):
+        mark = await access.store.read_mark(partition, mark_of_group(name))
+        if await table.position(name, partition) < mark.position:
+            with suppress(PartitionLost):
+                await table.begin(name, partition, mark.generation, mark.position)
+
+
 def checked_table(options: Options, clear: object) -> Any:
     """The consumer's table. Raises `InvalidRequest` unless it can be rebuilt with `clear`."""
     table = options.table
@@ -78,8 +91,16 @@ def checked_table(options: Options, clear: object) -> Any:
     return table
 
 
-async def _check_nothing_deleted(access: Access, options: Options, partition: int) -> None:
-    """Raise `EventsDeleted` if one of the group's streams in this partition has lost events."""
+async def check_nothing_deleted(access: Access, options: Options) -> None:
+    """Raise `EventsDeleted` if one of the group's streams has lost events."""
+    for partition in range(access.feed.partition_count):
+        await _check_partition(access, options, partition)
+
+
+async def _check_partition(access: Access, options: Options, partition: int) -> None:
+    advice = 'pass on_deleted="skip"'
+    if options.on_deleted == "raise":
+        advice += " to `rebuild` and to the consumer, which would otherwise stop at the deleted events"
     name = deletions_stream(partition, access.feed.partition_count)
     records = access.store.stream(name, backward=True)  # the role `read` allows only this direction
     with suppress(NotFound):
@@ -90,7 +111,7 @@ async def _check_nothing_deleted(access: Access, options: Options, partition: in
                     raise EventsDeleted(
                         f"group {options.group!r}: events of stream {notice.stream!r} were deleted, so a"
                         " rebuild may lack their effects. Nothing was changed. To rebuild from the"
-                        ' remaining events, pass on_deleted="skip"',
+                        f" remaining events, {advice}",
                         stream=notice.stream,
                         partition=partition,
                         count=notice.first_version - 1,

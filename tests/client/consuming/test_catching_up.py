@@ -15,10 +15,11 @@ from allsource.client import (
 )
 from allsource.client.consuming import consumer, partition_worker
 from allsource.node.consumer_groups import coordinator
+from allsource.storage.model.stored_errors import CRASHED
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running, until_state
 from tests.node.users import grant, listed, token_of, write_users
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, until
 
 
 @pytest.fixture(autouse=True)
@@ -109,6 +110,59 @@ async def test_only_events_that_the_handler_would_get_need_a_member(client):
     assert await obstacle(client) == "paused"
     with pytest.raises(InvalidRequest):
         await client.group("g").caught_up(timeout_s=0)
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("dies", [False, True])
+async def test_an_interrupted_replay_gets_an_outcome(client, ordered, dies):
+    group, is_replaying = client.group("g"), asyncio.Event()
+
+    @client.consumer("g", retry=Backoff(1), poison="park", ordered=ordered)
+    async def first(event, context):
+        if await group.parked():
+            is_replaying.set()
+            await (asyncio.Event().wait() if dies else until(is_stopping))
+        raise ValueError("the first error")
+
+    def is_stopping():
+        """The member has released the other partition, or has asked its only worker to."""
+        return first._stop.is_set() and not first._wakeup.is_set()
+
+    await write(client, [1])
+    task = asyncio.create_task(first.run())
+    with pytest.raises(EventNotHandled):
+        await caught_up(client)
+    await group.replay()
+    await asyncio.wait_for(is_replaying.wait(), DEADLINE_S)
+    task.cancel() if dies else first.stop()
+    await asyncio.wait([task])
+
+    second = Member(client, poison="park", ordered=ordered)
+    async with running(second.consumer):
+        if dies:
+            with pytest.raises(EventNotHandled, match="the first error"):
+                await caught_up(client)
+            await group.replay()
+        await caught_up(client)
+    assert second.handled == [1]
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_a_failed_replay_of_an_event_that_has_crashed_members_gets_an_outcome(client, ordered):
+    errors = [f"3 {CRASHED}", "an ordinary error"]
+
+    @client.consumer("g", retry=Backoff(1), poison="park", ordered=ordered)
+    async def member(event, context):
+        raise ValueError(errors.pop(0))
+
+    await write(client, [1])
+    async with running(member):
+        for replays in (True, False):
+            with pytest.raises(EventNotHandled, match=CRASHED):
+                await caught_up(client)
+            if replays:
+                await client.group("g").replay()
+    assert not errors
 
 
 @pytest.mark.parametrize("ordered", [False, True])

@@ -172,6 +172,26 @@ async def test_a_replay_that_was_committed_but_not_recorded_is_not_repeated(clie
     assert view.applied == [0, 1, 2, 3]
 
 
+async def test_a_successor_continues_a_replay_whose_first_event_was_committed(client, view, monkeypatch):
+    async def killed(*arguments):
+        raise SystemError
+
+    view.fails_before = {1}
+    async with Running() as running:
+        running.start(view.member(client, poison="park"))
+        await until_parked(client, 1, 2)
+    view.fails_before = set()
+    await client.group("g").replay()
+    with monkeypatch.context() as patched:
+        patched.setattr(Parking, "replayed", killed)
+        with pytest.raises(SystemError):
+            await view.member(client, poison="park").run()
+    async with Running() as running:
+        running.start(view.member(client, poison="park"))
+        await client.group("g").caught_up(timeout_s=60)
+    assert view.applied == [0, 2, 1, 3]
+
+
 async def test_only_the_holder_of_a_partition_writes_its_rows(view):
     table = view.table
     await table.claim("g%", 0, 7)
