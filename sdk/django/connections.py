@@ -40,7 +40,9 @@ class Connections:
         for (alias, needs_primary), token in self._failed.copy().items():
             with connections[alias].cursor() as cursor:
                 if needs_primary:
-                    cursor.execute("SELECT current_setting('transaction_read_only') = 'on'")
+                    cursor.execute(
+                        "SELECT pg_is_in_recovery() OR current_setting('transaction_read_only') = 'on'"
+                    )
                     if cursor.fetchone()[0]:
                         raise ReadOnlyDatabase(
                             "the server is a standby or read-only, and accepts no writes"
