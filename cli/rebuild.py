@@ -97,7 +97,7 @@ async def _rebuild(
         say(f"group {job.name} is rebuilt")
 
 
-async def _check_deleted(given: Any, consumer: Consumer, *, skip_deleted: bool) -> None:
+async def _check_deleted(given: Any, consumer: Consumer[Any], *, skip_deleted: bool) -> None:
     """Refuse a rebuild that lacks deleted events without the flag, or that would stop running workers."""
     name, client = consumer._options.group, _client_of(given)
     try:
