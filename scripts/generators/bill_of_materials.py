@@ -83,8 +83,8 @@ def licence_of(name: str) -> str:
     metadata = distribution(name).metadata
     text = (
         metadata.get("License-Expression")
-        or metadata.get("License")
-        or _BY_PACKAGE.get(canonicalize_name(name), "")
+        or _BY_PACKAGE.get(canonicalize_name(name))
+        or metadata.get("License", "")
     )
     try:
         return canonicalize_license_expression(text)
