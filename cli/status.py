@@ -93,6 +93,8 @@ def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[Group
         say(f"INSECURE: {status.open_to_others}")
     if status.transition:
         say(f"TRANSITIONAL: {status.transition}")
+    for found in status.warnings:
+        say(f"{found.kind.upper()}: {found.message}. {found.advice}")
     for warning in status.clock_warnings:
         say(f"CLOCK: {warning}")
     for line in _retention_notes(view):

@@ -28,6 +28,7 @@ from allsource.cluster.membership.replica_names import node_of
 from allsource.cluster.membership.status import (
     CatchingUp,
     ClusterView,
+    ClusterWarning,
     MoveView,
     NodeView,
     PartitionView,
@@ -135,6 +136,8 @@ class NodeStatus:
         """Returns the newest log format that a member can read, if that is known."""
         self.insecure_callers = InsecureCallers()
         """The callers that this node accepts only in a transitional mode."""
+        self.warning_sources: list[Callable[[], Iterable[ClusterWarning]]] = []
+        """Each returns its current warnings, for every description of the cluster."""
         self._group_states = GroupStates(settings.partitions)
         self._stored_bytes = shared(
             lambda: stored_bytes(storage.properties()),
@@ -203,6 +206,7 @@ class NodeStatus:
             auth_mode=("optional" if auth.is_optional else "required") if auth.users_file else "off",
             transition=transition_of(self._settings),
             insecure_calls=self.insecure_callers.metrics(),
+            warnings=tuple(warning for source in self.warning_sources for warning in source()),
             clock_warnings=tuple(member.clock_watch.warnings()) if member is not None else (),
             retention_holds=tuple(RetentionHold(**hold._asdict()) for hold in holds),
             suspended_policies=self._suspended_policies(),

@@ -85,6 +85,7 @@ def merge_statuses(statuses: Sequence[ClusterStatus]) -> ClusterStatus | None:
         newest,
         partitions=tuple(map(leader_view, newest.partitions)),
         moves=tuple(moves[partition] for partition in sorted(moves)),
+        warnings=tuple(dict.fromkeys(warning for status in statuses for warning in status.warnings)),
     )
 
 

@@ -178,6 +178,7 @@ def problems(now: ChangeProgress) -> list[str]:
         *(f"{node.id} is down" for node in nodes if node.state == DOWN and node.id not in now.awaited),
         *(f"{node.id} is damaged: {describe_partitions(node.damaged)}" for node in nodes if node.damaged),
         *(f"{node} has a nearly full disk" for node in now.nearly_full),
+        *(warning.message for warning in now.newest.warnings if warning.fails_check),
     ]
 
 

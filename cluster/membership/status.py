@@ -128,6 +128,17 @@ class TimerCounts(Status, frozen=True, kw_only=True):
     ] = ""
 
 
+class ClusterWarning(Status, frozen=True, kw_only=True):
+    """Something that an operator must act on. The command line and the console show it as it is."""
+
+    kind: Annotated[str, Meta(description="What the warning is about. Later releases may add kinds.")]
+    message: Annotated[str, Meta(description="What is wrong, without a full stop.")]
+    advice: Annotated[str, Meta(description="What to do, in full sentences.")]
+    fails_check: Annotated[bool, Meta(description="Whether `allsource status --check` fails for it.")] = (
+        False
+    )
+
+
 class ClusterView(Status, frozen=True, kw_only=True):
     """Nodes, partitions and durability, as the responding node sees them."""
 
@@ -150,6 +161,7 @@ class ClusterView(Status, frozen=True, kw_only=True):
     insecure_calls: Annotated[
         list[InsecureCalls] | None, Meta(description="Null for a user without the role `ops` or `admin`.")
     ] = None
+    warnings: tuple[ClusterWarning, ...] = ()
     clock_warnings: tuple[str, ...] = ()
     retention_holds: tuple[RetentionHold, ...] = ()
     suspended_policies: Annotated[

@@ -82,6 +82,7 @@ async def test_the_status_of_an_older_or_a_newer_node_can_be_read() -> None:
         status = json.loads(json.dumps(cluster.views["n1"].describe()))
     since_0_2 = {"version", "founding_id", "tls_mode", "auth_mode", "transition", "insecure_calls"}
     since_0_2 |= {
+        "warnings",
         "clock_warnings",
         "retention_holds",
         "timers",

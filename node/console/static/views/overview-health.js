@@ -73,8 +73,8 @@ export function lagOf(node, partitions) {
 /** @returns {Warning[]} Worst first. */
 export function warningsOf(cluster, partitions, checks) {
   const rules = [
-    leaderless, fullDisks, absentNodes, damagedReplicas, laggingNodes, clocks, security, suspension, holds,
-    overdueTimers, consumerGroups, backups, moves, lastResort,
+    leaderless, fullDisks, absentNodes, damagedReplicas, reported, laggingNodes, clocks, security, suspension,
+    holds, overdueTimers, consumerGroups, backups, moves, lastResort,
   ];
   return rules
     .flatMap((rule) => rule(cluster, partitions, checks))
@@ -210,6 +210,11 @@ function damagedReplicas(cluster, partitions) {
       steps: [{ text, command: `${STATUS} --watch` }],
     };
   });
+}
+
+/** The warnings that the node has decided on. A node of release 0.6 has none. */
+function reported({ warnings = [] }) {
+  return warnings.map(({ message, advice }) => ({ level: "warn", title: message, steps: [{ text: advice }] }));
 }
 
 function laggingNodes(cluster, partitions) {
