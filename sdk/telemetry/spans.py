@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from allsource.storage.model.answers import AppendResult, ScavengeResult
-from allsource.storage.model.errors import AllsourceError, InvalidRequest
+from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotFound
 from allsource.storage.model.events import Event
 
 try:
@@ -158,9 +158,15 @@ class _Naming(NamedTuple):
         with self.tracer.start_as_current_span(self.name, kind=self.kind, attributes=attributes) as span:
             try:
                 yield span
+                return
             except AllsourceError as error:
-                span.set_attribute("error.type", error.code)
-                raise
+                if not (isinstance(error, NotFound) and self.name in (*READS, *READS_BY_OTHERS)):
+                    span.set_attribute("error.type", error.code)
+                    raise
+                # That a stream does not exist is a read's result. Every command that creates one gets it.
+                span.set_attribute("allsource.found", False)
+                missing = error
+        raise missing
 
 
 def _traced(call: Callable[..., Any], naming: _Naming) -> Callable[..., Any]:

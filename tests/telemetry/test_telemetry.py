@@ -14,13 +14,14 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
 
-from allsource.client import InvalidRequest, NewEvent, StreamAppend, WrongExpectedVersion
+from allsource.client import InvalidRequest, NewEvent, NotFound, StreamAppend, WrongExpectedVersion
 from allsource.repository import BlockingRepository
 from allsource.storage.repository import open_repository
 from allsource.telemetry import handling, instrument, trace_context
 from allsource.testing import allsource_node
 from allsource.testing.node import MemoryNode
-from allsource.typed import Typed
+from allsource.typed import Aggregate, Typed
+from tests.support.snapshots import Sum
 from tests.typed.orders import OrderPaid, order_types
 
 __all__ = ["allsource_node"]
@@ -204,3 +205,20 @@ def test_a_missing_dependency_says_what_to_install() -> None:
     line = "import sys; sys.modules['opentelemetry'] = None; import allsource.telemetry"
     run = subprocess.run([sys.executable, "-c", line], capture_output=True, text=True, check=False)
     assert "pip install opentelemetry-api" in run.stderr
+
+
+async def test_a_command_with_a_key_causes_no_error_span(
+    allsource_node: MemoryNode, traces: Traces
+) -> None:
+    """It finds no stream at first, and no snapshot once the stream is long."""
+    async with allsource_node.client(timeout_s=60) as client:
+        instrument(client, tracer_provider=traces.provider)
+        sums = Aggregate(Typed(client, order_types()), Sum, Sum.after, every=2)
+        for key in "abcdad":
+            await sums.update("s", lambda _: OrderPaid(1), key=key)
+        spans = traces.take()
+        assert {span.status.status_code for span in spans} == {StatusCode.UNSET}
+        assert (spans[0].name, attributes(spans[0])["found"]) == ("read_stream", False)
+        with pytest.raises(NotFound):
+            await client.erase("missing")
+        assert traces.take()[0].status.status_code is StatusCode.ERROR
