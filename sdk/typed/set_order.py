@@ -4,24 +4,25 @@ The order of a set of texts differs from one process to the next. A worker that 
 crash would send other bytes, and get a conflict. The libraries can sort sets only together with the keys of
 dicts, whose order an event must keep.
 
-Sets of numbers or UUIDs keep their order. It does not depend on the process, and a retry must still match
-what an earlier release has stored.
+A set whose members are made of numbers and UUIDs keeps its order. That does not depend on the process, and
+a retry must still match what an earlier release has stored.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable
+from datetime import timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
 import msgspec
 
-from allsource.typed.fields import fields_of
+from allsource.typed.fields import fields_of, is_frozen
 
 _SCALARS = frozenset((str, int, float, bool, Decimal, UUID, type(None)))
-_SAME_HASH_EVERYWHERE = frozenset((int, float, bool, Decimal, UUID))
+_NUMERIC_HASHES = frozenset(cls.__hash__ for cls in (int, float, Decimal, UUID, timedelta))
 
 _items = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
@@ -34,12 +35,18 @@ def with_sorted_sets(value: Any, data: bytes) -> bytes:
     if getattr(value, "__pydantic_root_model__", False):
         return with_sorted_sets(value.root, data)
     parts, fields = list(_parts(value)), fields_of(type(value))
-    if data.startswith(b"[") and len(items := _items(data)) == len(parts):
+    is_array = data.startswith(b"[") and not isinstance(
+        value, msgspec.Struct
+    )  # a tag would shift its fields
+    if is_array and len(items := _items(data)) == len(parts):
         written = [with_sorted_sets(part, bytes(item)) for part, item in zip(parts, items, strict=True)]
         return b"[%b]" % b",".join(sorted(written) if isinstance(value, set | frozenset) else written)
     if data.startswith(b"{"):
         members = _members(data)
-        held = dict(zip([field.key for field in fields] if fields else members, parts, strict=False))
+        keys: Iterable[str] = [field.key for field in fields] if fields else members
+        if isinstance(value, OrderedDict):  # its JSON can have another order
+            keys = map(str, value)
+        held = dict(zip(keys, parts, strict=False))
         pairs = [(key, with_sorted_sets(held.get(key), bytes(raw))) for key, raw in members.items()]
         return b"{%b}" % b",".join(b"%b:%b" % (msgspec.json.encode(key), raw) for key, raw in pairs)
     return data
@@ -47,8 +54,17 @@ def with_sorted_sets(value: Any, data: bytes) -> bytes:
 
 def _holds_set(value: Any) -> bool:
     if isinstance(value, set | frozenset):
-        return not _SAME_HASH_EVERYWHERE.issuperset(map(type, value))
+        return not all(map(_has_same_hash_everywhere, value))
     return any(_holds_set(part) for part in _parts(value) if type(part) not in _SCALARS)
+
+
+def _has_same_hash_everywhere(member: Any) -> bool:
+    cls = type(member)
+    if cls.__hash__ in _NUMERIC_HASHES:
+        return True
+    is_composed = isinstance(member, tuple | frozenset) or (fields_of(cls) and is_frozen(cls))
+    is_salted = hasattr(cls, "__attrs_attrs__") or isinstance(member, msgspec.Struct)  # by its class
+    return bool(is_composed) and not is_salted and all(map(_has_same_hash_everywhere, _parts(member)))
 
 
 def _parts(value: Any) -> Iterable[Any]:

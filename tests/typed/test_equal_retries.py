@@ -1,9 +1,13 @@
 """Whatever the library changes in a typed event, its retry stays a retry."""
 
-from dataclasses import dataclass
+import json
+from collections import OrderedDict
+from dataclasses import dataclass, make_dataclass
+from enum import IntEnum
 from typing import Any
 from uuid import uuid4
 
+import msgspec
 import pydantic
 import pytest
 
@@ -91,6 +95,32 @@ def data_of(value):
     types = EventTypes()
     types.register("Tagged")(type(value))
     return types.to_event(value).data
+
+
+@dataclass(frozen=True)
+class Seat:
+    row: int
+
+
+class Level(IntEnum):
+    LOW, HIGH = 1, 8
+
+
+@pytest.mark.parametrize(
+    "members",
+    [{(n, 1) for n in range(12)}, set(map(Seat, range(12))), set(Level)],
+    ids=["tuple", "class", "enum"],
+)
+def test_a_set_that_has_one_order_in_every_process_keeps_the_bytes_of_earlier_releases(members):
+    value = make_dataclass("Held", [("members", Any)])(members)
+    assert data_of(value) == msgspec.json.encode(value)
+
+
+def test_a_list_beside_a_set_is_not_sorted():
+    held = OrderedDict(route=["z", "a"], tags={"x", "y"})
+    held.move_to_end("route")
+    value = make_dataclass("Held", [("held", Any)])(held)
+    assert json.loads(data_of(value)) == {"held": {"route": ["z", "a"], "tags": ["x", "y"]}}
 
 
 def test_the_members_of_sets_have_a_fixed_order_and_all_else_keeps_its_own():
