@@ -109,8 +109,25 @@ class RepeatContract:
         assert (await append(2, "data")).duplicate
         assert await events.timers("a") == pending
         await events.append("a", [], cancel_timers=["reminder"])
-        assert (await append(3, "data")).duplicate
+        is_known = with_events or compare == "data"  # otherwise, only the pending timer had the metadata
+        assert (await append(3 if is_known else 1, "data")).duplicate
+        assert (await append(1, "all")).duplicate
         assert [timer.name for timer in await events.timers("a")] == ["other"]
+
+    async def test_a_timer_that_was_set_with_events_can_be_set_again_in_a_context(self, events):
+        timer = Timer("expiry", HOUR, *some(1))
+        with context(metadata={"service": "shop"}):
+            await events.append("a", some(1), timers=[timer])
+            await events.append("a", some(1), cancel_timers=["expiry"])
+            assert not (await events.append("a", [], timers=[timer])).duplicate
+        assert [timer.name for timer in await events.timers("a")] == ["expiry"]
+
+    @pytest.mark.parametrize("compare", ["all", "data"])
+    async def test_by_default_a_timer_that_gains_a_label_is_no_retry(self, events, compare):
+        timer = Timer("expiry", HOUR, *some(1))
+        await events.append("a", [], timers=[timer], compare=compare)
+        assert not (await events.append("a", [], timers=[timer._replace(labels=["x"])])).duplicate
+        assert [timer.labels for timer in await events.timers("a")] == [("x",)]
 
     async def test_a_timer_with_other_data_or_other_changes_is_no_retry(self, events):
         due, other = some(2)

@@ -4,8 +4,8 @@
 result:
 
 1. An append with events is a retry if its event ids are known. Its timers are then ignored, because they
-   changed with the original. An append without events is a retry if its streams remember its key,
-   or all that it imports. The key covers metadata and labels, so `compares_data` needs `_was_made`.
+   changed with the original. An append without events is a retry if its streams remember one of its
+   `_Keys`, or all that it imports.
    Either is a conflict if the records show that the caller would be misled (`_unmade`, `_moved_back`).
 2. Its cancellations apply, unless a timer has fired. Then its new timers apply, unless a limit is exceeded.
    Those of its `repeated_timers` that were already set are left as they are, and so are the changes that
@@ -28,7 +28,7 @@ from allsource.storage.model.entry import Append, NewAppend, Place
 from allsource.storage.model.errors import EventIdConflict, MarkRefused, NotFound, Rejected, StreamDeleted
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.part_labels import label_bytes
-from allsource.storage.model.timer_rules.timer_changes import Asked, asked_in
+from allsource.storage.model.timer_rules.timer_changes import Asked, asked_in, with_metadata
 from allsource.storage.model.timer_state import timer_records
 from allsource.storage.model.timer_state.timer_records import (
     Change,
@@ -130,6 +130,18 @@ def dated(draft: Decision | Draft, now_us: int) -> Decision:
     )
 
 
+class _Keys(NamedTuple):
+    """The keys of a request without events. A stream remembers one key for each request, so the key also
+    has to show whether that request's metadata and labels count."""
+
+    whole: bytes
+    """Covers the metadata and labels of the timers."""
+    remembered: bytes
+    """What the stream remembers of this request."""
+    by_data: tuple[bytes, ...]
+    """What it remembers of earlier requests that this one repeats with other metadata or labels."""
+
+
 @dataclass(slots=True)
 class _Changes:
     """The decision on a request that sets, cancels or imports timers. Its methods raise `StepEnds`."""
@@ -142,12 +154,12 @@ class _Changes:
 
     def decide(self, decision: Decision) -> Pausing[Decision | Draft]:
         request = self.request
-        key = b"" if request.parts else self.scan.once("key", lambda: _key_of(request))
+        key = b"" if request.parts else self._keys().remembered
         is_batch = request.cause is not None and request.cause.is_batch
         is_repeated = not key and isinstance(decision, DuplicateIds)
         if is_batch and (overlap := (yield from self._overlap(is_repeated))):
             return overlap
-        if key and (repeated := (yield from self._repetition(key, decision))) is not None:
+        if key and (repeated := (yield from self._repetition())) is not None:
             return repeated
         if key and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
             return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
@@ -157,8 +169,12 @@ class _Changes:
             return decision
         return (yield from self._changing(self._asked(), decision, key))
 
-    def _asked(self, *, is_known: bool = False) -> dict[str, Asked]:
-        return self.scan.once(f"asked {is_known}", lambda: asked_in(self.request, is_known=is_known))
+    def _keys(self) -> _Keys:
+        return self.scan.once("keys", lambda: _keys_of(self.request))
+
+    def _asked(self, *, is_known: bool = False, by_data: bool = False) -> dict[str, Asked]:
+        request = self.request._replace(compares_data=True) if by_data else self.request
+        return self.scan.once(f"asked {is_known} {by_data}", lambda: asked_in(request, is_known=is_known))
 
     def _overlap(self, is_repeated: bool) -> Pausing[ExpectationFailed | None]:
         """The rejection of a batch's append, if its events must be handled singly."""
@@ -172,7 +188,7 @@ class _Changes:
         found = yield from self.scan.examine(f"overlap {is_repeated}", every, log, examine)
         return next(filter(None, found.values()), None)
 
-    def _repetition(self, key: bytes, decision: Decision) -> Pausing[Decision | Draft | None]:
+    def _repetition(self) -> Pausing[Decision | Draft | None]:
         """The decision for a request without events, if it repeats an earlier one."""
         request, log = self.request, self.log
         if (place := _place_of_import(request, log)) is not None:
@@ -180,10 +196,16 @@ class _Changes:
         first = self.scan.once("first", lambda: timed_streams(request)[0])
         timers, place = log.timers(first)
         is_stored = request.cause is not None and request.cause.is_stored
-        if not is_stored and key not in timers.requests and not (yield from self._was_made(decision)):
-            return None
-        every = self._asked(is_known=True)
-        later = 0 if is_stored else (*timers.requests[::-1], key).index(key)
+        keys = self._keys()
+        known = [key for key in timers.requests if key == keys.whole or key in keys.by_data]
+        key = known[-1] if known else keys.whole
+        if not (known or is_stored):
+            if not (request.compares_data and request.timers and timers.requests):
+                return None
+            if (key := (yield from self._key_as_pending())) not in timers.requests:
+                return None
+        every = self._asked(is_known=True, by_data=key != keys.whole)
+        later = 0 if is_stored else timers.requests[::-1].index(key)
 
         def examine(stream: str) -> tuple[bool, str]:
             asked = every[stream]
@@ -202,38 +224,21 @@ class _Changes:
                 return ExpectationFailed(_moved_back(stream, moved), log.timers(stream)[1].index)
         return ExpectationFailed(NotFound(NOTHING_OWED), place.index) if is_stored else DuplicateIds(place)
 
-    def _was_made(self, decision: Decision) -> Pausing[bool]:
-        """Whether a request without events repeats one that had other metadata or labels, and may."""
-        request, log = self.request, self.log
-        if (
-            not (request.compares_data and request.timers)
-            or request.repeated_timers
-            or request.fired_timers
-        ):
-            return False
-        if request.marks and not isinstance(decision, DuplicateIds):
-            return False
-        every = self._asked()
-        # A firing changes the version, so the earlier request cannot have expected the present one.
-        at_version = {each.stream for each in request.checks if each.expected >= 0}
-        at_version = at_version if type(decision) is NewAppend else set()
+    def _key_as_pending(self) -> Pausing[bytes]:
+        """The request's whole key if its timers had the metadata and labels of the pending ones. Only they
+        show what a request without `compares_data` had. The key is empty if a timer is not pending."""
+        request, log, every = self.request, self.log, self._asked()
 
         def examine(stream: str) -> dict[str, SetTimer] | None:
-            record, asked = newest(log, stream)[0], every[stream]
-            if stream in at_version and any(key_of(name) in record.fired for name in asked.new):
-                return None
-            return asked.as_stored(record)
+            return every[stream].as_pending(newest(log, stream)[0])
 
         streams = [stream for stream, asked in every.items() if asked.new]
         for some in (streams[:1], streams):  # the first record shows that most requests are new
-            found = yield from self.scan.examine(f"made {len(some)} {bool(at_version)}", some, log, examine)
+            found = yield from self.scan.examine(f"pending {len(some)}", some, log, examine)
             if None in found.values():
-                return False
-        stored = [(found[timer.stream] or {}).get(timer.name) for timer in request.timers]
-        if None in stored:
-            return True
-        key = _key_of(request._replace(timers=tuple(filter(None, stored))))
-        return key in log.timers(timed_streams(request)[0])[0].requests
+                return b""
+        timers = [(found[timer.stream] or {})[timer.name] for timer in request.timers]
+        return _key_of(request._replace(timers=tuple(timers)))
 
     def _changing(
         self, every: dict[str, Asked], decision: NewAppend, key: bytes
@@ -333,6 +338,19 @@ def timed_streams(request: AppendRequest) -> list[str]:
     if request.firing is not None:
         return [part.stream for part in request.parts[:1]]
     return request.timer_streams()
+
+
+def _keys_of(request: AppendRequest) -> _Keys:
+    whole = _key_of(request)
+    if not request.timers or request.fired_timers is not None:
+        return _Keys(whole, whole, ())
+    timers = [with_metadata(timer, b"", ()) for timer in request.timers]
+    bare = _key_of(request._replace(timers=tuple(timers)))
+    # With `bare` in its place, a request that adds a label to a timer without any would be a retry.
+    any_metadata = key_of(bare, "any metadata")
+    if not request.compares_data:
+        return _Keys(whole, whole, (any_metadata,))
+    return _Keys(whole, whole if whole == bare else any_metadata, (any_metadata, bare))
 
 
 def _key_of(request: AppendRequest) -> bytes:

@@ -120,34 +120,12 @@ class Asked:
     def _compared_with(self, pending: StoredTimer) -> SetTimer:
         """The new timer of this name. It takes from the pending one whatever a retry need not repeat."""
         timer = self.new[pending.name]
-        if not self.compares_data:
-            return timer
-        event_id, event_type, data, _, encoding = unpack_chunks(timer.chunks)[0]
-        chunks = pack_chunks([(event_id, event_type, data, pending.event[3], encoding)], compress=False)
-        return timer._replace(chunks=chunks, labels=pending.labels)
+        return with_metadata(timer, pending.event[3], pending.labels) if self.compares_data else timer
 
-    def as_stored(self, timers: StreamTimers) -> dict[str, SetTimer] | None:
-        """None unless an earlier request can have asked for the same, apart from metadata and labels.
-        Otherwise, those of the new timers that are still pending, as that request had them. Of the others,
-        the record has only the name, the id and the time."""
-        if len(timer_records.was_set(timers, self.new.values(), is_repetition=False)) < len(self.new):
-            return None
-        rows = {name: row_in(timers.history, key_of(name)) for name in self.new}
-        rows = {
-            n: row for n, row in rows.items() if row[:3] == timer_records.history_row_of(self.new[n])[:3]
-        }
-        pending = [each for each in timers.pending if each.name in rows]
-        if any(_differs(self._compared_with(each), each, rows[each.name]) for each in pending):
-            return None
-        if len(places := {row.set_at for row in rows.values()}) > 1:
-            return None
-        for row in [
-            row_in(timers.history, key_of(name)) for name in self.cancelled if name not in self.new
-        ]:
-            exists = row.set_at != NOWHERE and (row.ended_at == NOWHERE or row.has_fired)
-            if exists and any(row.set_at < place for place in places):  # that request has not cancelled it
-                return None
-        return {each.name: self._compared_with(each) for each in pending}
+    def as_pending(self, timers: StreamTimers) -> dict[str, SetTimer] | None:
+        """The new timers with the metadata and labels of the pending ones, if each name has one."""
+        found = {each.name: self._compared_with(each) for each in timers.pending if each.name in self.new}
+        return found if len(found) == len(self.new) else None
 
     def moved_back(self, timers: StreamTimers, later: int, digests_max: int) -> str:
         """The name of a timer that has been moved with the same event since this request, if any. The
@@ -186,6 +164,13 @@ class Asked:
                 is_made = changed_at == original and (name in pending or row.has_fired or key in fired)
             if changed_at <= original and not is_made:
                 yield name
+
+
+def with_metadata(timer: SetTimer, metadata: bytes, labels: tuple[str, ...]) -> SetTimer:
+    """The timer with this metadata and these labels in place of its own."""
+    event_id, event_type, data, _, encoding = unpack_chunks(timer.chunks)[0]
+    chunks = pack_chunks([(event_id, event_type, data, metadata, encoding)], compress=False)
+    return timer._replace(chunks=chunks, labels=labels)
 
 
 def _overlap(stream: str, name: str) -> InvalidRequest:

@@ -1,0 +1,63 @@
+"""A context never changes which appends of timers are retries."""
+
+from contextlib import nullcontext
+from datetime import timedelta
+from itertools import count, product
+from uuid import UUID
+
+import pytest
+
+from allsource import EventIdConflict, NewEvent, Timer, context, open_repository
+
+HOUR = timedelta(hours=1)
+CONTEXTS = {
+    "constant": lambda step: context(metadata={"service": "shop"}),
+    "changing": lambda step: context(metadata={"request": step}, labels=[f"request:{step}"]),
+    "empty at first": lambda step: context(metadata={"request": step} if step else {}),
+    "only at first": lambda step: nullcontext() if step else context(metadata={"request": step}),
+}
+
+
+def calls_with(labels):
+    """By name, whether a call has an event, the timers that it sets, and those that it cancels."""
+    timer = Timer("t", HOUR, NewEvent.json("Due", 1, id=UUID(int=1)), labels)
+    other = Timer("u", HOUR, NewEvent.json("Due", 1, id=UUID(int=2)), labels)
+    return {
+        "set": (False, [timer], []),
+        "set with an event": (True, [timer], []),
+        "set other data": (False, [timer._replace(event=timer.event._replace(data=b"2"))], []),
+        "move": (False, [timer._replace(due=2 * HOUR)], []),
+        "set both": (False, [timer, other], []),
+        "swap": (False, [other], ["t"]),
+        "cancel": (False, [], ["t"]),
+    }
+
+
+async def outcomes(events, stream, calls, context_at):
+    seen = []
+    for step, (has_event, timers, cancelled) in enumerate(calls):
+        sent = [NewEvent.json("Noted")] if has_event else []
+        try:
+            with context_at(step):
+                done = await events.append(stream, sent, timers=timers, cancel_timers=cancelled)
+            outcome = done.duplicate
+        except EventIdConflict as conflict:
+            outcome = conflict.details["reason"]
+        seen.append((outcome, sorted((each.name, each.event.data) for each in await events.timers(stream))))
+    return seen
+
+
+@pytest.mark.parametrize("labels", [(), ("own",)])
+async def test_every_three_calls_have_the_same_outcomes_with_and_without_contexts(labels):
+    calls, streams, results = calls_with(labels), map(str, count()), set()
+    async with open_repository("memory://") as events:
+        for names in product(calls, repeat=3):
+            sequence = [calls[name] for name in names]
+            expected = await outcomes(events, next(streams), sequence, lambda _: nullcontext())
+            results |= {outcome for outcome, _ in expected}
+            for kind, context_at in CONTEXTS.items():
+                assert await outcomes(events, next(streams), sequence, context_at) == expected, (
+                    kind,
+                    names,
+                )
+    assert results == {False, True, "timer_moved"}
