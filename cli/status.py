@@ -93,10 +93,8 @@ def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[Group
         say(f"INSECURE: {status.open_to_others}")
     if status.transition:
         say(f"TRANSITIONAL: {status.transition}")
-    for found in status.warnings:
-        say(f"{found.kind.upper()}: {found.message}. {found.advice}")
-    for warning in status.clock_warnings:
-        say(f"CLOCK: {warning}")
+    for line in _warning_lines(status):
+        say(line)
     for line in _retention_notes(view):
         say(f"RETENTION: {line}")
     if (timers := status.timers) is not None and timers.pending:
@@ -125,6 +123,13 @@ def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[Group
         say("consumer groups: currently unavailable")
     elif groups:
         echo_groups(groups)
+
+
+def _warning_lines(status: ClusterStatus) -> Iterator[str]:
+    for warning in status.warnings:
+        yield f"{warning.kind.upper()}: {warning.message}. {warning.advice}"
+    for sentence in status.clock_warnings:
+        yield f"CLOCK: {sentence}"
 
 
 def _retention_notes(view: dict[str, Any]) -> Iterator[str]:

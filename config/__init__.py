@@ -12,6 +12,7 @@
 * `placeholders`: recognizes an unexpanded `${NAME}`.
 * `document`: a YAML parser that keeps line numbers. `yaml_loader`: its handling of tabs.
 * `fields`: the schema as a list, and the effective settings as YAML.
+* `compared`: the settings that should be the same on every node.
 * `load`: builds `Settings` from the file, the environment and overrides, or raises `ConfigFault`.
 * `durability`: describes what an acknowledgement guarantees.
 * `file_permissions`: warnings about readable secrets.

@@ -7,6 +7,7 @@ routing and consensus in `cluster`, formats and indexes in `storage`.
     assembly           builds a node from its components
     participation      whether the node has joined its cluster, and the events of the peer links
     status             the node's view of the cluster, its readiness, and the data for its metrics
+    differences        the versions and settings that differ between nodes
     group_states       measures the consumer groups for the metrics
     backups            serves the logs to `allsource backup`
     checkpoints        copies of the node's store, and which of them a scavenge leaves with deleted data

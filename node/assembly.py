@@ -75,7 +75,7 @@ from allsource.node.requests.context import RequestContext
 from allsource.node.requests.faults import FaultLog, ProtocolViolations
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.pages import Pages
-from allsource.node.status import NodeStatus, shared
+from allsource.node.status import NodeStatus, own_profile, shared
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import AllsourceError, ForeignDirectory, StorageFault
 from allsource.storage.open import open_storage
@@ -343,6 +343,7 @@ class Parts:
             origins=self._origins,
             deprecated_client_keys=settings.deprecated_client_keys,
             compiled=loading.is_used(),
+            profile=own_profile(settings),
             formats=self._formats,
             log_format=self.storage.log_format_max,
         )
@@ -392,9 +393,7 @@ class Parts:
             limits=settings.limits,
             partitions=settings.partitions,
             node_id=node_id,
-            peers=PeerRequests(
-                participation.view.http_addresses_of_peers, settings.secret, self._dials_with
-            ),
+            peers=PeerRequests(participation.view.http_addresses_of_peers, secrets, self._dials_with),
             health=Health(
                 metrics_render=lambda: render(
                     self._metrics, participation.view.samples(), participation.view.storage_properties()

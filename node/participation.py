@@ -25,6 +25,7 @@ from allsource.cluster.protocol.incarnations import (
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster, Ping, Pong, Request
 from allsource.node.bootstrap.incarnations import IncarnationCheck
 from allsource.node.bootstrap.join_state import Bootstrap, JoinState
+from allsource.node.differences import profile_in
 from allsource.node.replica.member import ServingNode
 from allsource.node.requests.context import Reply, RequestSource
 from allsource.node.requests.internal import Submit
@@ -169,6 +170,7 @@ class Participation:
     def _start_serving(self) -> None:
         assert self.member is None, "a node joins only once"
         self.member = member = self._make_member()
+        self._pace_heartbeats(member)
         member.start()
         for peer, incarnation in self._incarnations.items():
             member.connected(peer, incarnation)
@@ -182,13 +184,21 @@ class Participation:
         incarnation = self._incarnations[peer] = welcome.start.incarnation
         self.peer_errors.pop(peer, None)
         self.view.met(peer, incarnation, welcome.compiled)
+        self.view.profiles[peer] = profile_in(welcome)
         if self._founds_otherwise(peer, welcome):
             return
         if self._incarnation_check.peer_accepted(peer):
             self._start_serving()
             self._log.info("all members have accepted this node")
         elif self.member is not None:
+            self._pace_heartbeats(self.member)
             self.member.connected(peer, incarnation)
+
+    def _pace_heartbeats(self, member: ServingNode) -> None:
+        """Send heartbeats as often as any connected peer expects them. A peer with a shorter
+        `suspicion_timeout` would otherwise declare this node down between two of them."""
+        expected_ms = (self.view.profiles[peer].heartbeat_ms for peer in self._incarnations)
+        member.core.pace_heartbeats([1000 * interval for interval in expected_ms if interval])
 
     def _founds_otherwise(self, peer: str, welcome: Welcome) -> bool:
         """Whether this node and the peer list different founders, and so would found different clusters."""

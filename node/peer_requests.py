@@ -5,7 +5,8 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from http import HTTPStatus
 
 import aiohttp
 import msgspec
@@ -28,12 +29,15 @@ class PeerRequests:
     def __init__(
         self,
         addresses: Callable[[], Mapping[str, str]],
-        secret: str,
+        secrets: Sequence[str],
         certificates: NodeCertificates | None,
     ) -> None:
-        """`addresses` returns `host:port` of those peers, by node id."""
+        """`addresses` returns `host:port` of those peers, by node id. `secrets`: the cluster secret, and
+        the previous one or an empty string."""
         self._addresses = addresses
-        self._secret = secret
+        self._secrets = [secret for secret in secrets if secret]
+        self._accepted: dict[str, str] = {}
+        """By peer, the secret that it accepted last."""
         self._certificates = certificates
         self._sessions: dict[ssl.SSLContext | None, aiohttp.ClientSession] = {}
         """The connections that `send` keeps open. New certificates start a new session."""
@@ -52,13 +56,32 @@ class PeerRequests:
         if (http := self._sessions.get(trust := self._trust())) is None:
             pool = connector(self._trust, connections_max=0)  # long polls must not wait for each other
             http = self._sessions[trust] = aiohttp.ClientSession(connector=pool, timeout=TIMEOUT)
-        url = URL(f"{self._scheme}://{address}{target}", encoded=True)
-        headers = {**signed_headers(self._secret, method, target, body), **headers}
         try:
-            async with http.request(method, url, data=body, headers=headers) as response:
-                return response, await response.read()
+            return await self._request(http, node, address, method, target, body, headers)
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):
             return None
+
+    async def _request(
+        self,
+        http: aiohttp.ClientSession,
+        node: str,
+        address: str,
+        method: str,
+        target: str,
+        body: bytes,
+        headers: Mapping[str, str],
+    ) -> tuple[aiohttp.ClientResponse, bytes]:
+        """During a rotation, a peer may know either secret alone. A request that it does not authenticate
+        has no effect, and is repeated with the other secret."""
+        url = URL(f"{self._scheme}://{address}{target}", encoded=True)
+        for secret in sorted(self._secrets, key=lambda secret: secret != self._accepted.get(node)):
+            signed = {**signed_headers(secret, method, target, body), **headers}
+            async with http.request(method, url, data=body, headers=signed) as response:
+                content = await response.read()
+            if response.status != HTTPStatus.UNAUTHORIZED:
+                self._accepted[node] = secret
+                break
+        return response, content
 
     async def close(self) -> None:
         """Close the connections of `send`."""
@@ -69,13 +92,11 @@ class PeerRequests:
         """Ask every peer. Returns the successful responses' bodies, and a description of each failure."""
         bodies: list[bytes] = []
         failures: list[str] = []
-        headers = {**signed_headers(self._secret, method, target, body), "If-Match": etag}
+        headers = {"If-Match": etag}
 
         async def ask_one(node: str, address: str) -> None:
-            url = f"{self._scheme}://{address}{target}"
             try:
-                async with http.request(method, url, data=body, headers=headers) as response:
-                    content = await response.read()
+                response, content = await self._request(http, node, address, method, target, body, headers)
                 if response.status == 200:
                     bodies.append(content)
                 else:

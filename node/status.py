@@ -35,6 +35,8 @@ from allsource.cluster.membership.status import (
     RetentionHold,
     TimerCounts,
 )
+from allsource.cluster.protocol.handshake_frames import Profile
+from allsource.config.compared import compared_settings
 from allsource.config.durability import guarantee_of
 from allsource.config.listening import exposure_of, transition_of
 from allsource.config.schema import Settings
@@ -44,6 +46,7 @@ from allsource.node.activity.traffic import stored_bytes
 from allsource.node.backups import backup_age_s
 from allsource.node.compiled import loading
 from allsource.node.consumer_groups.coordinator import GroupMetrics
+from allsource.node.differences import differences
 from allsource.node.group_states import GroupFigures, GroupStates
 from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.node.observe.prometheus import Sample
@@ -104,6 +107,11 @@ def shared(
     return cached
 
 
+def own_profile(settings: Settings) -> Profile:
+    """What a node with these settings tells its peers."""
+    return Profile(VERSION, settings.heartbeat_interval_ms, compared_settings(settings))
+
+
 class NodeStatus:
     """Reports this node's view of the cluster, its readiness, and the values of its metrics."""
 
@@ -127,6 +135,8 @@ class NodeStatus:
         self._member = member
         self._incarnations = {node_id: storage.identity.incarnation}
         self._compiled: dict[str, bool | None] = {node_id: loading.is_used()}
+        self.profiles = {node_id: own_profile(settings)}
+        """By node, the version and the settings in its newest handshake."""
         self._map = newest_map
         self.founding_id = founding_id
         """Returns the cluster's founding id, or an empty string while it is unknown."""
@@ -136,7 +146,7 @@ class NodeStatus:
         """Returns the newest log format that a member can read, if that is known."""
         self.insecure_callers = InsecureCallers()
         """The callers that this node accepts only in a transitional mode."""
-        self.warning_sources: list[Callable[[], Iterable[ClusterWarning]]] = []
+        self.warning_sources: list[Callable[[], Iterable[ClusterWarning]]] = [self._replica_warnings]
         """Each returns its current warnings, for every description of the cluster."""
         self._group_states = GroupStates(settings.partitions)
         self._stored_bytes = shared(
@@ -222,6 +232,12 @@ class NodeStatus:
             partitions=tuple(self._partition(newest, p) for p in range(newest.partitions)),
             moves=tuple(map(_move, self._moves())),
         )
+
+    def _replica_warnings(self) -> Iterator[ClusterWarning]:
+        if (member := self._member()) is not None:
+            yield from member.activity.stalls.warnings()
+        running = [node.id for node in self._map().members if self._state(node.id) != DOWN]
+        yield from differences({node: self.profiles[node] for node in running if node in self.profiles})
 
     def _suspended_policies(self) -> list[dict[str, Any]] | None:
         member = self._member()

@@ -104,6 +104,7 @@ class MultiRaft(Environment):
         """
         self.node_id = node_id
         self.config = config
+        self._beat_interval_us = config.heartbeat_us
         self.registry = NodeRegistry(partition_count, replication_factor, members=members)
         self._peers = dict.fromkeys(member for member in members if member != node_id)
         """An ordered set: every message looks its peer up."""
@@ -355,6 +356,10 @@ class MultiRaft(Environment):
         self.detector.refused(peer, now)
         self._judge(now)
 
+    def pace_heartbeats(self, expected_us: list[int]) -> None:
+        """Send heartbeats at the shortest of this node's interval and those that its peers expect."""
+        self._beat_interval_us = min([self.config.heartbeat_us, *expected_us])
+
     def tick(self, now: int) -> None:
         """Advance the time. Call this at `next_deadline()`, and at least once per heartbeat interval."""
         self._now = now
@@ -391,7 +396,7 @@ class MultiRaft(Environment):
 
     def _beat(self, now: int) -> None:
         self._beat_now = True
-        self._beat_due = now + self.config.heartbeat_us
+        self._beat_due = now + self._beat_interval_us
         self._check_links(now)
         self._release()
         for partition, group in self.groups.items():

@@ -46,6 +46,7 @@ from allsource.cluster.protocol.handshake_frames import (
     IdentityBody,
     Opening,
     PeerPart,
+    Profile,
     ProofBody,
     Transcript,
     WelcomeBody,
@@ -120,6 +121,8 @@ class Welcome:
     """For a peer: whether the acceptor runs compiled code; None if it did not say."""
     log_format: int = FORMAT
     """The newest log format that the acceptor knows. Deletion needs format 3."""
+    profile: Profile | None = None
+    """For a peer: the acceptor's version and settings; None if it did not say."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,6 +179,8 @@ class AcceptorConfig:
     """Further keys that prove the role client."""
     compiled: bool | None = field(default=None, kw_only=True)
     """Whether this node runs compiled code, which peers report in their status."""
+    profile: Profile | None = field(default=None, kw_only=True)
+    """This node's version and settings, which only peers are sent."""
     formats: FormatCheck = field(default_factory=NoFormatCheck, repr=False, kw_only=True)
     log_format: int = field(default=FORMAT, kw_only=True)
     """The newest log format that this node knows, which clients are sent."""
@@ -276,6 +281,7 @@ class DiallerHandshake:
             body.peer.start if body.peer is not None else None,
             body.compiled,
             body.log_format if body.peer is None else body.peer.log_format,
+            body.profile,
         )
         if body.peer is None:
             config.origins.check_acceptor(body.node_id, Origin(body.founding_id, {}))
@@ -393,6 +399,7 @@ class AcceptorHandshake:
             "" if is_peer else config.origins.welcome_client(),
             config.compiled,
             config.log_format,
+            config.profile,
         )
         hello = None
         if not is_peer:
@@ -503,7 +510,9 @@ def _check_refusal(payload: bytes | memoryview, *, is_proved: bool) -> None:
 
 def _wrong_cluster(meant: str) -> ProtocolError:
     return ProtocolError(
-        "wrong_cluster", f"the node at this address does not belong to the expected cluster {meant}"
+        "wrong_cluster",
+        f"the node at this address does not belong to the expected cluster {meant}"
+        " (it has another cluster_id)",
     )
 
 

@@ -113,6 +113,16 @@ class PeerPart(NamedTuple):
         return told if origin is None else [*told, origin]
 
 
+class Profile(NamedTuple):
+    """How a node is set up. No handshake is refused for it."""
+
+    version: str
+    heartbeat_ms: int
+    """The node expects its peers' heartbeats this often; 0 if that is unknown."""
+    settings: dict[str, str]
+    """The settings that should be the same on every node. Only the status uses them."""
+
+
 @dataclass(frozen=True, slots=True)
 class WelcomeBody:
     """WELCOME: the acceptor's identity, and what a dialler needs to know. `peer` is sent only to peers."""
@@ -132,6 +142,8 @@ class WelcomeBody:
     """For peers: whether the acceptor runs compiled code. None from a node of release 0.2."""
     log_format: int = FORMAT
     """For clients: the newest log format that the acceptor knows."""
+    profile: Profile | None = None
+    """For peers. None from a node of release 0.6."""
 
     def listed(self) -> tuple[Any, ...]:
         limits = {f.name: getattr(self.limits, f.name) for f in fields(self.limits)}
@@ -141,6 +153,8 @@ class WelcomeBody:
         if self.peer is None:
             return (*told, self.founding_id) if self.founding_id else told
         to_peer = (*told, self.peer.listed(), dict(self.remembers))
+        if self.profile is not None:
+            return (*to_peer, self.compiled, list(self.profile))
         return to_peer if self.compiled is None else (*to_peer, self.compiled)
 
 
@@ -336,7 +350,21 @@ def read_welcome(frame: list[Any], role: Role) -> WelcomeBody:
         _read_peer(peer),
         numbers,
         compiled=later[0] if later and type(later[0]) is bool else None,
+        profile=_read_profile(later[1:]),
     )
+
+
+def _read_profile(more: list[Any]) -> Profile | None:
+    match more:
+        case [[str(version), int(heartbeat_ms), dict(settings), *_], *_]:
+            check_uints((heartbeat_ms,))
+            texts = {
+                _printable(key): _printable(value)
+                for key, value in settings.items()
+                if type(key) is str and type(value) is str
+            }
+            return Profile(_printable(version), heartbeat_ms, texts)
+    return None
 
 
 def read_identity(frame: list[Any]) -> IdentityBody:

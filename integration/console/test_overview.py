@@ -194,6 +194,12 @@ STATES = [
     (made_up(1, {"n1": FULL}), [], "bad", [("bad", "full on n1")]),
     (made_up(3), [{"n2": 600}, {"n2": 0}, {"n2": 600}], "warn", [("warn", "n2 lags by 1,200")]),
     (made_up(3, clock_warnings=["the clock of n2 is ahead"]), [], "warn", [("warn", "clock")]),
+    (
+        made_up(3, warnings=[{"message": "n2 cannot catch up", "advice": "Look."}]),
+        [],
+        "warn",
+        [("warn", "n2 cannot")],
+    ),
     (made_up(3, transition="anything is accepted"), [], "warn", [("warn", "transitional")]),
     (made_up(4, {0: {"wanted": ["n1", "n2", "n4"]}}), [], "ok", [("info", "moving for partition 0")]),
     (made_up(3, {0: {"wanted": ["n2", "n3", "n1"]}}), [], "ok", []),

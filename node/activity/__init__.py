@@ -4,6 +4,7 @@
     traffic    condenses this node's metrics into samples, and keeps the samples of all nodes
     failovers  derives the changes of leaders and node states from this node's view, and keeps a timeline
     lag        how far each replica is behind its leader, from heartbeats
+    stalls     which nodes cannot catch up, from heartbeats
     recorder   connects these to the node, its clocks and its heartbeats
 
 All but `recorder` are pure. They use microseconds of the monotonic clock, which become wall times only in a

@@ -43,6 +43,10 @@ class ReplicaLag:
         """The node is no longer a member."""
         self._beats.pop(node, None)
 
+    def newest(self) -> dict[str, Sequence[GroupStatus]]:
+        """By node, the groups of its newest heartbeat."""
+        return {node: beats[0].groups for node, beats in self._beats.items()}
+
     def of(self, leaders: Sequence[str | None], is_up: Callable[[str], bool]) -> list[dict[str, int]]:
         """By partition, the lag of each replica for which it is known."""
         lags: list[dict[str, int]] = [{} if leader is None else {leader: 0} for leader in leaders]

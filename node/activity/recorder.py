@@ -15,6 +15,7 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.consensus.messages import Heartbeat
 from allsource.cluster.membership.clocks import ClusterClock
+from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.shell.replica import Replica
 from allsource.node.activity.failovers import FailoverWatch, LeaderRecord, Record
 from allsource.node.activity.lag import ReplicaLag
@@ -25,6 +26,7 @@ from allsource.node.activity.report import (
     NodeChange,
     TrafficSample,
 )
+from allsource.node.activity.stalls import StallWatch
 from allsource.node.activity.traffic import Totals, TrafficHistory, sample_between
 from allsource.node.observe.histogram import Histogram
 from allsource.node.observe.instruments import Instruments
@@ -70,6 +72,7 @@ class ActivityRecorder:
         self._interval_us = max(INTERVAL_US, INTERVAL_BEATS_MIN * core.config.heartbeat_us)
         self._traffic = TrafficHistory(WINDOW_US, WINDOW_US // self._interval_us + 1)
         self._lag = ReplicaLag()
+        self.stalls = StallWatch(now)
         self._failovers = FailoverWatch(
             core.registry,
             core.detector,
@@ -127,10 +130,28 @@ class ActivityRecorder:
                 self._take_sample(now)
             except Exception:
                 self._failed()
+        if self.stalls.is_due(now):
+            try:
+                self._measure_backlogs(now)
+            except Exception:
+                self._failed()
         if self._is_row_open and elapsed_us >= self._interval_us // 2:
             self._is_row_open = False
             self._traffic.close_row(self._totals.at)
             self._failovers.timeline.drop_until(now - WINDOW_US)
+
+    def _measure_backlogs(self, now: int) -> None:
+        core = self._replica.core
+
+        def is_wanted(node: str, partition: int) -> bool:
+            return core.registry.has(partition) and node in core.registry.replicas_of(partition)
+
+        replicas = {
+            node: [line for line in groups if is_wanted(node, line.partition)]
+            for node, groups in self._lag.newest().items()
+            if core.detector.state(node) != DOWN
+        }
+        self.stalls.measure(replicas, now)
 
     def _median_us(self, now: int) -> int:
         wall_us = self._wall_us()

@@ -179,10 +179,11 @@ def _blank_chunk(count: int) -> Chunk:
 
 
 def _public_status(view: dict[str, Any]) -> dict[str, Any]:
-    """The cluster status with addresses and leaders, but without sizes, positions and other callers."""
+    """The cluster status with addresses and leaders, but without sizes, positions, settings and callers."""
     partitions = [{**each, **_OF_PARTITION} for each in view["partitions"]]
     moves = [
         {**move, "catching_up": [{**each, "missing_entries": None} for each in move["catching_up"]]}
         for move in view.get("moves", ())
     ]
-    return {**view, **_INSTRUMENTS, "partitions": partitions, "moves": moves}
+    warnings = [each for each in view.get("warnings", ()) if each["kind"] != "settings"]
+    return {**view, **_INSTRUMENTS, "warnings": warnings, "partitions": partitions, "moves": moves}

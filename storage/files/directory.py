@@ -328,14 +328,14 @@ def _in_use(path: Path, lock: int) -> DirectoryInUse:
 
 
 def _check_owner(path: Path, format: Format, cluster_id: str, node_id: str, partitions: int) -> None:
-    for what, theirs, ours in (
-        ("cluster", format.cluster_id, cluster_id),
-        ("node", format.node_id, node_id),
-        ("partition count", format.partitions, partitions),
+    for what, setting, theirs, ours in (
+        ("cluster", "cluster_id (by default derived from cluster_name)", format.cluster_id, cluster_id),
+        ("node", "the node's id", format.node_id, node_id),
+        ("partition count", "partitions", format.partitions, partitions),
     ):
         if theirs != ours:
             raise ForeignDirectory(
-                f"{path} belongs to {what} {theirs!r}, not {ours!r}; correct data_dir or the configuration",
+                f"{path} belongs to {what} {theirs!r}, not {ours!r}; correct data_dir or {setting}",
                 path=str(path),
                 found=theirs,
                 expected=ours,

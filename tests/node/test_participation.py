@@ -9,6 +9,7 @@ import pytest
 import structlog
 
 from allsource.cluster.protocol.frames import ProtocolError
+from allsource.cluster.protocol.handshake_frames import Profile
 from allsource.cluster.protocol.incarnations import NOT_A_MEMBER, REGRESSED, START_NONCE_BYTES, Start
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster
 from allsource.node.admission.pipeline import Admission
@@ -33,7 +34,7 @@ class Watched(ServingNode):
 
     def __init__(self) -> None:
         self.told: list[Any] = []
-        self.core: Any = type("Core", (), {"groups": {}})
+        self.core: Any = type("Core", (), {"groups": {}, "pace_heartbeats": lambda expected_us: None})
         self.submit = lambda request, **_: self.told.append(request)  # type: ignore[assignment]
 
     def start(self) -> None:
@@ -56,6 +57,7 @@ class Welcome:
         self.start = Start("its replica", incarnation, bytes(START_NONCE_BYTES))
         self.addresses = dict.fromkeys(members or ("n1", "n2", "n3"))
         self.compiled = None
+        self.profile = Profile("0.7.0", 100, {})
 
 
 class Case:
