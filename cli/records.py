@@ -31,6 +31,8 @@ _DELETION = b'{"deletion":{'
 DELETION_BYTES_MAX = 256 << 20
 """The limit for a deletion line of an export. It lists all erased ranges of a stream, and many appends
 apply it."""
+_EXPORTED = re.compile(rb'\{"id":"[-0-9a-f]{36}","stream":"|\{"timer":\{')
+"""Begins a line of an export that can have a layout, with which data takes up to twice its size."""
 
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
 
@@ -74,8 +76,8 @@ class _After(Enum):
 
 
 class Splitter:
-    """Splits UTF-8 text into records of at most `bytes_max` bytes, except deletions. `line` is the line
-    that it has reached, and `is_blank` says that it has seen only white space."""
+    """Splits UTF-8 text into records of at most `bytes_max` bytes, except lines of an export. `line` is
+    the line that it has reached, and `is_blank` says that it has seen only white space."""
 
     def __init__(self, bytes_max: int) -> None:
         self.line = 1
@@ -200,7 +202,10 @@ class Splitter:
         return 0
 
     def _check_large(self, text: bytes, start: int, end: int, place: Place) -> None:
-        """Raise `TooLarge` for a record above `bytes_max`, unless it is a deletion within its own limit."""
+        """Raise `TooLarge` for a record above `bytes_max`, unless it is a line of an export within its
+        own limit."""
+        if end - start <= 2 * self._bytes_max and _EXPORTED.match(text, start):
+            return
         if not text.startswith(_DELETION, start):
             error = self._too_large(f"{place} is too large: it has")
             error.beginning = b"" if self._has_record else text[start:end]

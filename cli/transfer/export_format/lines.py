@@ -1,12 +1,13 @@
 """The lines of an export: a lossless encoding of events, the header, and section ends. Pure.
 
 An event line is a JSON object with the usual event fields. JSON data and metadata are embedded byte for
-byte if they fit on one line. Anything else is base64-encoded:
+byte if they fit on one line. JSON with line breaks or surrounding white space is embedded in compact form,
+and `data_layout` or `metadata_layout` has its white space (`layout`). Anything else is base64-encoded:
 
     encoding            data is
     (none)              the embedded JSON value
     base64              binary
-    json+base64         labelled as JSON, but has line breaks or surrounding white space, or is invalid
+    json+base64         labelled as JSON, but invalid; up to release 0.6, also JSON that now gets a layout
     metadata_encoding   metadata is
     (none)              the embedded JSON value; null or omitted if there is no metadata
     base64              any other bytes
@@ -36,6 +37,7 @@ import re
 from collections.abc import Iterable
 from hashlib import blake2b
 from itertools import repeat
+from operator import attrgetter
 from typing import Annotated, Any, NamedTuple
 from uuid import UUID, uuid4
 
@@ -43,6 +45,7 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
 from allsource.cli.records import Place
+from allsource.cli.transfer.export_format.layout import compact_and_layout
 from allsource.client import EventBatch, InvalidRequest, NewEvent, PendingTimer, StoredBatch
 from allsource.storage.kernels import all_json
 from allsource.storage.model.deleted_parts import PART_EVENTS_MAX, DeletedPart
@@ -173,11 +176,13 @@ class TimerLine(msgspec.Struct, forbid_unknown_fields=True):
         event_id, event_type, data, metadata, encoding = timer.event
         event: dict[str, Any] = {"id": uuid_texts([event_id])[0], "type": event_type, "data": Raw(data)}
         if encoding == BINARY or not _fit((data,)):
-            event.update(data=_base64(data), encoding="base64" if encoding == BINARY else "json+base64")
+            event["data"], event["encoding"], event["data_layout"] = _data_fields(data, encoding)
         if metadata == b"null" or (metadata and not _fit((metadata,))):
-            event.update(metadata=_base64(metadata), metadata_encoding="base64")
+            keys = "metadata", "metadata_encoding", "metadata_layout"
+            event.update(zip(keys, _metadata_fields(metadata), strict=True))
         elif metadata:
             event["metadata"] = Raw(metadata)
+        event = {key: value for key, value in event.items() if value is not UNSET}
         due = rfc3339(timer.due_us)
         return cls(TimerFields(timer.stream, timer.name, due, Raw(_encode(event)), timer.labels))
 
@@ -307,6 +312,8 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     encoding: str | UnsetType = UNSET
     metadata: Raw | UnsetType = UNSET
     metadata_encoding: str | UnsetType = UNSET
+    data_layout: str | UnsetType = UNSET
+    metadata_layout: str | UnsetType = UNSET
 
 
 class EventLines(NamedTuple):
@@ -327,6 +334,7 @@ _members = msgspec.json.Decoder(dict[str, Raw])
 _decode_lines = msgspec.json.Decoder(_Line).decode_lines
 _encode = msgspec.json.Encoder().encode
 _encode_lines = msgspec.json.Encoder().encode_lines
+_special_fields = attrgetter("encoding", "metadata_encoding", "data_layout", "metadata_layout", "erased")
 
 EVENT_LINES = re.compile(rb'^((?:\{"id":".*+\n){8,1000}+)', re.MULTILINE)
 """Matches enough lines that are worth passing to `event_lines_in`."""
@@ -366,12 +374,12 @@ def lines_of(batch: StoredBatch) -> bytes:
             lines, batch.data, batch.encodings, batch.erased, strict=True
         ):
             if encoding == BINARY or not _fit((raw,)):
-                line.data, line.erased = _base64(raw), erased or UNSET
-                line.encoding = "base64" if encoding == BINARY else "json+base64"
+                line.data, line.encoding, line.data_layout = _data_fields(raw, encoding)
+                line.erased = erased or UNSET
     if b"null" in batch.metadata or not _fit(tuple(filter(None, batch.metadata))):
         for line, raw in zip(lines, batch.metadata, strict=True):
             if raw == b"null" or (raw and not _fit((raw,))):
-                line.metadata, line.metadata_encoding = _base64(raw), "base64"
+                line.metadata, line.metadata_encoding, line.metadata_layout = _metadata_fields(raw)
     return _encode_lines(lines)
 
 
@@ -386,6 +394,19 @@ def _fit(texts: tuple[bytes, ...]) -> bool:
     if b"\n" in joined or b"\r" in joined:
         return False
     return tuple(map(bytes.strip, texts)) == texts and all_json(texts)
+
+
+def _data_fields(raw: bytes, encoding: int) -> tuple[Raw, str | UnsetType, str | UnsetType]:
+    """The value, encoding and layout of data that cannot be embedded as it is."""
+    if encoding == BINARY or not all_json((raw,)):
+        return _base64(raw), "base64" if encoding == BINARY else "json+base64", UNSET
+    compact, layout = compact_and_layout(raw)
+    return Raw(compact), UNSET, layout
+
+
+def _metadata_fields(raw: bytes) -> tuple[Raw, str | UnsetType, str | UnsetType]:
+    """Like `_data_fields`. An embedded null would mean that there is no metadata."""
+    return _data_fields(raw, JSON if raw.strip() != b"null" and all_json((raw,)) else BINARY)
 
 
 def _base64(raw: bytes) -> Raw:
@@ -422,14 +443,14 @@ def header_in(line: bytes) -> Header | None:
 
 
 def event_lines_in(text: bytes) -> EventLines | None:
-    """Parse valid event lines that are exactly as `lines_of` writes them, and have nothing in base64.
+    """Parse valid event lines that are exactly as `lines_of` writes them, without base64 or a layout.
     Returns None for any other text, which the caller reads record by record."""
     try:
         text.decode()
         lines = _decode_lines(text)
         if len(lines) != text.count(b"\n") or _encode_lines(lines) != text:
             return None
-        if any((line.encoding, line.metadata_encoding, line.erased) != (UNSET,) * 3 for line in lines):
+        if set(map(_special_fields, lines)) - {(UNSET,) * 5}:
             return None
         metadata = [b"" if line.metadata is UNSET else bytes(line.metadata) for line in lines]
         events = EventBatch(

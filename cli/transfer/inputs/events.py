@@ -22,13 +22,13 @@ import msgspec
 from allsource.cli.event_fields import (
     Fields,
     check_keys,
-    event_of,
     id_in,
     shown_json,
     string_in,
 )
 from allsource.cli.records import Place, Record
 from allsource.cli.schema_versions import KEY as SCHEMA_VERSION
+from allsource.cli.transfer.export_format.layout import laid_out_event
 from allsource.cli.transfer.export_format.lines import (
     Stored,
     deleted_events_in,
@@ -211,7 +211,7 @@ class EventReader:
         stream = string_in(fields, "stream")
         check_stream_id(stream)
         id_ = id_in(fields) if in_export else self._id_of_row(stream, fields, given, record.place)
-        event = event_of(
+        event = laid_out_event(
             _with_erasure(fields), id_ or self._derived_id(stream, for_id), was_stored=in_export
         )
         # The schema version is no part of a derived id, so a repeat that adds it stores nothing twice.

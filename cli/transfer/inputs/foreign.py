@@ -14,12 +14,13 @@ from itertools import accumulate, pairwise, product
 
 from allsource.cli.event_fields import EVENT_KEYS, Fields, id_in, shown_json, string_in
 from allsource.cli.records import Record
+from allsource.cli.transfer.export_format.layout import LAYOUT_KEYS
 from allsource.node.http import rawjson
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time
 
 _ORIGIN = ("version", "partition", "position", "tag", "tag_number", "timestamp")
-KEYS = dict.fromkeys(("stream", *EVENT_KEYS, "labels", "schema_version", *_ORIGIN, "erased"))
+KEYS = dict.fromkeys(("stream", *EVENT_KEYS, *LAYOUT_KEYS, "labels", "schema_version", *_ORIGIN, "erased"))
 """The keys that `import` knows."""
 
 _UNITS = ((10**8, 10**6), (10**11, 10**3), (10**14, 1), (10**17, Decimal("0.001")))

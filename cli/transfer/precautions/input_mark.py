@@ -18,9 +18,10 @@ from contextlib import aclosing, suppress
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
-from allsource.cli.event_fields import Fields, event_of, id_in
+from allsource.cli.event_fields import Fields, id_in
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.export_format.layout import laid_out_event
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.inputs.events import NO_ID, Derivation, is_derived
 from allsource.cli.transfer.inputs.id_field import field_mark
@@ -177,7 +178,8 @@ class RereadRows:
             own_id = id_in(given)
         if "data" in given and (self._is_marked or own_id is None):
             with suppress(InvalidRequest):  # no options store it as an event
-                data = self._hash(in_codec(event_of({**given, "type": b'"T"'}, NO_ID).data, self._codec))
+                event = laid_out_event({**given, "type": b'"T"'}, NO_ID, was_stored=False)
+                data = self._hash(in_codec(event.data, self._codec))
         packed = _ROW.pack(item.event.id, whole, data, hash(own_id), *item.place)
         self.streams.setdefault(item.stream, bytearray()).extend(packed)
 

@@ -29,11 +29,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from allsource.cli.event_fields import EVENT_KEYS, check_keys, event_of, fields_of, id_in
+from allsource.cli.event_fields import EVENT_KEYS, check_keys, fields_of, id_in
 from allsource.cli.output import note
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.destination import CALL_S, Destination, at_line
 from allsource.cli.transfer.export_format.completeness import LinesMissing
+from allsource.cli.transfer.export_format.layout import LAYOUT_KEYS, laid_out_event
 from allsource.cli.transfer.export_format.lines import (
     Barrier,
     EndedTimers,
@@ -297,12 +298,12 @@ def timer_in(record: Record) -> PendingTimer:
     check_stream_id(line.stream)
     check_name(line.name, "a timer's name")
     fields = fields_of(Record(bytes(line.event), record.place))
-    check_keys(fields, ("id", "type", "data"), dict.fromkeys(EVENT_KEYS))
+    check_keys(fields, ("id", "type", "data"), dict.fromkeys((*EVENT_KEYS, *LAYOUT_KEYS)))
     if (event_id := id_in(fields)) is None:
         raise InvalidRequest(
             "the event of a timer needs an id, so that a repeated import sets it only once"
         )
-    event = event_of(fields, event_id, was_stored=True)
+    event = laid_out_event(fields, event_id, was_stored=True)
     return PendingTimer(line.stream, line.name, due_us, event, labels_of("labels", line.labels))
 
 
