@@ -20,6 +20,7 @@ from allsource.cli.groups import echo_groups, states_of_groups
 from allsource.cli.loop import run_loop
 from allsource.cli.members.progress import ChangeProgress
 from allsource.cli.members.report import check_health
+from allsource.cli.node_warnings import view_over_http, with_warnings_of_members
 from allsource.cli.options import check_option, json_option
 from allsource.cli.output import echo_json, echo_table, say, to_type
 from allsource.cli.targets import Target, target_options
@@ -65,6 +66,7 @@ def status(target: Target, as_json: bool, security: bool, check: bool) -> int:
     is_default = click.get_current_context().get_parameter_source("timeout") is ParameterSource.DEFAULT
     timeout_s = GROUPS_S if is_default else target.timeout_s
     view, groups = run_loop(_status(target, timeout_s))
+    view = run_loop(with_warnings_of_members(view, target.web, timeout_s))
     status, members = ClusterStatus.read(view), None
     if security or status.transition:
         members = run_loop(ask_members(target.web, status.nodes, timeout_s))
@@ -161,6 +163,19 @@ def _in_server(storage: str) -> bool:
 
 async def _status(target: Target, groups_s: float) -> tuple[dict[str, Any], list[GroupState] | None]:
     """The cluster status and the groups that this user may see. The groups are None if unavailable."""
+    try:
+        return await _native_status(target, groups_s)
+    except Unavailable as error:
+        if "too_many_connections" not in error.message:
+            raise
+        if not target.http_addresses:
+            raise Unavailable(f"{error.message}; with --config, this command asks the HTTP port") from error
+        if (view := await view_over_http(target.http_addresses, target.web, target.timeout_s)) is None:
+            raise
+        return view, None
+
+
+async def _native_status(target: Target, groups_s: float) -> tuple[dict[str, Any], list[GroupState] | None]:
     async with target.connect() as client:
         view = await client.cluster()
         try:

@@ -83,6 +83,8 @@ class Target:
     timeout_s: float = 5.0
     web: Web = PLAIN
     """How to reach the HTTP API."""
+    http_addresses: tuple[str, ...] = ()
+    """The HTTP ports of those nodes that a config file lists."""
 
     def connect(self) -> Client:
         """A client for the cluster; use it as an async context manager."""
@@ -178,12 +180,14 @@ def find_target(
     web = web._replace(secret="") if is_certified else web.with_credential(given)
     if tls_files.ca is not None:
         web = web._replace(tls=tls_context(tls_files.ca, tls_files.cert or "", tls_files.key or ""))
+    http = dict(zip(known.addresses, known.http_addresses, strict=True)) if known else {}
     return Target(
         nodes or (known.addresses if known else ()),
         secret,
         known.cluster_id if known else "",
         timeout_s,
         web,
+        tuple(http[address] for address in nodes or http if address in http),
     )
 
 
@@ -205,4 +209,7 @@ def given_secret(file: Path | None = None) -> str:
 
 def _target_of(settings: Settings) -> Target:
     addresses = tuple(written_address(node.host, node.port) for node in settings.nodes)
-    return Target(addresses, settings.client_secret, settings.cluster_id, web=web_of(settings))
+    http = tuple(written_address(node.host, node.http_port) for node in settings.nodes)
+    return Target(
+        addresses, settings.client_secret, settings.cluster_id, web=web_of(settings), http_addresses=http
+    )

@@ -61,6 +61,8 @@ from allsource.node.http.proxies import Proxies
 from allsource.node.http.server import HttpServer
 from allsource.node.native.handler import NativeHandler, end_revoked, refusal_of
 from allsource.node.observe.audit import Audit
+from allsource.node.observe.certificate_watch import CertificateWatch
+from allsource.node.observe.connection_limits import ConnectionLimits
 from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
@@ -182,6 +184,8 @@ class Parts:
         if self.users is not None:
             self._user_named = self.users.named
         self._accounts = Accounts(self._user_named, clock_us, self._instruments.limited)
+        self._connection_limits = ConnectionLimits(node_id, log.warning)
+        self._accounts.on_connection_limit = partial(self._connection_limits.reached, "user")
         self._shares = FairShares(clock_us, worked_us, lambda name: self._accounts.limits_of(name).inflight)
 
         self.joining = self._build_joining(join_addresses)
@@ -203,6 +207,7 @@ class Parts:
             self._shares, self._accounts, clock_us, self._instruments.refused, self._audit
         )
         self.server = self._build_server(admission, caps)
+        self.server.on_limit = self._connection_limits.reached
         self.links.arriving_bytes = self.server.arriving_bytes
         if self.users is not None:
             self.users.on_change.append(lambda before, after: self._shares.reload_limits())
@@ -215,6 +220,7 @@ class Parts:
             limits=ListenerLimits(caps.http, settings.limits.held_bytes_max),
             certificates=self.certificates,
             accepts_plain=settings.tls.is_optional,
+            on_limit=self._connection_limits.reached,
         )
 
     def stop_serving(self) -> None:
@@ -261,6 +267,10 @@ class Parts:
         )
         view.locate = self._address_book.locate
         view.format_of = self._formats.format_of
+        view.connection_limits = self._connection_limits
+        if (certificates := self.certificates) is not None:
+            view.certificates = CertificateWatch(self._me.id, lambda: certificates.now.expiries)
+        view.warning_sources += (view.certificates.warnings, view.connection_limits.warnings)
         view.insecure_callers = InsecureCallers(
             clock_us,
             lambda kind, origin: error_log.client(

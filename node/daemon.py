@@ -50,6 +50,7 @@ from allsource.config.schema import Settings
 from allsource.config.upgraded import with_old_defaults
 from allsource.config.values import is_ip_address, is_loopback, written_address
 from allsource.node.assembly import NodeRemoved, Parts, open_node_storage
+from allsource.node.bootstrap.join_state import JoinState
 from allsource.node.bootstrap.origins import LISTEN_FIRST_S
 from allsource.node.compiled import loading
 from allsource.node.observe.logging import node_log
@@ -278,6 +279,7 @@ async def start_node(
             obsolete=obsolete,
             wall_clock=wall_clock,
         )
+        is_new = _has_new_store(parts)  # before a cluster can add the node
         undo.callback(parts.stop_serving)  # in case the node joins during shutdown
         parts.trail.start()
         undo.push_async_callback(parts.trail.stop)
@@ -298,6 +300,8 @@ async def start_node(
         await parts.http.start()
         undo.push_async_callback(parts.http.stop)
         _log_durability(settings, node_id, log)
+        if is_new:
+            _log_new_store(settings, node_id, log)
         # Join. A node may vote only if it has met every member once and no peer considers it stale
         # (`bootstrap`). Any other node starts serving when its peers have accepted it.
         parts.participation.join()
@@ -307,9 +311,11 @@ async def start_node(
         # Stop serving before the links close, so that closing them does not make the peers suspect.
         undo.callback(parts.stop_serving)
         me = settings.node(node_id)
-        checking = asyncio.create_task(warn_about_loopback(settings, node_id, log))
-        undo.push_async_callback(asyncio.wait, [checking])
-        undo.callback(checking.cancel)
+        certificates = parts.participation.view.certificates
+        for check in (warn_about_loopback(settings, node_id, log), certificates.run(log)):
+            checking = asyncio.create_task(check)
+            undo.push_async_callback(asyncio.wait, [checking])
+            undo.callback(checking.cancel)
         log.info(
             "listening",
             host=me.host,
@@ -399,6 +405,21 @@ def _log_forced_recoveries(storage: Storage, settings: Settings, log: FilteringB
         if report := storage.get_meta(f"{FORCED}{partition}"):
             log.warning("a partition was recovered by force", partition=partition, how=report.decode())
             storage.put_meta({f"{FORCED}{partition}": b""})
+
+
+def _has_new_store(parts: Parts) -> bool:
+    """Whether the store is empty and has never been part of a cluster."""
+    has_data = parts.bootstrap.is_restored or parts.storage.get_meta(MIGRATED_FROM)
+    return parts.bootstrap.join_state is JoinState.FORMING and not has_data
+
+
+def _log_new_store(settings: Settings, node_id: str, log: FilteringBoundLogger) -> None:
+    """A volume that is not mounted looks like a new node, so the line names the directory."""
+    if place := _data_dir(settings, node_id):
+        hint = "if this node had data, stop it and check that its volume is mounted"
+        log.info("starting with a new, empty store", data_dir=place, hint=hint)
+    else:
+        log.info("starting with a new, empty store", backend=settings.storage.backend)
 
 
 def _log_durability(settings: Settings, node_id: str, log: FilteringBoundLogger) -> None:

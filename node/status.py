@@ -48,6 +48,8 @@ from allsource.node.compiled import loading
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.differences import differences
 from allsource.node.group_states import GroupFigures, GroupStates
+from allsource.node.observe.certificate_watch import CertificateWatch
+from allsource.node.observe.connection_limits import ConnectionLimits
 from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.node.observe.prometheus import Sample
 from allsource.node.replica.member import ServingNode
@@ -148,6 +150,8 @@ class NodeStatus:
         """The callers that this node accepts only in a transitional mode."""
         self.warning_sources: list[Callable[[], Iterable[ClusterWarning]]] = [self._replica_warnings]
         """Each returns its current warnings, for every description of the cluster."""
+        self.certificates = CertificateWatch(node_id)
+        self.connection_limits = ConnectionLimits(node_id)
         self._group_states = GroupStates(settings.partitions)
         self._stored_bytes = shared(
             lambda: stored_bytes(storage.properties()),
@@ -304,7 +308,7 @@ class NodeStatus:
         member = self._member()
         if member is None or member.service.is_leaving:
             return [_NOT_JOINED if member is None else _LEAVING]
-        replica, faults = member.replica, self._storage_faults(member)
+        replica, faults = member.replica, self._own_faults(member)
         if leaderless := self._leaderless_faults(member):
             faults += leaderless
         elif not self._has_caught_up:
@@ -326,7 +330,7 @@ class NodeStatus:
         member = self._member()
         if member is None or member.service.is_leaving:
             return [_NOT_JOINED if member is None else _LEAVING]
-        faults, unavailable = self._storage_faults(member), self._unavailable(member)
+        faults, unavailable = self._own_faults(member), self._unavailable(member)
         if len(unavailable) == self._settings.partitions:
             faults.append(_SERVES_NOTHING)
         elif not self._has_caught_up_in_part:
@@ -376,11 +380,11 @@ class NodeStatus:
             for peer, count in sorted(needed.items())
         ]
 
-    def _storage_faults(self, member: ServingNode) -> list[str]:
+    def _own_faults(self, member: ServingNode) -> list[str]:
         faults = ["the disk is full: the log cannot be written"] if member.replica.stuck is not None else []
         if self._remote is not None and (outage := self._remote.outage) is not None:
             faults.append(f"the log cannot be written: {outage}")
-        return faults
+        return faults + self.certificates.faults()
 
     def _lag_faults(self, member: ServingNode) -> list[str]:
         replica = member.replica
@@ -463,6 +467,8 @@ class NodeStatus:
         for calls in self.insecure_callers.metrics():
             yield "insecure_calls", calls["total"], calls["kind"]
             yield "insecure_calls_open", calls["open"], calls["kind"]
+        yield from self.certificates.samples()
+        yield from self.connection_limits.samples()
         yield "storage_pressure", self.refuses_appends
         if member is not None:
             yield from _retention_samples(member.retention)

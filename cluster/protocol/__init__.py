@@ -18,6 +18,7 @@
   log_formats        tells peers which log format each member can read
   user_proof         authenticates a client by secret, access token or certificate
   certificate_names  the node and user identities in certificates
+  certificate_expiry when a node's certificates expire
   redial             the reconnect backoff
   session            the protocol state of one connection: bytes in, bytes and events out
   node_session       the sessions that only nodes use

@@ -18,10 +18,11 @@ import os
 import ssl
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from allsource.cluster.protocol.certificate_expiry import Expiry, expiries_of
 from allsource.cluster.protocol.certificate_names import CertificateSubject, ProvenIdentities, shown_in
 from allsource.cluster.sockets.tls import for_openssl, trusting, why_no_tls
 from allsource.config.text_file import NotText
@@ -30,6 +31,8 @@ from allsource.storage.model.errors import AllsourceError
 _MORE = "; run `allsource certs check FILE` for details"
 LOOK_S = 1.0
 """The interval at which the files are checked for changes, while connections are being made."""
+_NO_CHECK_TIME = 0x200000
+"""OpenSSL's `X509_V_FLAG_NO_CHECK_TIME`, for which `ssl` has no name."""
 
 
 class BadCertificates(AllsourceError):
@@ -63,6 +66,8 @@ class Contexts(NamedTuple):
     """The node CAs, each a certificate in DER."""
     clients: frozenset[bytes]
     """The client CAs."""
+    expiries: tuple[Expiry, ...] = ()
+    """Of the node's chain and the CAs. `NodeCertificates` adds them after it has verified the chain."""
 
 
 def read_contexts(files: CertificateFiles) -> Contexts:
@@ -133,14 +138,29 @@ class NodeCertificates:
         try:
             greeted = greet(contexts.peer_port, contexts.dialling)
         except ssl.SSLError as error:
-            raise BadCertificates(f"{self._files.cert}: {why_no_tls(error)}{_MORE}") from error
+            raise BadCertificates(
+                f"{self._files.cert}: {self._why_rejected(contexts, error)}{_MORE}"
+            ) from error
         names = _shown(greeted, contexts, self._me.cluster_name).nodes
         if self._me.name not in names:
             shown_names = f"names {', '.join(sorted(names))}" if names else "names no node of this cluster"
             raise BadCertificates(
                 f"{self._files.cert} {shown_names}; this one needs the URI {self._me.uri}{_MORE}"
             )
-        return contexts
+        return contexts._replace(expiries=_expiries(greeted, contexts))
+
+    def _why_rejected(self, contexts: Contexts, error: ssl.SSLError) -> str:
+        """Why the node's handshake with itself has failed. The contexts must not be used afterwards."""
+        if not isinstance(error, ssl.SSLCertVerificationError):
+            return why_no_tls(error)
+        for context in (contexts.peer_port, contexts.dialling):
+            context.verify_flags |= _NO_CHECK_TIME  # to learn the chain, and so which certificate it is
+        with suppress(ssl.SSLError):
+            now = time.time()
+            for expiry in _expiries(greet(contexts.peer_port, contexts.dialling), contexts):
+                if expiry.is_own and not expiry.begin <= now < expiry.end:
+                    return expiry.describe(self._me.name, now)
+        return f"this node's certificate would be refused by its peers: {error.verify_message}"
 
     def _look(self) -> None:
         seen = _seen(self._files)
@@ -169,6 +189,10 @@ def _shown(connection: ssl.SSLObject, contexts: Contexts, cluster_name: str) -> 
         for_nodes=not contexts.peers.isdisjoint(chain),
         for_users=not contexts.clients.isdisjoint(chain),
     )
+
+
+def _expiries(greeted: ssl.SSLObject, contexts: Contexts) -> tuple[Expiry, ...]:
+    return expiries_of(_verified_chain(greeted), contexts.peers, contexts.clients)
 
 
 def _verified_chain(connection: Any) -> list[bytes]:

@@ -69,6 +69,9 @@ LOOK_S = 0.25
 SLICE_US = 10_000
 """The approximate time per loop iteration for decoding and dispatching requests (`time_slices`)."""
 
+OnLimit = Callable[[str, int, str], None]
+"""Called when a connection meets a limit, with the limit's name, its value, and the source if known."""
+
 
 class Unauthenticated(Hashable, Protocol):
     """A connection that has not authenticated yet."""
@@ -83,18 +86,25 @@ class AcceptPolicy:
 
     is_full = False
 
-    def __init__(self, unauthenticated_max: int, on_error: Callable[[str, str], None]) -> None:
+    def __init__(
+        self,
+        unauthenticated_max: int,
+        on_error: Callable[[str, str], None],
+        on_limit: OnLimit = lambda *_: None,
+    ) -> None:
         """`on_error` is called with the reason for a failed connection and its source."""
         self.on_slot: Callable[[], None] = lambda: None
         self._unauthenticated: UnauthenticatedConnections[Unauthenticated] = UnauthenticatedConnections(
             unauthenticated_max
         )
         self._on_error = on_error
+        self._on_limit = on_limit
 
     def track_connection(self, connection: Unauthenticated, origin: str) -> None:
         """Track a new connection, and evict an old one if there are too many."""
         evicted = self._unauthenticated.add(connection, origin)
         if evicted is not None:
+            self._on_limit("unauthenticated", len(self._unauthenticated), origin)
             evicted.drop(
                 ProtocolError("too_many_connections", "too many unauthenticated connections; connect again")
             )
@@ -204,10 +214,14 @@ class Server:
         self._on_wrong_secret = on_wrong_secret
         self._refusal_of = refusal_of
         self._on_plain = on_plain
+        self.on_limit: OnLimit = lambda *_: None
+        """Called when a connection is refused or evicted at one of this server's limits."""
         self._plain: dict[ServerConnection, Callable[[], None]] = {}
         self._connections_max = connections_max
         self._clients: set[ServerConnection] = set()
-        self._accept_policy = AcceptPolicy(unauthenticated_max, on_error)
+        self._accept_policy = AcceptPolicy(
+            unauthenticated_max, on_error, lambda *limit: self.on_limit(*limit)
+        )
         self.certificates = certificates
         self._connections: set[ServerConnection] = set()
         self._peers: dict[_PeerChannel, ServerConnection] = {}
@@ -295,6 +309,8 @@ class Server:
             self._plain[connection] = self._on_plain(hello, connection.origin)
         if hello.role != PEER:
             full = len(self._clients) >= self._connections_max
+            if full:
+                self.on_limit("clients", self._connections_max, connection.origin)
             refusal = self._too_many() if full else self._refusal_of(connection.caller)
             if refusal is not None:
                 connection.fail(refusal)

@@ -100,6 +100,12 @@ tests:
         values: NaN+0x480
       - series: 'allsource_errors_total{job="allsource", instance="n1"}'
         values: 0+1x480
+      - series: 'allsource_certificate_expiring{job="allsource", instance="n1", use="node"}'
+        values: 1+0x480
+      - series: 'allsource_certificate_expiry_seconds{job="allsource", instance="n1", use="node"}'
+        values: 90000-60x480
+      - series: 'allsource_connections_refused_total{job="allsource", instance="n1", limit="clients"}'
+        values: 0+1x480
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 7h
@@ -120,6 +126,30 @@ tests:
           - {labels: '{alertname="AllsourceBackupOld"}', value: 1}
           - {labels: '{alertname="AllsourceTimersLate"}', value: 1}
           - {labels: '{alertname="AllsourceInternalErrors"}', value: 1}
+          - {labels: '{alertname="AllsourceCertificateExpiring"}', value: 1}
+          - {labels: '{alertname="AllsourceCertificateLastDay"}', value: 1}
+          - {labels: '{alertname="AllsourceConnectionsRefused"}', value: 1}
+
+  - name: a young short-lived certificate is no problem, and an expired spare CA is not critical
+    interval: 1m
+    input_series:
+      - series: 'up{job="allsource", instance="n1"}'
+        values: 1+0x20
+      - series: 'allsource_certificate_expiring{job="allsource", instance="n1", use="node"}'
+        values: 0+0x20
+      - series: 'allsource_certificate_expiry_seconds{job="allsource", instance="n1", use="node"}'
+        values: 80000-60x20
+      - series: 'allsource_certificate_expiring{job="allsource", instance="n1", use="peer_ca"}'
+        values: 1+0x20
+      - series: 'allsource_certificate_expiry_seconds{job="allsource", instance="n1", use="peer_ca"}'
+        values: 0-60x20
+      - series: 'allsource_connections_refused_total{job="allsource", instance="n1", limit="clients"}'
+        values: 7+0x20
+    promql_expr_test:
+      - expr: count by (alertname, use) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="AllsourceCertificateExpiring", use="peer_ca"}', value: 1}
 
   - name: a healthy cluster neither silences nor shares the alerts of another
     interval: 1m

@@ -150,6 +150,29 @@ groups:
         annotations:
           summary: "The newest backup of {{ $labels.cluster }} is more than a day old."
           description: "Run allsource backup, and read its error. See docs/operating/backup-and-restore.md."
+      - alert: AllsourceCertificateExpiring
+        expr: allsource_certificate_expiring == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} ({{ $labels.use }}) expires soon or has expired."
+          description: "allsource status names it. See Renew certificates in docs/operating/tls.md."
+      - alert: AllsourceCertificateLastDay
+        # It fires before the expiry, because Prometheus cannot scrape the node afterwards.
+        expr: >-
+          allsource_certificate_expiry_seconds{use=~"node|issuing_ca"} < 24 * 3600
+          and allsource_certificate_expiring == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Within a day, clients and peers will reject the certificate of {{ $labels.instance }}."
+          description: "Renew it now. See Renew certificates in docs/operating/tls.md."
+      - alert: AllsourceConnectionsRefused
+        expr: increase(allsource_connections_refused_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses connections at its limit for {{ $labels.limit }}."
+          description: "Its log has the limit's value, and says what to do."
       - alert: AllsourceInternalErrors
         expr: increase(allsource_errors_total[5m]) > 0
         labels: {severity: warning}

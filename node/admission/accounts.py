@@ -51,6 +51,8 @@ class Accounts:
         self._user_of = user_of
         self._now_us = now_us
         self._refused = refused
+        self.on_connection_limit: Callable[[int, str], None] = lambda limit, user: None
+        """Called when a user's connection is refused."""
         self._accounts: dict[str, _Account] = {}
         self._of_connection: dict[Hashable, str] = {}
 
@@ -70,6 +72,7 @@ class Accounts:
         account = self._accounts.setdefault(name, _Account())
         if limit is not None and account.connections >= limit:
             self._refused("connections")
+            self.on_connection_limit(limit, name)
             return Overloaded(
                 f"user {name} has {pluralize(account.connections, 'connection')} to this node, and may "
                 f"have {limit}; close one, or use another node",

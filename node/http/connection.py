@@ -273,7 +273,10 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
             self._hold(self._held + more)
 
     def follows(self, end: Callable[[], object]) -> bool:
-        if self.transport is None or self._listener.streaming >= self._listener.streaming_max:
+        if self.transport is None:
+            return False
+        if self._listener.streaming >= self._listener.streaming_max:
+            self._listener.on_limit("http_subscriptions", self._listener.streaming_max, "")
             return False
         self._listener.streaming += 1
         self._end = end

@@ -13,6 +13,7 @@ from allsource.cluster.budgets.memory import MemoryAccount
 from allsource.cluster.budgets.unauthenticated import origin_of
 from allsource.cluster.transport.accept_budget import AcceptBudget
 from allsource.cluster.transport.listener import PendingHandshake
+from allsource.cluster.transport.server import OnLimit
 from allsource.node.http.error_log import ClientErrorLog, aiohttp_logger
 from allsource.node.http.timeouts import Timeouts
 
@@ -56,7 +57,14 @@ class ListenerConnection(Protocol):
 class HttpListener:
     """The open HTTP connections and their shared budgets."""
 
-    def __init__(self, limits: ListenerLimits, error_log: ClientErrorLog, loop: AbstractEventLoop) -> None:
+    def __init__(
+        self,
+        limits: ListenerLimits,
+        error_log: ClientErrorLog,
+        loop: AbstractEventLoop,
+        on_limit: OnLimit = lambda *_: None,
+    ) -> None:
+        self.on_limit = on_limit
         self.connections_max = limits.connections_max
         self.timeouts = limits.timeouts
         self.budget = MemoryAccount(limits.held_bytes_max)
@@ -103,6 +111,7 @@ class HttpListener:
         """Take a slot for a connection that is about to be accepted. If none is free, evict the connection
         that has waited longest for a request or for closing. Returns False if there is none to evict."""
         if self.is_full:
+            self.on_limit("http", self.connections_max, "")
             if not self._waiting:
                 return False
             oldest, _ = self._waiting.popitem(last=False)

@@ -12,6 +12,7 @@ from aiohttp import web
 
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.cluster.transport.listener import Encryption, Listener
+from allsource.cluster.transport.server import OnLimit
 from allsource.node.http.connection import HttpConnection
 from allsource.node.http.error_log import ClientErrorLog, default_error_log
 from allsource.node.http.listener import HttpListener, ListenerLimits
@@ -46,6 +47,7 @@ class HttpServer:
         error_log: ClientErrorLog | None = None,
         certificates: NodeCertificates | None = None,
         accepts_plain: bool = False,
+        on_limit: OnLimit = lambda *_: None,
     ) -> None:
         """`port` 0 lets the system choose. Without `certificates` nothing is encrypted. With them,
         `accepts_plain` makes TLS optional."""
@@ -56,6 +58,7 @@ class HttpServer:
         self._error_log = error_log or default_error_log()
         self._certificates = certificates
         self._accepts_plain = accepts_plain
+        self._on_limit = on_limit
         self._http_listener: HttpListener | None = None
         self._listener: Listener | None = None
 
@@ -81,7 +84,9 @@ class HttpServer:
         await self._runner.setup()
         loop, server = asyncio.get_running_loop(), self._runner.server
         assert server is not None
-        http_listener = self._http_listener = HttpListener(self._limits, self._error_log, loop)
+        http_listener = self._http_listener = HttpListener(
+            self._limits, self._error_log, loop, self._on_limit
+        )
         certificates, encryption = self._certificates, None
         if certificates is not None:
             encryption = Encryption(lambda: certificates.now.http, _PLAIN_ANSWER, self._accepts_plain)

@@ -4,6 +4,8 @@
 * `metrics`, `histogram`: lock-free counters and histograms.
 * `prometheus`: exports them.
 * `insecure_callers`: counts plain and anonymous callers while a cluster moves to TLS and users.
+* `certificate_watch`: announces the expiry of certificates.
+* `connection_limits`: reports the connections that were refused at a limit.
 * `logging`: sets up the log, and writes its lines without blocking or raising.
 * `log_backoff`: limits how often a lasting condition or a repeated event is logged.
 * `leadership`: merges leadership changes into one log line.

@@ -222,6 +222,19 @@ METRICS: Mapping[str, Gauge | Counter | Latency] = {
     "backup_age_seconds": Gauge(
         "Age of the newest complete backup that this node was told of; NaN if there is none."
     ),
+    "certificate_expiring": Gauge(
+        "1 from 30 days, or a third of its life if that is shorter, before a certificate expires, by use.",
+        ("use",),
+    ),
+    "certificate_expiry_seconds": Gauge(
+        "Time until the first certificate of each use expires; negative afterwards, "
+        "and NaN if there is none.",
+        ("use",),
+    ),
+    "connections_refused": Counter(
+        "Times that a connection was refused, closed or delayed at a connection limit, by limit.",
+        ("limit",),
+    ),
     "security_transitional": Gauge(
         "1 while tls.mode or auth.anonymous lets this node accept plain or anonymous callers."
     ),

@@ -169,6 +169,8 @@ async def test_subscriptions_leave_connection_slots_for_other_requests(
         async with http.get("/health/ready") as probe:
             assert probe.status == 200
     await until(lambda: listener.streaming == 0)
+    async with http.get("/metrics") as metrics:
+        assert 'connections_refused_total{limit="http_subscriptions"} 1' in await metrics.text()
 
 
 async def test_shutdown_does_not_wait_for_subscribers(node: Nodes, http: aiohttp.ClientSession) -> None:
