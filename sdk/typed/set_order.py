@@ -59,7 +59,7 @@ def _holds_set(value: Any) -> bool:
 
 
 def _has_same_hash_everywhere(member: Any) -> bool:
-    cls = type(member)
+    cls: Any = type(member)
     if cls.__hash__ in _NUMERIC_HASHES:
         return True
     is_composed = isinstance(member, tuple | frozenset) or (fields_of(cls) and is_frozen(cls))
