@@ -122,9 +122,9 @@ class Limits:
     """Events in one append."""
 
     frame_bytes_max: Annotated[int, Size(64 * KIB, 1 * GIB)] = 16 * MIB
-    """One frame of the peer protocol, in bytes; a larger one closes its connection. It must hold the
+    """One frame from a native client, in bytes; a larger one closes its connection. It must hold the
     largest entry and the largest page: at least `append_bytes_max + 256 x append_events_max + 1MiB` and
-    `read_bytes_max + 256 x read_events_max + 1MiB`. Raise it together with them. The same on every node."""
+    `read_bytes_max + 256 x read_events_max + 1MiB`. Raise it together with them."""
 
     queue_capacity: Annotated[int, Count(1, 16_777_216)] = 65_536
     """Appends queued in one node. Further ones are rejected (`QueueFull`, 503), as is an append whose queue
@@ -143,7 +143,7 @@ class Limits:
     """Events in one page of a read, whatever limit the caller asks for."""
 
     read_bytes_max: Annotated[int, Size(64 * KIB, 512 * MIB)] = 4 * MIB
-    """The approximate size of one page, in bytes. A single larger append is still returned as a page."""
+    """The approximate size of one page, in bytes. A single larger event is still returned as a page."""
 
     disk_free_bytes_min: Annotated[int, Size(0, TIB)] = 256 * MIB
     """With less free space than this, in bytes, a node transfers its leaderships to nodes that have space;

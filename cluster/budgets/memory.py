@@ -7,6 +7,9 @@ briefly.
 
 The HTTP port has an account of its own. It asks for `room` before it buffers, and rejects what does not
 fit, so it reports only each `change` of the total.
+
+A stored event can be larger than the whole limit, and must stay readable. Each account therefore admits one
+such response at a time beyond its limit: `exempt` on the native port, and `charge_for` on the HTTP port.
 """
 
 from __future__ import annotations
@@ -37,6 +40,26 @@ class MemoryAccount:
         """Whether over half the limit is used. A connection that already has buffered bytes should then get
         no more."""
         self._of: dict[MemoryUser, int] = {}
+        self._exempt: MemoryUser | None = None
+        self._exempt_bytes = 0
+
+    def exempt(self, holder: MemoryUser, size: int) -> bool:
+        """Do not count the connection's response of this size until `end_exemption`, if it is over half the
+        limit and no other one is exempt. Returns whether it is."""
+        if size <= self.bytes_max // 2 or self._exempt is not None:
+            return False
+        self._exempt, self._exempt_bytes = holder, size
+        return True
+
+    def end_exemption(self, holder: MemoryUser) -> None:
+        """The connection has sent its large response."""
+        if holder is self._exempt:
+            self._exempt, self._exempt_bytes = None, 0
+
+    def charge_for(self, size: int) -> int:
+        """What a page of this size counts as. The most is over half the limit, so that only one such page
+        fits, and leaves room for other requests."""
+        return min(size, self.bytes_max * 5 // 8)
 
     def note(self, holder: MemoryUser, size: int) -> None:
         """Record the connection's current buffer size."""
@@ -46,11 +69,12 @@ class MemoryAccount:
             of[holder] = size
         else:
             of.pop(holder, None)
-        if self.total > self.bytes_max:
+        if self.total > self.bytes_max + self._exempt_bytes:
             self._reduce_usage()
 
     def forget(self, holder: MemoryUser) -> None:
         """The connection has ended."""
+        self.end_exemption(holder)
         self.change(-self._of.pop(holder, 0))
 
     def holders(self) -> tuple[MemoryUser, ...]:
@@ -71,10 +95,13 @@ class MemoryAccount:
         self.total += by
         self.is_under_pressure = self.total > self.bytes_max // 2
 
+    def _counted(self, holder: MemoryUser) -> int:
+        return self._of[holder] - (self._exempt_bytes if holder is self._exempt else 0)
+
     def _reduce_usage(self) -> None:
         self.recount()
-        while self.total > self.bytes_max:
-            worst = max(self._of, key=self._of.__getitem__)
+        while self.total > self.bytes_max + self._exempt_bytes:
+            worst = max(self._of, key=self._counted)
             total = self.total
             self.forget(worst)
             worst.drop_as_worst(total)

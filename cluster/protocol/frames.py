@@ -14,7 +14,7 @@ import struct
 
 LENGTH = struct.Struct(">I")
 FRAME_BYTES_MAX = 16 << 20
-"""The default size limit of a payload. The setting `limits.frame_bytes_max` overrides it."""
+"""The default size limit of a payload. For clients, `limits.frame_bytes_max` overrides it."""
 
 _REQUESTS = {
     b"GET ": "HTTP",

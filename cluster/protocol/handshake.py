@@ -392,7 +392,7 @@ class AcceptorHandshake:
             me.cluster_id,
             me.node_id,
             config.partition_count,
-            config.limits,
+            config.limits.of(role, opening.channel),
             dict(config.founders if is_peer and config.founders else config.addresses),
             _peer_part(me, config.memory, config.origins.origin(), config.formats) if is_peer else None,
             {peer: start.incarnation for peer, start in self._remembered_starts.items()},

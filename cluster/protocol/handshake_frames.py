@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import START_NONCE_BYTES, LogEnd, Start
-from allsource.cluster.protocol.kinds import BEAT, CLIENT, DATA, PEER, Channel, Kind, Role
+from allsource.cluster.protocol.kinds import BEAT, CLIENT, DATA, PEER, STORED_BYTES_MAX, Channel, Kind, Role
 from allsource.cluster.protocol.log_formats import Reports, read_reports
 from allsource.cluster.protocol.origin import Origin
 from allsource.cluster.protocol.payload import check_uints, malformed, pack, unpack
@@ -45,6 +45,10 @@ class WireLimits:
     append_events_max: int = 10_000
     inflight_requests_max: int = 4_096
     """Requests in flight per connection. Further ones wait unread."""
+
+    def of(self, role: Role, channel: Channel) -> WireLimits:
+        """The limits of an authenticated dialler. A peer's data channel carries what is already stored."""
+        return replace(self, frame_bytes_max=STORED_BYTES_MAX) if (role, channel) == (PEER, DATA) else self
 
 
 class Opening(NamedTuple):

@@ -19,6 +19,9 @@ UNPROVED_BYTES_MAX = 4_096
 """The largest frame that an acceptor reads before the other side has authenticated."""
 HANDSHAKE_BYTES_MAX = 131_072
 """The largest handshake frame after that, and the largest that a dialler reads during the handshake."""
+STORED_BYTES_MAX = 1 << 30
+"""The largest frame that can carry stored events: a response, or one on a peer's data channel. It is the
+highest valid `limits.frame_bytes_max`, because the events may have entered under any configuration."""
 
 
 class Sender(Enum):
@@ -34,7 +37,7 @@ class Kind(IntEnum):
 
     `channel` is None for handshake frames and REFUSED, which occur on every connection. `role` restricts
     the frame to diallers of one role; None allows both. `bytes_max` limits the payload; if None, WELCOME's
-    `frame_bytes_max` does.
+    `frame_bytes_max` does, or `STORED_BYTES_MAX` for responses.
     """
 
     sender: Sender

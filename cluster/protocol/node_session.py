@@ -26,7 +26,13 @@ from allsource.cluster.protocol.fast_decode import quick_requests
 from allsource.cluster.protocol.frames import encode_frame
 from allsource.cluster.protocol.handshake import AcceptorConfig, AcceptorHandshake, DiallerConfig, Hello
 from allsource.cluster.protocol.handshake_frames import check_not_refused
-from allsource.cluster.protocol.kinds import HANDSHAKE_BYTES_MAX, UNPROVED_BYTES_MAX, Kind, Sender
+from allsource.cluster.protocol.kinds import (
+    HANDSHAKE_BYTES_MAX,
+    STORED_BYTES_MAX,
+    UNPROVED_BYTES_MAX,
+    Kind,
+    Sender,
+)
 from allsource.cluster.protocol.message_codec import (
     decode_beat,
     decode_messages,
@@ -109,6 +115,7 @@ class ServerSession(Session[ServerEvent]):
 
     def __init__(self, config: AcceptorConfig, nonce: bytes) -> None:
         super().__init__(UNPROVED_BYTES_MAX, config.limits.frame_bytes_max)
+        self._limits = config.limits
         self._handshake = AcceptorHandshake(config, nonce)
         self._results = Outbox(Kind.RESULTS)
         self.hello: Hello | None = None
@@ -139,21 +146,23 @@ class ServerSession(Session[ServerEvent]):
         """Decode one frame. Raises `ProtocolError`."""
         return self._payload(payload)
 
-    def reply(self, request_id: int, result: Result | AllsourceError) -> None:
-        """Queue the response to a request. A response that cannot be sent is replaced by an error."""
+    def reply(self, request_id: int, result: Result | AllsourceError) -> int:
+        """Queue the response to a request, and return its size. A response that cannot be sent is replaced
+        by an error."""
         try:
             item = self._encoded(request_id, result)
         except InvalidRequest as error:
             item = self._encoded(
                 request_id, OutcomeUnknown(f"the response cannot be sent: {error.message}")
             )
-        limit = self._frame_bytes_max - BATCH_OVERHEAD_BYTES
+        limit = STORED_BYTES_MAX - BATCH_OVERHEAD_BYTES
         if len(item) > limit:
             too_large = (
                 f"a response of {len(item)} bytes exceeds the frame limit of {limit}; ask for fewer events"
             )
             item = self._encoded(request_id, TooLarge(too_large, limit=limit, actual=len(item)))
         self._results.add(item)
+        return len(item)
 
     def _encoded(self, request_id: int, result: Result | AllsourceError) -> bytes:
         adapter = self._adapter
@@ -173,6 +182,7 @@ class ServerSession(Session[ServerEvent]):
                     self._parser.limit = HANDSHAKE_BYTES_MAX
                 return None
             self.hello = hello
+            self._frame_bytes_max = self._limits.of(hello.role, hello.channel).frame_bytes_max
             self._readers = {
                 int(kind): read
                 for kind, read in _READERS.items()

@@ -26,7 +26,7 @@ from allsource.cluster.protocol.fast_decode import quick_results
 from allsource.cluster.protocol.frames import LENGTH, FrameParser, ProtocolError, encode_frame
 from allsource.cluster.protocol.handshake import DiallerConfig, DiallerHandshake, Hello, Welcome
 from allsource.cluster.protocol.handshake_frames import check_not_refused, encode_refused
-from allsource.cluster.protocol.kinds import HANDSHAKE_BYTES_MAX, Kind
+from allsource.cluster.protocol.kinds import HANDSHAKE_BYTES_MAX, STORED_BYTES_MAX, Kind
 from allsource.cluster.protocol.payload import (
     BATCH_BYTES,
     BATCH_ITEMS_MAX,
@@ -154,8 +154,8 @@ class Session(Generic[EventT]):
 class ClientSession(Session[DiallerEvent]):
     """The dialling side of a connection, for clients and nodes.
 
-    `frame_bytes_max` limits incoming frames, unless WELCOME announces a higher limit. WELCOME's limit
-    applies to outgoing frames. For `keeps_pages_packed`, see `quick_results`.
+    `frame_bytes_max` limits incoming frames after the handshake, unless WELCOME announces a higher limit.
+    WELCOME's limit applies to outgoing frames. For `keeps_pages_packed`, see `quick_results`.
     """
 
     def __init__(
@@ -163,7 +163,7 @@ class ClientSession(Session[DiallerEvent]):
         config: DiallerConfig,
         nonce: bytes,
         *,
-        frame_bytes_max: int = 64 << 20,
+        frame_bytes_max: int = STORED_BYTES_MAX,
         keeps_pages_packed: bool = False,
     ) -> None:
         super().__init__(HANDSHAKE_BYTES_MAX, frame_bytes_max)

@@ -21,6 +21,8 @@ HANDSHAKE_TIMEOUT_S = 5.0
 LINGER_S = 1.0
 """How long a closing connection waits for its last frames to reach the other side."""
 WRITE_HIGH_WATER_BYTES = 1 << 20
+LARGEST_UNSENT_MAX = 4
+"""A send buffer always has room for this many times its largest item."""
 DEAD_AFTER_MS = 10_000
 """The kernel closes a connection whose sent bytes stay unacknowledged for this long (a pulled cable, a lost
 machine)."""
@@ -40,6 +42,8 @@ class Connection(asyncio.Protocol, Generic[EventT]):
         self._handshake_timer: asyncio.TimerHandle | None = None
         self._linger_timer: asyncio.TimerHandle | None = None
         self._flush_scheduled = False
+        self._largest_unsent = 0
+        """The largest item that was written since the transport last had room."""
         self.write_paused = False
         self.closing = False
         self.established = False
@@ -133,6 +137,10 @@ class Connection(asyncio.Protocol, Generic[EventT]):
         if self.closing or self._transport is None:
             return
         pieces = self._base_session.take()
+        if not self.write_paused:
+            self._largest_unsent = 0
+        if len(pieces) > 1:  # a large item is a piece of its own, after its frame's header
+            self._largest_unsent = max(self._largest_unsent, *map(len, pieces))
         if len(pieces) == 1:
             self._transport.write(pieces[0])
         elif pieces and _WRITELINES_PAUSES:
@@ -145,6 +153,11 @@ class Connection(asyncio.Protocol, Generic[EventT]):
         """Bytes queued here and in the transport that have not been sent yet."""
         waiting = 0 if self._transport is None else self._transport.get_write_buffer_size()
         return waiting + self._base_session.queued_bytes
+
+    def is_unread(self, bytes_max: int) -> bool:
+        """Whether more than `bytes_max` wait for the other side to read them. A stored event can exceed any
+        configured size, so there is also room for a few items as large as the largest one that waits."""
+        return self.outgoing_bytes() > max(bytes_max, LARGEST_UNSENT_MAX * self._largest_unsent)
 
     # -- closing
 

@@ -149,7 +149,7 @@ class LinkConnection(Connection[DiallerEvent]):
 
     def on_flushed(self) -> None:
         self._unsent.clear()
-        if self.write_paused and self.outgoing_bytes() > self._link.outgoing_bytes_max:
+        if self.write_paused and self.is_unread(self._link.outgoing_bytes_max):
             self.drop(ProtocolError("slow_reader", f"{self.outgoing_bytes()} bytes were not read"))
 
     def on_lost(self, error: Exception | None) -> None:

@@ -118,6 +118,8 @@ class ServerConnection(Connection[ServerEvent]):
         self._drain_timer: asyncio.TimerHandle | None = None
         self._held = 0
         self._held_since = 0.0
+        self._is_exempt = False
+        """Whether one of its responses does not count towards the memory limit."""
         self._is_peer = False
         self._principals: dict[str, RequestInbox] = {}
         """By user: the requests that this peer has forwarded."""
@@ -144,9 +146,11 @@ class ServerConnection(Connection[ServerEvent]):
         """Send a response. This does nothing if the connection has ended."""
         if self.closing:
             return
-        if type(result) in _PAGES and self._is_behind(2):
+        if type(result) in _PAGES and self.outgoing_bytes() > self._server.outgoing_bytes_max // 2:
             result = Overloaded("this connection has too many unread responses; read them, then retry")
-        self._session.reply(request_id, result)
+        size = self._session.reply(request_id, result)
+        if size > WRITE_HIGH_WATER_BYTES and not self._is_peer:
+            self._is_exempt = self._server.memory.exempt(self, size) or self._is_exempt
         if self._flush_scheduled:
             return
         if self._is_peer or not self.caller.is_idle or self._waits_for_drain:
@@ -228,7 +232,7 @@ class ServerConnection(Connection[ServerEvent]):
     def on_flushed(self) -> None:
         self.caller.settle()
         if self.write_paused:
-            if self._is_behind(1):
+            if self.is_unread(self._server.outgoing_bytes_max):
                 unread = f"{self.outgoing_bytes()} bytes of responses were not read"
                 self.drop(ProtocolError("slow_reader", unread))
         elif self._waits_for_drain:
@@ -332,15 +336,15 @@ class ServerConnection(Connection[ServerEvent]):
     def _note_held(self) -> None:
         if self._is_peer or self.closing:
             return
+        if self._is_exempt and self.outgoing_bytes() <= WRITE_HIGH_WATER_BYTES:
+            self._is_exempt = False
+            self._server.memory.end_exemption(self)
         held = self.held_bytes()
         if held < HELD_BYTES_COUNTED:
             held = 0
         if held != self._held:
             self._held, self._held_since = held, self._loop.time()
             self._server.note_held(self, held)
-
-    def _is_behind(self, divisor: int) -> bool:
-        return self.outgoing_bytes() > self._server.outgoing_bytes_max // divisor
 
     # -- admission and idleness
 

@@ -29,7 +29,7 @@ import base64
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from math import inf
 from operator import add
@@ -41,6 +41,7 @@ import msgspec
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
 from allsource.node.http.identity import Identity
+from allsource.node.requests.write.oversized import HIGHEST_LIMITS
 from allsource.storage.kernels.twins import split_ids
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.append import (
@@ -212,6 +213,20 @@ def request_of(
     if identity is not None:
         named = [_identified(part, identity, at) for at, part in enumerate(draft.streams)]
         draft = draft._replace(streams=named)
+    try:
+        return _request_within(draft, limits, partitions, stream, identity)
+    except TooLarge:
+        first = next((part.events for part in draft.streams if part.events), ())
+        if not first or next(iter(first)).id is None:
+            raise
+    # It may repeat an append that was stored under higher limits. Only the leader can tell.
+    relaxed = replace(HIGHEST_LIMITS, reserved_streams=limits.reserved_streams)
+    return _request_within(draft, relaxed, partitions, stream, identity)
+
+
+def _request_within(
+    draft: AppendDraft, limits: Limits, partitions: int, stream: str | None, identity: Identity | None
+) -> AppendRequest:
     if stream is not None:
         _check_reserved(stream, parse_expected(draft.streams[0].expected_version), limits)
         appends = [_append(stream, part, "", limits) for part in draft.streams]

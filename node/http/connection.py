@@ -259,7 +259,11 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
     async def work(self, size: int, run: Callable[[], _T]) -> _T:
         return await self._listener.work(size, run)
 
+    def charge_for(self, size: int) -> int:
+        return self._listener.budget.charge_for(size)
+
     def hold_page(self, size: int) -> bool:
+        size = self.charge_for(size)
         if self.transport is None or size > self._listener.budget.room():
             return False
         self._hold(self._held + size)

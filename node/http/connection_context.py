@@ -44,6 +44,10 @@ class ConnectionContext:
         touch state that the event loop changes."""
         return run()
 
+    def charge_for(self, size: int) -> int:
+        """How much `hold_page` charges for a page of this size."""
+        return size
+
     def hold_page(self, size: int) -> bool:
         """Charge a page of events to the budget. Returns False if it does not fit."""
         return True

@@ -290,5 +290,5 @@ class LabelRoutes(ServiceRoutes):
         context = connection_context_of(request)
         events = await context.work(effort_of(page), page.events)
         if not is_kept:
-            context.hold_ahead(-size_of(page))
+            context.hold_ahead(-context.charge_for(size_of(page)))
         return Found.of(read, page, events)

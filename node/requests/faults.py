@@ -66,8 +66,7 @@ class ProtocolViolations:
         if times := self._throttle.count(peer):
             self._log.error(
                 "protocol violation by a peer; connection closed. Check whether the peer runs "
-                "another version "
-                "or uses a stale data directory, or whether the cluster secret has leaked",
+                "another version or uses a stale data directory, and whether the network alters its data",
                 peer=peer,
                 reason=str(error)[:_SHOWN_CHARS],
                 times=times,

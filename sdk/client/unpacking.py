@@ -26,7 +26,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.storage.kernels import page_events
 from allsource.storage.kernels.twins import UNREADABLE
 from allsource.storage.model.answers import StreamInfo, with_removals
-from allsource.storage.model.chunks import CHUNK_EVENTS_MAX, CHUNK_RAW_MAX, ZSTD
+from allsource.storage.model.chunks import CHUNK_EVENTS_MAX, CHUNK_RAW_MAX, EVENT_RAW_MAX, ZSTD
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import Event
 from allsource.storage.model.packing import new_tuple
@@ -35,8 +35,7 @@ from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted
 from allsource.storage.model.printable import pluralize
 
 PAGE_RAW_MAX = 64 << 20
-"""The maximum unpacked size of a page. It equals the client's frame limit, and nodes apply the same
-bound."""
+"""The maximum unpacked size of a page, apart from its largest event. Nodes end a page earlier."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +167,7 @@ def checked(page: PartitionPage, call: Call) -> PartitionPage:
 
 
 def _check_slices(slices: Sequence[ChunkSlice]) -> None:
-    raw = 0
+    raw = largest = 0
     for piece in slices:
         skip, take, chunk = piece.skip, piece.take, piece.chunk
         count, raw_size, codec = chunk.count, chunk.raw_size, chunk.codec
@@ -179,8 +178,12 @@ def _check_slices(slices: Sequence[ChunkSlice]) -> None:
         if take < 1 or skip + take > count:
             raise Corrupt(f"{pluralize(take, 'event')} behind {skip} in a chunk of {count}")
         raw += raw_size
-    if raw > PAGE_RAW_MAX:
-        raise Corrupt(f"a page whose chunks claim {raw} bytes; at most {PAGE_RAW_MAX} are unpacked")
+        if raw_size > CHUNK_RAW_MAX:
+            largest = max(largest, min(raw_size, EVENT_RAW_MAX))
+    if raw - largest > PAGE_RAW_MAX:
+        raise Corrupt(
+            f"a page whose chunks claim {raw} bytes; at most {PAGE_RAW_MAX + largest} are unpacked"
+        )
 
 
 def _unreadable(error: Exception, call: Call) -> UnreadableAnswer:

@@ -33,6 +33,8 @@ from allsource.storage.model.stored_errors import served_link
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.filters import EVERYTHING, Filter
 
+PAGE_BYTES_MAX = 48 << 20
+"""A page ends at this unpacked size whatever the limits allow, because clients unpack at most 64 MiB."""
 WORK_BYTES_MAX = 16 << 20
 """The most entry memory fetched for one page. That takes about 40 ms if the entries are all headers."""
 _FILTERED_SHARE = 4
@@ -148,7 +150,7 @@ class PageBuilder:
         self._entries = entries
         self._partition = partition
         self.events_left = min(limit, limits.read_events_max)
-        self.bytes_left = limits.read_bytes_max
+        self.bytes_left = min(limits.read_bytes_max, PAGE_BYTES_MAX)
         self._work_left = WORK_BYTES_MAX if wanted.matches_all else WORK_BYTES_MAX // _FILTERED_SHARE
         self._wanted = wanted
         self.matches_all = wanted.matches_all

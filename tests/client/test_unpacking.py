@@ -33,7 +33,6 @@ from allsource.cluster.protocol.requests import (
     StreamPage,
     TagPage,
 )
-from allsource.cluster.protocol.session import ClientSession
 from allsource.storage.model.chunks import (
     CHUNK_EVENTS_MAX,
     CHUNK_RAW_MAX,
@@ -47,6 +46,7 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.packing import pack
 from allsource.storage.model.pages import PackedStreamPage
+from allsource.storage.reading.runs import PAGE_BYTES_MAX
 from tests.cluster.protocol.wire_samples import zstd_that_claims
 from tests.memory import at_most
 
@@ -279,8 +279,16 @@ def test_a_page_of_small_chunks_cannot_expand_without_bound() -> None:
         checked(page_of(*[run_of(chunk)] * (fits + 1)), a_call())
 
 
-def test_a_page_may_expand_to_the_maximum_frame_size() -> None:
-    assert ClientSession.__init__.__kwdefaults__["frame_bytes_max"] == PAGE_RAW_MAX
+def test_one_event_of_a_page_may_exceed_its_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("allsource.client.unpacking.PAGE_RAW_MAX", 1 << 20)
+    (chunk,) = pack_events([NewEvent("T", bytes(2 << 20), encoding=BINARY)])
+    assert len(events_of(page_of(run_of(chunk)), a_call())) == 1
+    with at_most(1 << 20), pytest.raises(UnreadableAnswer, match="at most"):
+        events_of(page_of(run_of(chunk), run_of(chunk)), a_call())
+
+
+def test_a_node_ends_a_page_before_the_clients_bound() -> None:
+    assert PAGE_BYTES_MAX < PAGE_RAW_MAX
 
 
 _DATA = st.binary(max_size=80) | st.sampled_from([RAW, SQUEEZED, TWO, zstd_that_claims(1 << 50)])

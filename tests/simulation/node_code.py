@@ -40,7 +40,6 @@ from allsource.cluster.protocol.requests import (
     TagPage,
     make_token,
 )
-from allsource.config.schema import Limits
 from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
@@ -62,6 +61,7 @@ from allsource.storage.model.errors import (
     NotFound,
     OutcomeUnknown,
     StreamDeleted,
+    TooLarge,
     WrongExpectedTag,
     WrongExpectedVersion,
 )
@@ -106,7 +106,7 @@ class NodeCode(RequestHandler):
         """Callbacks that notify the pending requests if the process dies."""
         self._asked = 0
         self.on_death: Callable[[], None] = lambda: None
-        log, limits = NodeLog(node), Limits()
+        log, limits = NodeLog(node), node.plan.limits_of(node.number)
         entries = RecentEntries(log)
         instruments = Instruments(LockFreeMetrics(clock=lambda: node.clock() / 1e6))
         shell = self._shell
@@ -153,8 +153,8 @@ class NodeCode(RequestHandler):
             describe=dict,
             instruments=instruments,
             scheduler=Scheduler(),
-            in_flight_max=Limits().queue_capacity,
-            held_bytes_max=Limits().held_bytes_max,
+            in_flight_max=limits.queue_capacity,
+            held_bytes_max=limits.held_bytes_max,
         )
         self.submit_system = self._real.submit
         """For the node's own requests."""
@@ -173,7 +173,23 @@ class NodeCode(RequestHandler):
         if operation.deletion is not None:
             (event_id,) = operation.intents[0].ids
             request = deletion_request(operation.deletion, event_id, self._node.plan.partitions)
-        self._ask(request, reply, lambda result: self._appended(operation, result))
+        committed = len(self._node.invariants.canonical[operation.partition].entries)
+
+        def translate(result: Result | AllsourceError) -> Answer:
+            if isinstance(result, TooLarge) and len(self._node.plan.limits) > 1:
+                return self._too_large(operation, committed)
+            return self._appended(operation, result)
+
+        self._ask(request, reply, translate)
+
+    def _too_large(self, operation: AppendOperation, committed: int) -> Answer:
+        """Another node may accept the append. `committed` is the end of the log when it was submitted."""
+        invariants, first_id = self._node.invariants, operation.intents[0].ids[0]
+        invariants.counts["appends over a limit"] += 1
+        for entry in invariants.canonical[operation.partition].entries[:committed]:
+            if any(part.first_id == first_id for append in entry.appends for part in append.parts):
+                raise Violation("no limit for what is stored", f"{operation} is in entry {entry.index}")
+        return Redirect(None)
 
     def read(self, operation: ReadOperation, reply: Reply) -> None:
         token = make_token(operation.partition, operation.token) if operation.token else ""

@@ -186,6 +186,10 @@ NODE_MUTANTS = {
         "A mark that has moved on is taken for a proof that a retry never moved it",
         lambda: mock.patch.object(contexts, "_settles", _every_mark_settles),
     ),
+    "node-limits-retries": (
+        "A retry is held to the limits of the leader that it reaches",
+        lambda: mock.patch("allsource.node.requests.write.batcher.first_id_of", return_value=b""),
+    ),
     "node-never-in-doubt": (
         "An attempt that may have happened is forgotten",
         lambda: _patched(RequestContext, "lost", _never_in_doubt),
@@ -196,6 +200,7 @@ NODE_MUTANTS = {
 NODE_THEMES = {
     "node-conflicts-settle": "late_requests",
     "node-goes-on": "shell",
+    "node-limits-retries": "limits",
     "node-marks-settle": "late_requests",
     "node-answers-neighbours": "node_grouped",
     "node-answers-for-all": "node_grouped",

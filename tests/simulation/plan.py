@@ -11,6 +11,7 @@ from functools import cache
 from itertools import count, pairwise
 
 from allsource.cluster.consensus.multiraft import ConsensusConfig
+from allsource.config.schema import Limits
 from allsource.storage.model.partition import partition_of
 
 MILLISECOND = 1_000
@@ -185,6 +186,12 @@ class Plan:
     """The number of machines, to which the nodes are dealt in turn. 0: each node has its own."""
     zones: int = 0
     """The number of zones, to which the machines are dealt in turn. 0: there are none."""
+    limits: tuple[Limits, ...] = (Limits(),)
+    """The size limits, which the nodes take in turn (real node code only)."""
+
+    def limits_of(self, node: int) -> Limits:
+        """The size limits of the node with this number."""
+        return self.limits[node % len(self.limits)]
 
     def machine_of(self, node: str) -> str:
         """The first node of this node's machine."""

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
-from allsource.config.schema import NODES_MAX
+from allsource.config.schema import NODES_MAX, Limits
 from tests.simulation.disasters import DISASTERS
 from tests.simulation.mixture import KINDS, draw_faults, draw_targets
 from tests.simulation.plan import (
@@ -641,6 +641,15 @@ def _scatter(
     return tuple(sorted(faults, key=lambda fault: fault.at_us))
 
 
+def _limits(plan: Plan, random: Random) -> Plan:
+    """The nodes disagree about the size limits while leaders change, so that a retry can reach a leader
+    that would not have accepted its first attempt."""
+    plan = _node_code(plan, random)
+    limits = [Limits(), Limits(append_events_max=1), Limits(append_events_max=random.choice((1, 2)))]
+    random.shuffle(limits)
+    return replace(plan, limits=tuple(limits), subscribers=0)
+
+
 THEMES: dict[str, tuple[float, Callable[[Plan, Random], Plan]]] = {
     "mixed": (6, _mixed),
     "one_kind": (1, _one_kind),
@@ -672,6 +681,7 @@ THEMES: dict[str, tuple[float, Callable[[Plan, Random], Plan]]] = {
     "machines": (0, _machines),
     "disasters": (0, _disasters),  # `draw` gives it every other seed of `members`
     "deletion": (0, _deletion),  # `draw` gives it every fifth seed
+    "limits": (0, _limits),
     "absences": (0, _absences),
     "large": (0, _large),
 }

@@ -18,7 +18,6 @@ from unittest import mock
 
 from allsource.client import NewEvent, OutcomeUnknown, Overloaded, Timer, TimerFired, Unavailable
 from allsource.cluster.protocol.requests import AppendRequest
-from allsource.config.schema import Limits
 from allsource.node.replica import timers as node_timers
 from allsource.storage.model import timers
 from allsource.storage.model.partition import partition_of
@@ -111,7 +110,7 @@ class TimedOrders(Programs):
             node.driver.replica,
             hosted,
             submit,  # type: ignore[arg-type]  # only appends are submitted
-            Limits(),
+            self.plan.limits_of(node.number),
             quarantine=lambda _, damage: self.exception(damage.message),
             steady_us=node.clock,
             earliest_us=lambda: self.world.now,

@@ -166,7 +166,7 @@ class ServiceStore:
         try:
             events = await self._context.work(size, page.events)
         finally:
-            self._context.hold_ahead(-size)
+            self._context.hold_ahead(-self._context.charge_for(size))
         return EventPage(of_types(events, asked.types, ()), page.next_from, page.current_version)
 
     async def stream(

@@ -266,7 +266,7 @@ class ServiceFeed(ClusterFeed):
                 if not self._has_room():
                     answer.set_result(None)
                     return
-                self._hold(place, size_of(outcome))
+                self._hold(place, self._context.charge_for(size_of(outcome)))
             answer.set_result(outcome)
 
         await self._user_admission.submit(asked, timeout_ms, reply, self)

@@ -22,6 +22,13 @@ from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import Consensus, RequestContext
 from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.queue import LockFreeEventQueue, ServiceRate
+from allsource.node.requests.write.oversized import (
+    HIGHEST_LIMITS,
+    first_id_of,
+    is_own,
+    may_repeat,
+    own_limits,
+)
 from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder
 from allsource.node.requests.write.preparation import Preparation
 from allsource.node.requests.write.tag_quota import LIMIT, charge_quota
@@ -47,6 +54,7 @@ from allsource.storage.model.errors import (
     NoMajority,
     Overloaded,
     QueueFull,
+    TooLarge,
     Unavailable,
     UpgradeRequired,
     WrongExpectedVersion,
@@ -128,6 +136,7 @@ class Batcher:
         self._driver = driver
         self._replica = driver.replica
         self._store = store
+        self._entries = entries
         self._queue = queue
         self._limits = limits
         self._retry = retry
@@ -149,6 +158,8 @@ class Batcher:
         """The `skipped_versions` of the last accepted append with marks."""
         self._costly: RequestContext | None = None
         """The first append of the queue, if it is known to need a `Preparation`."""
+        self._oversized: RequestContext | None = None
+        """The first append of the queue, if its validation in steps found that it exceeds a limit."""
         self._until_huge = 0
         """After this many more appends are drained, the queue has none of `HUGE_BYTES`."""
         self._on_held: Callable[[int], None] | None = None
@@ -219,7 +230,7 @@ class Batcher:
                 break
             if may_be_large and self._large_next(large_bytes) is not None:
                 break
-        self._preparation, self._costly = None, costly
+        self._preparation, self._costly, self._oversized = None, costly, None
         self._until_huge = max(0, self._until_huge - drained)
         for backlog in self._open:
             self._propose_open(backlog, self._timestamp_us)
@@ -237,7 +248,7 @@ class Batcher:
         """The next append in the queue, if it is large or costly, for a partition led here, and not yet
         validated and prepared."""
         context = self._queue.peek()
-        if context is None or context.reply is None:
+        if context is None or context.reply is None or context is self._oversized:
             return None
         if context is not self._costly and _size_of(context) < large_bytes:
             return None
@@ -288,6 +299,8 @@ class Batcher:
                 next(steps)
         except StopIteration as checked:
             context.checked = checked.value
+        except TooLarge:
+            self._checking, self._oversized = None, context
         except Exception as error:
             self._refuse_unchecked(context, error)
 
@@ -296,6 +309,61 @@ class Batcher:
         self._responder.refuse(
             context, error if isinstance(error, InvalidRequest) else self._on_fault(error)
         )
+
+    def _check(
+        self, backlog: PendingAppends, context: RequestContext, request: AppendRequest
+    ) -> list[CheckedEvents] | None:
+        """Validate an append at once. Returns None if it has been rejected, or will be tried again."""
+        try:
+            is_system = self._allows_reserved or context.partition == self._control
+            return check_append(request, self._limits, is_system=is_system)
+        except TooLarge as excess:
+            return self._check_oversized(backlog, context, excess)
+        except Exception as error:
+            self._refuse_unchecked(context, error)
+            return None
+
+    def _check_oversized(
+        self, backlog: PendingAppends, context: RequestContext, excess: TooLarge
+    ) -> list[CheckedEvents] | None:
+        """Like `_check`, for an append that exceeds the limits, which may not apply (`oversized`)."""
+        request, partition = context.request, context.partition
+        assert isinstance(request, AppendRequest)
+        try:
+            if is_own(request):
+                limits = own_limits(self._limits)
+            elif self._admits_retry(backlog, context, excess):
+                limits = HIGHEST_LIMITS
+            else:
+                return None
+            is_system = self._allows_reserved or partition == self._control
+            return check_append(request, limits, is_system=is_system)
+        except Corrupt as damage:
+            self._driver.quarantine(partition, damage)
+            self._retry(context)
+        except Unavailable as outage:
+            self._responder.refuse(context, outage)
+        except Exception as error:
+            self._refuse_unchecked(context, error)
+        return None
+
+    def _admits_retry(self, backlog: PendingAppends, context: RequestContext, excess: TooLarge) -> bool:
+        """Whether an oversized append's first id is committed, so that it cannot be stored again. If not,
+        the append has been rejected, or will be tried again."""
+        request, partition, view = context.request, context.partition, backlog.view
+        assert isinstance(request, AppendRequest)
+        first_id = first_id_of(request)
+        place = view.place_of_append(first_id) if first_id else None
+        if place is not None and not view.has_expired(place, request.keeps_ids):
+            if place.index > self._replica.commit_index(partition):
+                self._retry(context)
+                return False
+            (entry,) = self._entries.at(partition, [place.index])
+            if may_repeat(request, entry.content(place.ordinal), self._limits.append_bytes_max):
+                return True
+        # A newer leader with higher limits may have stored an earlier attempt, so confirm the leadership.
+        self._driver.read(partition, _Rejection(self, context, excess), 0)
+        return False
 
     def _free_slots(self) -> int:
         """How many more appends may be proposed. At zero, the next responses schedule another run."""
@@ -331,12 +399,9 @@ class Batcher:
             return
         backlog = self._backlog_of(partition)
         checked = context.checked
-        try:
-            if checked is None:
-                is_system = self._allows_reserved or partition == self._control
-                checked = check_append(request, self._limits, is_system=is_system)
-        except Exception as error:
-            self._refuse_unchecked(context, error)
+        if checked is None:
+            checked = self._check(backlog, context, request)
+        if checked is None:
             return
         scan: TimerScan | None = None
         lookups, is_costly = backlog.view.lookups, context is self._costly

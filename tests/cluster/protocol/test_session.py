@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from allsource.cluster.protocol.frames import FrameParser, ProtocolError, encode_frame
 from allsource.cluster.protocol.handshake_frames import WireLimits
-from allsource.cluster.protocol.kinds import UNPROVED_BYTES_MAX, Kind
+from allsource.cluster.protocol.kinds import STORED_BYTES_MAX, UNPROVED_BYTES_MAX, Kind
 from allsource.cluster.protocol.node_session import HeartbeatArrived, Messages, Requests, ServerSession
 from allsource.cluster.protocol.payload import BATCH_BYTES, BATCH_ITEMS_MAX
 from allsource.cluster.protocol.requests import (
@@ -206,8 +206,24 @@ def test_the_largest_accepted_request_arrives() -> None:
     assert sent > 950
 
 
-def test_an_oversized_response_becomes_an_error() -> None:
+def test_a_response_may_exceed_the_limit_of_requests() -> None:
     one, other = pair(client(), acceptor(limits=WireLimits(frame_bytes_max=1000)))
+    other.reply(1, PartitionPage(1, 1, 1, True, (RUN._replace(chunk=chunk_of(2000)),)))
+    (event,) = deliver(other, one)
+    assert isinstance(event.items[0][1], PartitionPage)
+
+
+def test_a_peers_frames_may_be_as_large_as_any_configuration_allows() -> None:
+    one, other = pair(dialler(), acceptor(limits=WireLimits(frame_bytes_max=1000)))
+    one.request(1, 1, append_of(2000))
+    assert len(deliver(one, other)) == 1
+    with pytest.raises(ProtocolError, match="frame_too_large"):
+        list(other.receive((STORED_BYTES_MAX + 1).to_bytes(4, "big")))
+
+
+def test_an_oversized_response_becomes_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    one, other = pair(client())
+    monkeypatch.setattr("allsource.cluster.protocol.node_session.STORED_BYTES_MAX", 1000)
     other.reply(1, PartitionPage(1, 1, 1, True, (RUN._replace(chunk=chunk_of(1000)),)))
     (event,) = deliver(other, one)
     assert isinstance(event, Results)
