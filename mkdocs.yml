@@ -14,12 +14,19 @@ validation:
 
 nav:
   - Overview: README.md
-  - Start here:
+  - Build and run a service:
       - Install: install.md
+      - Concepts: concepts.md
+      - Typed events: guides/typed-events.md
+      - Run commands: guides/commands.md
+      - Read models: guides/read-models.md
+      - Workers: operating/workers.md
+      - Test your application: guides/testing.md
+      - Deploy: operating/deploy.md
+  - Background:
       - Platforms: platforms.md
       - Tutorial: tutorial.md
       - The demo: demo.md
-      - Concepts: concepts.md
       - Guarantees: guarantees.md
       - Limits: limits.md
       - Performance: performance.md
@@ -36,8 +43,8 @@ nav:
       - Read in order: guides/ordering.md
       - Consumer groups: guides/consumer-groups.md
       - Resolve a stuck event: guides/stuck-events.md
-      - Read models: guides/read-models.md
       - Rebuild a read model: guides/rebuilding.md
+      - Recover a read model: guides/read-model-recovery.md
       - Send a webhook: guides/webhooks.md
       - TypeScript and JavaScript: guides/typescript.md
       - Workers in any language: guides/http-workers.md
@@ -46,26 +53,23 @@ nav:
       - Search and analytics: guides/analytics.md
       - Query events in SQL: guides/sql.md
       - Threads, forks and gevent: guides/threads-and-processes.md
-      - Typed events: guides/typed-events.md
+      - Change a schema: guides/schema-changes.md
       - Snapshots: guides/snapshots.md
-      - Run commands: guides/commands.md
       - Coordinate several aggregates: guides/sagas.md
       - Find out why an event happened: guides/causes.md
       - FastAPI: guides/fastapi.md
       - The outbox: guides/outbox.md
       - Django: guides/django.md
-      - Test your application: guides/testing.md
       - Tracing: guides/tracing.md
       - The eventsourcing library: guides/eventsourcing-library.md
       - CloudEvents: guides/cloudevents.md
       - Go and other generated clients: guides/go.md
       - Java: guides/java.md
   - Operating:
-      - Deploy: operating/deploy.md
+      - Addresses and host names: operating/addresses.md
       - systemd: operating/systemd.md
       - Docker and Compose: operating/containers.md
       - Kubernetes: operating/kubernetes.md
-      - Workers: operating/workers.md
       - Sizing: operating/sizing.md
       - Large machines: operating/large-machines.md
       - Tuning: operating/tuning.md

@@ -58,9 +58,9 @@ async def test_the_quick_start(clusters: Clusters, tmp_path: Path) -> None:
         placed, read = await responses(block("sh", "curl -s", text), tmp_path)
         assert (placed["stream"], placed["first_version"]) == ("order-1", 1)
         assert [event["data"] for event in read["events"]] == [{"total": 42}]
-        (tmp_path / "client.py").write_text(block("python", "Client(", text))
-        said = await shell(f"{sys.executable} client.py", tmp_path)
-        assert said == "1 OrderPlaced {'total': 42}\n2 OrderPaid {'by': 'card'}\n"
+        (tmp_path / "bank.py").write_text(block("python", "Client(", text))
+        said = await shell(f"{sys.executable} bank.py", tmp_path)
+        assert [said] == fenced(TEXT, "text")
 
 
 async def projected(command: str, directory: Path, count: int) -> list[str]:

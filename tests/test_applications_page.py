@@ -16,7 +16,8 @@ from tests.examples import README, fenced, page
 pytestmark = pytest.mark.process
 
 BOOKING = README.parent / "examples" / "booking"
-PAGE = "".join(page(f"guides/{name}") for name in ("typed-events", "testing", "tracing"))
+GUIDES = ("typed-events", "schema-changes", "read-models", "testing", "tracing")
+PAGE = "".join(page(f"guides/{name}") for name in GUIDES)
 
 
 @pytest.fixture
@@ -49,7 +50,7 @@ def test_the_other_programs_run(project: Path, name: str) -> None:
 
 
 def test_the_tests_of_the_page_pass(project: Path) -> None:
-    assert "5 passed" in run(project, "-m", "pytest", "-q", "-p", "pytest_asyncio.plugin")
+    assert "6 passed" in run(project, "-m", "pytest", "-q", "-p", "pytest_asyncio.plugin")
 
 
 def test_the_recipes_are_code_of_the_booking_service() -> None:

@@ -60,6 +60,13 @@ def test_the_readme_has_the_figures_of_the_manual():
     assert "one writer" in figures
 
 
+def test_the_figures_of_the_readme_name_their_machine():
+    recorded = {row["run"]: row["value"] for row in rows_of(block(PAGE.read_text(), MACHINE))}
+    figures = readme.figures(PAGE.read_text().replace(recorded["processor"], "Z80, 1 core"))
+    assert "Z80, 1 core" in figures
+    assert recorded["disk"] in figures
+
+
 @pytest.mark.parametrize(
     ("rates", "sentence"),
     [

@@ -22,6 +22,7 @@ from allsource.cli.app import run as run_command
 from allsource.client import Backoff, Client, Context, Event, NewEvent, TimerFired
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page, replaced, run
+from tests.storage.postgres_server import PostgresServer
 
 Load = Callable[[str, str], ModuleType]
 
@@ -173,12 +174,15 @@ async def consume(consumer: Any, client: Client, group: str) -> None:
 def load(names: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Load:
     """Imports a snippet that is a whole module, with the node's address. Its files go to `tmp_path`."""
     monkeypatch.setenv("ALLSOURCE_SECRET", names["secret"])
+    monkeypatch.setenv("SHOP_NODES", names["node"].address)
     monkeypatch.chdir(tmp_path)
 
     def load(name: str, snippet: str) -> ModuleType:
         module = ModuleType(name)
         monkeypatch.setitem(sys.modules, name, module)
-        exec(replaced(snippet, {"127.0.0.1:7101": names["node"].address}), vars(module))
+        if "from settings import" in snippet:
+            load("settings", snippets("commands")[0])
+        exec(snippet.replace("127.0.0.1:7101", names["node"].address), vars(module))
         return module
 
     return load
@@ -227,7 +231,7 @@ async def test_a_recurring_timer(
 
 
 async def test_a_read_model(names: dict[str, Any], load: Load, capsys: pytest.CaptureFixture[str]) -> None:
-    module, _, _, own_write = snippets("read-models")
+    module, *_, own_write = snippets("read-models")
     worker = load("totals", module)
     with closing(worker.db):
         async with worker.client:
@@ -237,12 +241,12 @@ async def test_a_read_model(names: dict[str, Any], load: Load, capsys: pytest.Ca
             assert capsys.readouterr().out == "(5,)\n"
             worker.total.stop()
             await running
-        assert worker.db.execute(fenced(page("guides/read-models"), "sql")[0]).rowcount == 1
+        assert worker.db.execute(fenced(page("guides/read-model-recovery"), "sql")[0]).rowcount == 1
 
 
 async def test_read_models_with_sqlalchemy(names: dict[str, Any], load: Load) -> None:
     """The asynchronous worker continues where the blocking one has stopped."""
-    _, blocking, asynchronous, _ = snippets("read-models")
+    *_, blocking, asynchronous, _ = snippets("read-models")
     client, group = names["client"], names["client"].group("payments")
 
     async def pay(amount: int) -> None:
@@ -345,15 +349,32 @@ def test_the_commands_for_a_stuck_event(monkeypatch: pytest.MonkeyPatch) -> None
         assert client.group("billing").state().lag == 0
 
 
-async def test_commands(
-    names: dict[str, Any], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+@pytest.mark.postgres
+async def test_a_worker_with_a_pool(
+    names: dict[str, Any], load: Load, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    module, *uses, blocking = snippets("commands")
-    monkeypatch.setitem(sys.modules, "accounts", accounts := ModuleType("accounts"))
-    exec(module, vars(accounts))
-    for snippet in uses:
-        await run(snippet, names)
-    await asyncio.to_thread(exec, replaced(blocking, {"127.0.0.1:7101": names["node"].address}), names)
+    module = load("projections", fenced(page("operating/workers"), "python")[1])
+    with PostgresServer() as server:
+        server.psql("CREATE TABLE payments (stream text, amount bigint)")
+        monkeypatch.setenv("DATABASE_URL", server.dsn)
+        async with names["node"].working(module.projections) as app:
+            await names["client"].append("order-1", NewEvent.json("OrderPaid", {"amount": 5}))
+            await app.settle()
+        assert server.psql("SELECT stream || ' ' || amount FROM payments").strip() == "order-1 5"
+
+
+async def test_commands(names: dict[str, Any], load: Load, capsys: pytest.CaptureFixture[str]) -> None:
+    settings, connect, module, *uses, blocking = snippets("commands")
+    load("settings", settings)
+    load("accounts", module)
+    own: dict[str, Any] = {}
+    await run(connect, own)
+    try:
+        for snippet in uses:
+            await run(snippet, own)
+    finally:
+        await own["client"].close()
+    await asyncio.to_thread(exec, blocking, {})
     assert capsys.readouterr().out.splitlines() == [
         "Loaded(state=Account(balance=70), version=2)",
         "3 False",

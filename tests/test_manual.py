@@ -72,6 +72,14 @@ def test_the_index_and_the_site_list_every_page() -> None:
     assert {name for name in listed if not name.startswith("source/")} == pages
 
 
+def test_the_pages_for_a_first_service_stay_within_their_word_budget() -> None:
+    """When this fails, move a section that few readers need to a lookup page."""
+    first = page("README").split("\n## ")[1]
+    words = {name: len(page(name).split()) for name in re.findall(r"\]\(([\w/-]+)\.md\)", first)}
+    assert {"guides/commands", "guides/read-models", "operating/deploy"} <= words.keys()
+    assert sum(words.values()) <= 8000, words
+
+
 @pytest.mark.tooling
 def test_the_site_builds_without_warnings(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]

@@ -222,7 +222,11 @@ def started(directory, source, *arguments, secret=""):
 
 @pytest.mark.process
 def test_the_example_of_the_manual_finishes_its_event_after_sigterm(node, port, tmp_path):
-    source = replaced(fenced(page("operating/workers"), "python")[0], {"127.0.0.1:7101": node.address})
+    settings = fenced(page("guides/commands"), "python")[0]
+    (tmp_path / "settings.py").write_text(
+        replaced(settings, {'os.environ["SHOP_NODES"]': repr(node.address)})
+    )
+    source = "import os\n" + fenced(page("operating/workers"), "python")[0]
     source += "    await __import__('asyncio').to_thread(os.read, os.open('gate', os.O_RDWR), 1)\n"
     os.mkfifo(tmp_path / "gate")
     arguments = ("shop:bill", "--health", str(port), "--log-format", "json", "--stop-timeout", "5m")

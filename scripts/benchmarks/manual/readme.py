@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from scripts.benchmarks.manual.blocks import block
@@ -9,10 +10,15 @@ from scripts.benchmarks.manual.tables import markdown, number, rows_of, shown
 
 BLOCK = "figures"
 _WORKLOADS = {
-    "batches of 1000 (events/s)": "events/s in [batches](docs/guides/bulk.md) of 1000",
+    "batches of 1000 (events/s)": "events/s in batches of 1000",
     "64 writers (appends/s)": "single appends/s, 64 writers",
     "one writer (appends/s)": "single appends/s, one writer",
 }
+
+
+def _machine(page: str) -> str:
+    run = {row["run"]: row["value"] for row in rows_of(block(page, "machine"))}
+    return f"Machine: {run['processor']}. Software: {run['software']}. Disk: {run['disk']}."
 
 
 def _peers(page: str) -> str:
@@ -66,10 +72,14 @@ def _growth(page: str) -> str:
     )
 
 
+def _recorded(page: str, *parts: Callable[[str], str]) -> Iterator[str]:
+    for part in parts:
+        with suppress(LookupError, ValueError):
+            yield part(page)
+
+
 def figures(page: str) -> str:
     """The README's block. It leaves out what the page has no figure for."""
-    table, lines = [], []
-    for part in (_peers, _lists, _in_memory, _replay, _growth):
-        with suppress(LookupError, ValueError):
-            (table if part is _peers else lines).append(part(page))
-    return "\n\n".join([*table, "\n".join(lines)]).strip() or "Not measured."
+    lines = "\n".join(_recorded(page, _lists, _in_memory, _replay, _growth))
+    results = "\n\n".join([*_recorded(page, _peers), lines]).strip()
+    return "\n\n".join([*_recorded(page, _machine), results]) if results else "Not measured."
