@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 import click
@@ -29,9 +31,12 @@ from allsource.client import (
     NotFound,
     ParkedEvent,
     StreamStanding,
+    Unavailable,
 )
+from allsource.client.client import partition_count
 from allsource.storage.groups.group_records import newest_type, subjects_of
 from allsource.storage.groups.listing import COUNTING_S, standings_of, states_of
+from allsource.storage.groups.partition_reads import PartitionReads, naming_own_partition
 from allsource.storage.model.groups import check_group, group_exists, group_of_stream
 from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.printable import pluralize, printable
@@ -62,7 +67,8 @@ async def _check_known(client: Client, name: str, *, deleted: bool) -> None:
     """Raise `NotFound` for a group that never had a member, and unless `deleted` for one that was deleted.
     A mistyped name would otherwise look like a group that has handled nothing."""
     check_group(name)
-    newest = await newest_type(client, name)
+    with naming_own_partition(name, partition_count(client)):
+        newest = await newest_type(client, name)
     if not (group_exists(newest) or (newest and deleted)):
         raise NotFound(f"no consumer group {name!r}; `allsource groups list` shows them", group=name)
 
@@ -80,12 +86,25 @@ def _say_if_idle(state: GroupState) -> None:
 @json_option()
 def list_(target: Target, as_json: bool) -> int:
     """List the groups with their state, members, lag, parked events and errors."""
-    states = run_loop(_states(target))
+    reads = PartitionReads(allow_partial=True)
+    states = run_loop(_states(target, reads))
+    if not as_json:
+        echo_groups(states)
+    errors = {partition: error.message for partition, error in reads.errors.items()}
+    _check_complete(
+        errors, "the list lacks the groups that these partitions store, and is incomplete for the others"
+    )
     if as_json:
         echo_json([_as_json(state) for state in states])
-    else:
-        echo_groups(states)
     return 0
+
+
+def _check_complete(errors: Mapping[int, str], consequence: str) -> None:
+    """Raise `Unavailable` with the errors by partition, if there are any. Call it before printing JSON,
+    because a program in a pipeline does not see the exit status."""
+    if errors:
+        lines = [f"partition {each} is unavailable: {error}" for each, error in sorted(errors.items())]
+        raise Unavailable("; ".join([*lines, consequence]))
 
 
 def echo_groups(states: Sequence[GroupState]) -> None:
@@ -96,9 +115,9 @@ def echo_groups(states: Sequence[GroupState]) -> None:
             state.name,
             state.status,
             str(len(state.members)),
-            _lag_of(state),
+            "unknown" if state.unavailable else _lag_of(state),
             _age_of(state),
-            f"{state.parked:,}",
+            "unknown" if state.unavailable else f"{state.parked:,}",
         ]
         for state in states
     ]
@@ -137,21 +156,28 @@ def _lag_of(progress: GroupState | GroupPartition) -> str:
     return f"{'' if progress.lag_is_exact else '~'}{progress.lag:,}"
 
 
-async def _states(target: Target) -> list[GroupState]:
+async def _states(target: Target, reads: PartitionReads) -> list[GroupState]:
     async with target.connect() as client:
-        return await states_of_groups(client)
+        return await states_of_groups(client, reads=reads)
 
 
-async def states_of_groups(client: Client, counting_s: float = COUNTING_S) -> list[GroupState]:
+async def states_of_groups(
+    client: Client, counting_s: float = COUNTING_S, reads: PartitionReads | None = None
+) -> list[GroupState]:
     """The state of every existing group, sorted by name. Lags are estimated after `counting_s`."""
-    found = map(client.group, await _names(client))
-    return await states_of(found, at_once=_GROUPS_AT_ONCE, counting_s=counting_s)
+    found = map(client.group, await _names(client, reads))
+    return await states_of(found, at_once=_GROUPS_AT_ONCE, counting_s=counting_s, reads=reads)
 
 
-async def _names(client: Client) -> list[str]:
-    streams = await client.list_streams(prefix=GROUPS, limit=None)
-    names = [name for stream in streams if (name := group_of_stream(stream.stream))]
-    return [name for name in names if group_exists(await newest_type(client, name))]
+async def _names(client: Client, reads: PartitionReads | None = None) -> list[str]:
+    async def names_in(partition: int) -> list[str]:
+        streams = await client.list_streams(partition=partition, prefix=GROUPS, limit=None)
+        names = [name for stream in streams if (name := group_of_stream(stream.stream))]
+        return [name for name in names if group_exists(await newest_type(client, name))]
+
+    reads, partitions = reads or PartitionReads(), range(partition_count(client))
+    found = await asyncio.gather(*[reads.read(each, partial(names_in, each)) for each in partitions])
+    return sorted(name for names in found for name in names or ())
 
 
 @groups.command("stream")
@@ -204,12 +230,20 @@ def _standing_row(standing: StreamStanding) -> list[str]:
 @json_option()
 def show(target: Target, name: str, as_json: bool) -> int:
     """Show a group's filter, failures and retries, and each partition's member, position and lag."""
-    state = _ask(target, name, lambda group: group.state())
+    state = _ask(target, name, lambda group: group.state(allow_partial=True))
+    if not as_json:
+        _echo_state(state)
+    errors = {each.partition: each.error for each in state.unavailable}
+    _check_complete(errors, f"the state of group {name!r} is incomplete")
     if as_json:
         echo_json(_as_json(state))
-        return 0
-    about = "" if state.lag_is_exact else "~"
-    say(f"group {state.name}: {state.status}, {about}{pluralize(state.lag, 'event')} behind")
+    return 0
+
+
+def _echo_state(state: GroupState) -> None:
+    name, about = state.name, "" if state.lag_is_exact else "~"
+    lag = "lag unknown" if state.unavailable else f"{about}{pluralize(state.lag, 'event')} behind"
+    say(f"group {name}: {state.status}, {lag}")
     _echo_positions(state.partitions)
     say(f"filter: {state.filter or 'not stored yet'}")
     if state.ordered:
@@ -220,9 +254,12 @@ def show(target: Target, name: str, as_json: bool) -> int:
         say(f"{pluralize(state.parked, 'parked event')}; see `{to_type('groups', 'parked', name)}`")
     for retry in state.retries:
         say(f"the group {_retry_text(retry)}")
+    positions = {part.partition: part.position for part in state.partitions}
     for failure in state.failures:
         say(f"partition {failure.partition} failed at {failure.time:%Y-%m-%dT%H:%M:%SZ}: {failure.error}")
-        first = state.partitions[failure.partition].position + 1
+        if failure.partition not in positions:
+            continue
+        first = positions[failure.partition] + 1
         if failure.position and first < failure.position:
             say(
                 f"  fix the handler. A skip would also pass over the events from position {first} on, so"
@@ -231,7 +268,6 @@ def show(target: Target, name: str, as_json: bool) -> int:
         elif failure.position:
             command = to_type("groups", "skip", name, str(failure.partition), str(failure.position))
             say(f"  fix the handler, or skip the event with `{command}`")
-    return 0
 
 
 def _echo_positions(partitions: Sequence[GroupPartition]) -> None:

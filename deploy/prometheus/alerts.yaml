@@ -77,7 +77,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The consumer group {{ $labels.group }} of {{ $labels.cluster }} has retried one call for over 5 minutes."
-          description: "allsource groups show has the event and the error, or the outage that the handler waits for."
+          description: "allsource groups show has the event and the error, or the outage that the handler waits for. If AllsourcePartitionsUnavailable fires too, start there, and read the worker's log."
       - alert: AllsourceConsumerGroupStalled
         # The age falls while a group catches up, as in a rebuild.
         expr: >-
@@ -89,7 +89,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The consumer group {{ $labels.group }} of {{ $labels.cluster }} does not get to an old event."
-          description: "allsource groups show says whether it is paused, has no worker, or fails."
+          description: "allsource groups show says whether it is paused, has no worker, or fails. If AllsourcePartitionsUnavailable fires too, start there, and read the worker's log."
       - alert: AllsourceReplicaMoveStuck
         expr: sum by (job, cluster) (allsource_moves * on (job, instance) group_left (cluster) allsource_node_info) > 0
         for: 6h

@@ -71,7 +71,7 @@ PAGES = {
         """Subscription Batch Notice Consumer Context Backoff Park RetryAfter SqliteTable PostgresTable
         PsycopgTable SqlAlchemyTable run_worker ConsumerGroup
         GroupState GroupPartition GroupFailure GroupRetry GroupFilter ParkedEvent DiscardedEvent
-        StreamStanding""",
+        StreamStanding UnavailablePartition""",
     ),
     "repository": Page(
         "repository",

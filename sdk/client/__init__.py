@@ -37,6 +37,7 @@ from allsource.client.consuming.group import (
     GroupPartition,
     GroupState,
     ParkedEvent,
+    UnavailablePartition,
 )
 from allsource.client.consuming.options import Backoff, Context
 from allsource.client.errors import (
@@ -179,6 +180,7 @@ __all__ = [
     "TimestampAhead",
     "TooLarge",
     "Unavailable",
+    "UnavailablePartition",
     "UnreadableAnswer",
     "UpgradeRequired",
     "WaitTimeout",

@@ -32,6 +32,7 @@ from allsource.storage.groups.group_records import (
     subjects_of,
 )
 from allsource.storage.groups.parked_index import ParkedIndex
+from allsource.storage.groups.partition_reads import PartitionReads, naming_own_partition
 from allsource.storage.groups.stream_standing import (
     GroupFacts,
     NoticesAbout,
@@ -170,6 +171,16 @@ class GroupPartition(_PartitionFields):
         return not self.lag if self._counted is None else self._counted.is_exact
 
 
+class UnavailablePartition(NamedTuple):
+    """A partition that is missing from a group's state."""
+
+    partition: int
+    member: str
+    """The member that holds it; empty if none does."""
+    error: str
+    """Why it could not be read."""
+
+
 class _GroupFields(NamedTuple):
     name: str
     paused: bool
@@ -188,6 +199,9 @@ class GroupState(_GroupFields):
     """The stored filter; None if no member has stored one."""
     ordered: bool = False
     """Whether one member handles all partitions in one order."""
+    unavailable: tuple[UnavailablePartition, ...] = ()
+    """The partitions that `state(allow_partial=True)` could not read. If there are any, `partitions`, `lag`
+    and `parked` cover only the others, and failures and retries may be missing."""
 
     @property
     def last_error(self) -> str:
@@ -207,7 +221,8 @@ class GroupState(_GroupFields):
     @property
     def members(self) -> tuple[str, ...]:
         """The members that hold partitions."""
-        return tuple(sorted({partition.member for partition in self.partitions} - {""}))
+        holders = {each.member for each in self.partitions} | {each.member for each in self.unavailable}
+        return tuple(sorted(holders - {""}))
 
     @property
     def lag(self) -> int:
@@ -216,8 +231,8 @@ class GroupState(_GroupFields):
 
     @property
     def lag_is_exact(self) -> bool:
-        """False if the lag of any partition is an estimate."""
-        return all(partition.lag_is_exact for partition in self.partitions)
+        """False if the lag of any partition is an estimate, or a partition is unavailable."""
+        return not self.unavailable and all(partition.lag_is_exact for partition in self.partitions)
 
     @property
     def parked(self) -> int:
@@ -229,7 +244,7 @@ class GroupState(_GroupFields):
         """The age of the oldest event that `lag` counts; 0 if there is none. None if it is unknown in any
         partition."""
         ages = [partition.oldest_unhandled_age_s for partition in self.partitions]
-        return None if None in ages else max(filter(None, ages), default=0.0)
+        return None if self.unavailable or None in ages else max(filter(None, ages), default=0.0)
 
 
 class GroupControl:
@@ -256,14 +271,19 @@ class GroupControl:
     def _partitions(self) -> range:
         return range(self._ends.partition_count)
 
-    async def state(self) -> GroupState:
-        """Return the member and the progress of each partition, and the group's failures and retries."""
-        return await self._state(self._count_lag)
+    async def state(self, *, allow_partial: bool = False) -> GroupState:
+        """Return the member and the progress of each partition, and the group's failures and retries.
 
-    async def _state(self, count_lag: CountLag) -> GroupState:
-        share, count = await self._beat(self.name), len(self._partitions)
-        holders, stored = dict(share.holders), await read_definition(self._store, self.name)
-        parked = await self._index.counts(self._store, self.name, count)
+        Raises `Unavailable` if a partition cannot be read. With `allow_partial`, the state lists such
+        partitions in `unavailable` instead, and only the partition that stores the group itself is needed.
+        """
+        return await self._state(self._count_lag, PartitionReads(allow_partial=allow_partial))
+
+    async def _state(self, count_lag: CountLag, reads: PartitionReads) -> GroupState:
+        count = len(self._partitions)
+        with naming_own_partition(self.name, count):
+            share, stored = await self._beat(self.name), await read_definition(self._store, self.name)
+        holders = dict(share.holders)
         retries: list[GroupRetry] = []
 
         async def state_of(partition: int) -> GroupPartition:
@@ -272,17 +292,24 @@ class GroupControl:
             progress = await self._progress(
                 count_lag, partition, member, mark.position, stored.filter or EVERYTHING
             )
-            progress.parked = parked[partition]
+            progress.parked = await self._index.count(self._store, self._links(partition))
             records = retries_stream(self.name, partition, count)
             if member and (retry := await current_retry(self._store, records, mark.generation)):
                 retries.append(retry)
             return progress
 
-        states = await asyncio.gather(*[state_of(partition) for partition in self._partitions])
-        failures = await current_failures(self._store, self.name, count)
-        state = GroupState(self.name, share.paused, tuple(states))
+        states, failures = await asyncio.gather(
+            asyncio.gather(*[reads.read(each, partial(state_of, each)) for each in self._partitions]),
+            current_failures(self._store, self.name, count, reads),
+        )
+        known = tuple(each for each in states if each and each.partition not in reads.errors)
+        state = GroupState(self.name, share.paused, known)
         state.failures, state.filter, state.ordered = failures, stored.filter, stored.ordered
         state.retries = tuple(sorted(retries, key=lambda retry: retry.since))
+        state.unavailable = tuple(
+            UnavailablePartition(partition, holders.get(partition, ""), error.message)
+            for partition, error in sorted(reads.errors.items())
+        )
         return state
 
     async def _progress(

@@ -10,10 +10,12 @@ import asyncio
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing, suppress
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Annotated, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from allsource.storage.groups.partition_reads import PartitionReads
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import AccessDenied, NotFound
 from allsource.storage.model.events import Event, NewEvent
@@ -34,7 +36,7 @@ from allsource.storage.model.groups import (
     stream_of_group,
 )
 from allsource.storage.model.notices import Notice
-from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.partition import DELETIONS, partition_of
 from allsource.storage.model.times import as_datetime
 
 RECENT = 100
@@ -389,17 +391,23 @@ async def subjects_of(
     return subjects
 
 
-async def current_failures(store: GroupReader, group: str, partitions: int) -> tuple[GroupFailure, ...]:
+async def current_failures(
+    store: GroupReader, group: str, partitions: int, reads: PartitionReads | None = None
+) -> tuple[GroupFailure, ...]:
     """The newest failure of each partition, if it still applies. The newest comes first."""
+    reads, stream = reads or PartitionReads(), failures_stream(group)
     try:
-        page = await store.read_stream(failures_stream(group), limit=RECENT, backward=True)
+        read = partial(store.read_stream, stream, limit=RECENT, backward=True)
+        page = await reads.read(partition_of(stream, partitions), read)
     except NotFound:
         return ()
     newest: dict[int, tuple[_Failure, datetime]] = {}
-    for event in page.events:
+    for event in () if page is None else page.events:
         if event.type == FAILED and (record := _record(event, _Failure)) and record.partition < partitions:
             newest.setdefault(record.partition, (record, event.timestamp))
-    failures = await asyncio.gather(*[_if_current(store, group, *latest) for latest in newest.values()])
+    failures = await asyncio.gather(
+        *[reads.read(each, partial(_if_current, store, group, *latest)) for each, latest in newest.items()]
+    )
     return tuple(failure for failure in failures if failure is not None)
 
 

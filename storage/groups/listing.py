@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from allsource.storage.groups.group_control import CountedLag, CountLag, GroupControl, GroupState
 from allsource.storage.groups.group_records import GroupReader
+from allsource.storage.groups.partition_reads import PartitionReads
 from allsource.storage.groups.stream_standing import NoticesAbout, StreamStanding
 from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.group_filter import GroupFilter
@@ -54,14 +55,18 @@ async def standings_of(
 
 
 async def states_of(
-    groups: Iterable[GroupControl], *, at_once: int, counting_s: float = COUNTING_S
+    groups: Iterable[GroupControl],
+    *,
+    at_once: int,
+    counting_s: float = COUNTING_S,
+    reads: PartitionReads | None = None,
 ) -> list[GroupState]:
     """The states of groups in one cluster, of which `at_once` are read at a time."""
     counts, turns = _Counts(counting_s), asyncio.Semaphore(at_once)
 
     async def state_of(group: GroupControl) -> GroupState:
         async with turns:
-            return await group._state(counts.through(group._count_lag))
+            return await group._state(counts.through(group._count_lag), reads or PartitionReads())
 
     tasks = [asyncio.create_task(state_of(group)) for group in groups]
     try:

@@ -46,10 +46,9 @@ class ParkedIndex:
         self._known: dict[str, _Known] = {}
         self._size = 0
 
-    async def counts(self, store: GroupReader, group: str, partitions: int) -> list[int]:
-        """The number of parked events in each partition."""
-        streams = _streams_of(group, partitions)
-        return list(map(len, await asyncio.gather(*[self._parked(store, stream) for stream in streams])))
+    async def count(self, store: GroupReader, stream: str) -> int:
+        """The number of parked events in one of a group's parked streams."""
+        return len(await self._parked(store, stream))
 
     async def page(
         self, store: GroupReader, group: str, partitions: int, after: tuple[int, int], limit: int

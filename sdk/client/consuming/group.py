@@ -18,6 +18,7 @@ from allsource.client.consuming.waiting import Appended, Wait
 from allsource.storage.groups.group_control import ABOVE_CLAIMS, GroupControl
 from allsource.storage.groups.group_control import GroupPartition as GroupPartition
 from allsource.storage.groups.group_control import GroupState as GroupState
+from allsource.storage.groups.group_control import UnavailablePartition as UnavailablePartition
 from allsource.storage.groups.group_records import DiscardedEvent as DiscardedEvent
 from allsource.storage.groups.group_records import ParkedEvent as ParkedEvent
 from allsource.storage.groups.group_records import read_definition
