@@ -4,15 +4,15 @@ The order of a set of texts differs from one process to the next. A worker that 
 crash would send other bytes, and get a conflict. The libraries can sort sets only together with the keys of
 dicts, whose order an event must keep.
 
-A set whose members are made of numbers and UUIDs keeps its order. That does not depend on the process, and
-a retry must still match what an earlier release has stored.
+A set whose members are made of numbers, UUIDs and times with a zone keeps its order. That does not depend on
+the process, and a retry must still match what an earlier release has stored.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Iterable
-from datetime import timedelta
+from datetime import datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
@@ -60,7 +60,7 @@ def _holds_set(value: Any) -> bool:
 
 def _has_same_hash_everywhere(member: Any) -> bool:
     cls: Any = type(member)
-    if cls.__hash__ in _NUMERIC_HASHES:
+    if cls.__hash__ in _NUMERIC_HASHES or (cls in (datetime, time) and member.utcoffset() is not None):
         return True
     is_composed = isinstance(member, tuple | frozenset) or (fields_of(cls) and is_frozen(cls))
     is_salted = hasattr(cls, "__attrs_attrs__") or isinstance(member, msgspec.Struct)  # by its class

@@ -3,6 +3,7 @@
 import json
 from collections import OrderedDict
 from dataclasses import dataclass, make_dataclass
+from datetime import UTC, time
 from enum import IntEnum
 from typing import Any
 from uuid import uuid4
@@ -108,8 +109,13 @@ class Level(IntEnum):
 
 @pytest.mark.parametrize(
     "members",
-    [{(n, 1) for n in range(12)}, set(map(Seat, range(12))), set(Level)],
-    ids=["tuple", "class", "enum"],
+    [
+        {(n, 1) for n in range(12)},
+        set(map(Seat, range(12))),
+        set(Level),
+        {time(n, tzinfo=UTC) for n in range(12)},
+    ],
+    ids=["tuple", "class", "enum", "time"],
 )
 def test_a_set_that_has_one_order_in_every_process_keeps_the_bytes_of_earlier_releases(members):
     value = make_dataclass("Held", [("members", Any)])(members)
