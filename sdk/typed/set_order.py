@@ -4,8 +4,8 @@ The order of a set of texts differs from one process to the next. A worker that 
 crash would send other bytes, and get a conflict. The libraries can sort sets only together with the keys of
 dicts, whose order an event must keep.
 
-A set whose members are made of numbers, UUIDs and times with a zone keeps its order. That does not depend on
-the process, and a retry must still match what an earlier release has stored.
+A set whose members are made of numbers, UUIDs and times with a zone keeps its order. That does not depend
+on the process, and a retry must still match what an earlier release has stored.
 """
 
 from __future__ import annotations
