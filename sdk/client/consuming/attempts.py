@@ -14,6 +14,7 @@ import time
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from itertools import groupby
 
 from allsource.client.consuming.claim import Claim
@@ -47,6 +48,11 @@ POLL_S = 0.05
 """How often an event with a counted crash checks whether the other suspects are done."""
 LOSSES_MAX, LOSS_WAIT_S = 5, 10.0
 """After this many losses of the partition at one event, each further call is reported, and waits."""
+
+CANCELLED_WITH: ContextVar[asyncio.Task[object]] = ContextVar("allsource.cancelled_with")
+"""An idle task in the `TaskGroup` of the tasks that call the handler. The group cancels its tasks
+together, so this one shows whether the consumer has cancelled a call. The call's own task does not, because
+the handler's timeouts and task groups cancel it too."""
 
 Record = Callable[[int | None], Awaitable[None]]
 """Stores that the next event is attempted, and the crashes that count against it if the process ends now
@@ -464,16 +470,13 @@ class Attempts:
         return error
 
     async def _error_of(self, events: list[Event], context: Context) -> BaseException | None:
-        task = asyncio.current_task()
-        assert task is not None
-        cancellations = task.cancelling()
         try:
             await self._handle(events, context)
         except RetryAbandoned:
             raise
         except (Exception, asyncio.CancelledError) as error:
-            if task.cancelling() > cancellations and _follows_cancellation(error):
-                raise
+            if CANCELLED_WITH.get().cancelling():
+                raise asyncio.CancelledError from error
             return self._verdict_in(error) if isinstance(error, BaseExceptionGroup) else error
         return None
 
@@ -566,15 +569,6 @@ def _text_of(error: BaseException) -> str:
 async def _stored_text(error: BaseException, event: Event) -> str:
     text = _text_of(error)
     return text if isinstance(error, HandlerFailed) else await redact(text, event)
-
-
-def _follows_cancellation(error: BaseException) -> bool:
-    """Whether it is a `CancelledError`, or was raised while handling one that no timeout has caused. The
-    task's count of cancellations does not tell: before Python 3.13, a failed `TaskGroup` raises it too."""
-    cause: BaseException | None = error
-    while cause is not None and not isinstance(cause, asyncio.CancelledError | TimeoutError):
-        cause = cause.__context__
-    return isinstance(cause, asyncio.CancelledError)
 
 
 async def redact(text: str, *events: Event) -> str:

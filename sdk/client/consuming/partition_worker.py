@@ -27,7 +27,7 @@ from functools import partial
 from typing import Any
 
 from allsource.client.consuming.attempts import AHEAD as AHEAD
-from allsource.client.consuming.attempts import Attempts, redact, was_removed
+from allsource.client.consuming.attempts import CANCELLED_WITH, Attempts, redact, was_removed
 from allsource.client.consuming.bound_store import BoundStore
 from allsource.client.consuming.claim import (
     AlreadyStarted,
@@ -310,12 +310,15 @@ class PartitionWorker:
         self._marked = 0 if self._shared.positions.are_transactional else self._claim.position
         try:
             async with asyncio.TaskGroup() as work:
+                CANCELLED_WITH.set(idle := work.create_task(asyncio.Event().wait()))
                 beside = [
+                    idle,
                     work.create_task(self._keep_marking()),
                     work.create_task(self._replay_when_asked(links_read, work)),
                     work.create_task(self._position.watch(self._claim)),
                 ]
-                await self._follow_and_finish(work)
+                # Awaiting the task itself would cancel it before the others.
+                await asyncio.wait([work.create_task(self._follow_and_finish(work))])
                 for task in beside:
                     task.cancel()
             if (failed := self.stopping.failed_event) is not None:

@@ -3,7 +3,7 @@ outages of a read model's database, for each kind of table."""
 
 import asyncio
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 
 import psycopg
 import pytest
@@ -303,3 +303,45 @@ async def test_retry_after_and_a_lost_partition_work_from_a_task_group(client, c
         state = await until_state(client, lambda state: [each.attempt for each in state.retries] == [2])
     assert state.retries[0].error == "RetryAfter(3600)"
     assert "KeyError" in caplog.text
+
+
+@pytest.mark.parametrize("options", [{}, {"ordered": True}, {"concurrency": 2}])
+@pytest.mark.parametrize(("error", "calls"), [(Park("no"), [1]), (KeyError(), [1, 2])])
+async def test_a_task_group_may_fail_after_one_whose_failure_was_caught(client, options, error, calls):
+    attempts = []
+
+    @client.consumer("g", retry=Backoff(2, 0.01, 0.01), poison="park", **options)
+    async def handle(event, context):
+        attempts.append(context.attempt)
+        with suppress(ExceptionGroup):
+            await in_tasks(ValueError())
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(in_tasks(error))
+            await asyncio.Event().wait()
+
+    async with running(handle):
+        await until_parked(client, 1)
+    assert attempts == calls
+
+
+@pytest.mark.parametrize("options", [{}, {"ordered": True}, {"concurrency": 2}])
+@pytest.mark.parametrize("error", [asyncio.CancelledError, TimeoutError, KeyError])
+async def test_cancelling_the_run_is_no_attempt_whatever_the_handler_raises(client, options, error, caplog):
+    waits = asyncio.Event()
+
+    @client.consumer("g", retry=ONCE, poison="park", **options)
+    async def handle(event, context):
+        with suppress(ExceptionGroup):
+            await in_tasks(ValueError())
+        waits.set()
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        raise error
+
+    task = asyncio.create_task(handle.run())
+    await until(waits.is_set)
+    task.cancel()
+    await until(task.done)
+    assert task.cancelled()
+    assert await client.group("g").parked() == []
+    assert "attempt 1" not in caplog.text
