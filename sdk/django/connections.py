@@ -10,6 +10,7 @@ from django.db import connections
 from django.db.utils import DatabaseErrorWrapper
 
 from allsource.client.consuming.database_errors import Cause, ReadOnlyDatabase, cause_of, error_chain
+from allsource.client.read_models.blocking_tables import drain_pool
 
 
 def return_pooled() -> None:
@@ -19,12 +20,19 @@ def return_pooled() -> None:
             connection.close()
 
 
+def replace_pooled(alias: str) -> None:
+    """Replace the connections of a database's pool, if it has one."""
+    if (pool := getattr(connections[alias], "pool", None)) is not None:
+        drain_pool(pool)
+
+
 class Connections:
     """Closes a thread's connections, and probes the databases whose errors have ended a call."""
 
     def __init__(self) -> None:
         self._failed: dict[tuple[str, bool], object] = {}
         """A token of the last failure, by the alias and by whether it has refused a write."""
+        self._were_read_only: set[str] = set()
 
     after_call = staticmethod(return_pooled)
 
@@ -35,11 +43,17 @@ class Connections:
                 self._failed[alias, cause_of(error) is Cause.READ_ONLY] = object()
         connections.close_all()
 
+    def _sql_replace_connections(self) -> None:
+        """As a table does, for the databases that have refused a write."""
+        for alias in self._were_read_only.copy():
+            replace_pooled(alias)
+
     def probe_database(self) -> None:
         """Raise unless each database that has failed is available again."""
         for (alias, needs_primary), token in self._failed.copy().items():
             with connections[alias].cursor() as cursor:
                 if needs_primary:
+                    self._were_read_only.add(alias)
                     cursor.execute(
                         "SELECT pg_is_in_recovery() OR current_setting('transaction_read_only') = 'on'"
                     )

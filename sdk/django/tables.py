@@ -17,7 +17,7 @@ from allsource.client.consuming.options import Context
 from allsource.client.read_models.blocking_tables import BlockingTable, send_to_cursor
 from allsource.client.read_models.search_path import is_present
 from allsource.client.read_models.tables import _CREATE, TABLE, Outcome, Statement
-from allsource.django.connections import return_pooled
+from allsource.django.connections import replace_pooled, return_pooled
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 
@@ -44,6 +44,11 @@ class DjangoTable(BlockingTable):
 
     async def _sql_prepare(self) -> None:
         """Leave the table to the migration."""
+
+    async def _sql_replace_connections(self) -> None:
+        """The table's threads hold a connection each. A handler's thread closes its own when it fails."""
+        await self._sql_threads.call(partial(replace_pooled, self._using))
+        self._sql_threads.retire()
 
     @contextmanager
     def _transaction(self) -> Iterator[Any]:

@@ -12,6 +12,9 @@ failure, which the probe's result shows. Or the handler got a connection that an
 dead or read-only in a pool, which the exception shows. An event can cause both itself, so it gets a bounded
 number of such free attempts.
 
+A session can stay read-only after its database accepts writes again, and a pool keeps such a connection.
+So when a probe or a call meets read-only mode, the table replaces the connections of its pool.
+
 A pool can hide an outage by blocking, and an idle member makes no calls. So a member also probes
 periodically. After a restart or an outage, the database may lack commits, and all positions are read again.
 
@@ -32,6 +35,7 @@ from random import SystemRandom
 
 from allsource.client.consuming.database_errors import (
     Cause,
+    ReadOnlyDatabase,
     RestoreInProgress,
     cause_of,
     is_timeout,
@@ -143,6 +147,9 @@ class Database:
         if self._probe is not None and not is_async(self._probe):
             LOG.get().warning("group %s: `probe_database` is not used: it must be `async def`", group)
             self._probe = None
+        self._replace: Callable[[], Awaitable[None]] | None
+        self._replace = getattr(probed or table, "_sql_replace_connections", None)
+        self._replaced_at = -inf
         self._successes = 0
         """Counts the commits and the probes that have succeeded."""
         self._is_sqlite = getattr(table, "_sql_is_sqlite", False)
@@ -242,6 +249,8 @@ class Database:
         except InvalidRequest:  # waiting cannot help, as with a closed pool
             return False
         is_silent = bool(errors) or now() >= slow_at
+        if cause is Cause.READ_ONLY:  # the probe may have got another connection than the call
+            await unless_given_up(self._replace_connections(), given_up)
         if (errors and lacks_connection) or not all(map(is_timeout, errors)):
             allowance.renew()
             return True
@@ -265,9 +274,23 @@ class Database:
             except Exception as error:  # whatever the database's library raises
                 if self._successes == successes or not is_timeout(error):
                     self._note_failure(error)
+                if isinstance(error, ReadOnlyDatabase):
+                    await self._replace_connections()
             else:
                 self._note_success(server)
             return self.error
+
+    async def _replace_connections(self) -> None:
+        """At most once in `MOST_S`, however many calls wait, because the application shares the pool."""
+        now = asyncio.get_running_loop().time()
+        if self._replace is None or now < self._replaced_at + MOST_S:
+            return
+        self._replaced_at = now
+        try:
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
+                await self._replace()
+        except Exception as error:  # whatever the database's library raises
+            self.repeats.log("the read-only connections were not replaced", error)
 
     def _note_failure(self, error: Exception) -> None:
         now = asyncio.get_running_loop().time()

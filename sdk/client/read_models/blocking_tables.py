@@ -41,6 +41,7 @@ _METHODS = [
     "generation",
     "rebuild",
     "probe_database",
+    "_sql_replace_connections",
 ]
 
 
@@ -91,6 +92,17 @@ def send_to_cursor(cursor: Any, statement: Statement) -> Outcome:
     return Outcome(cursor.rowcount, cursor.fetchall() if has_rows else [])
 
 
+def drain_pool(pool: Any) -> None:
+    """Replace the connections of a psycopg pool."""
+    if hasattr(pool, "drain"):
+        pool.drain()
+        return
+    for _ in range(pool.get_stats()["pool_size"]):  # before psycopg_pool 3.3
+        connection = pool.getconn()
+        connection.close()
+        pool.putconn(connection)
+
+
 class PsycopgTable(BlockingTable):
     """A table in PostgreSQL, for psycopg 3. It is created at its first use."""
 
@@ -114,6 +126,11 @@ class PsycopgTable(BlockingTable):
         self._sql_advance(
             context, partial(self._sql_send, connection), in_transaction=not commits_each(connection)
         )
+
+    async def _sql_replace_connections(self) -> None:
+        pool = getattr(self._connect, "__self__", None)
+        if hasattr(pool, "getconn"):
+            await self._sql_threads.call(partial(drain_pool, pool))
 
     @contextmanager
     def _transaction(self) -> Iterator[Any]:

@@ -81,6 +81,10 @@ class SqlAlchemyTable(BlockingTable):
                 await then(connection)
         return outcomes[-1]
 
+    async def _sql_replace_connections(self) -> None:
+        """As SQLAlchemy does after a disconnect. `dispose` would never close those that are in use."""
+        self._engine.pool._invalidate(None)
+
     @contextmanager
     def _transaction(self) -> Iterator[Any]:
         with self._engine.begin() as connection:

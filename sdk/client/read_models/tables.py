@@ -184,6 +184,9 @@ class SqlTable(ABC):
     async def _sql_prepare(self) -> None:  # noqa: B027
         """Create the table, if that is left to its first use."""
 
+    async def _sql_replace_connections(self) -> None:  # noqa: B027
+        """Have the pool close its connections, each once it is idle, because some may be read-only."""
+
     async def _sql_create(self) -> None:
         if self._sql_is_sqlite:
             await self._sql_execute(_CREATE)
@@ -491,6 +494,9 @@ class PostgresTable(SqlTable):
         if getattr(self._pool, "is_closing", bool)():
             raise InvalidRequest("the table's pool is closed")
         return await super().probe_database()
+
+    async def _sql_replace_connections(self) -> None:
+        await self._pool.expire_connections()
 
     async def _sql_transact(
         self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None

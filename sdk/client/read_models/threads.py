@@ -58,13 +58,17 @@ class Threads:
         start = START_GREENLET.get()
         return in_own_thread(partial(self._call, function, keeps=start is None), start or self._submit)
 
-    def close(self) -> None:
-        """End the threads, and wait for them. A later call starts new ones."""
+    def retire(self) -> set[threading.Thread]:
+        """Have the threads exit once they are idle, and return them. A later call starts new ones."""
         with self._changed:
             threads, self._threads = self._threads, set()
             self._changed.notify_all()
+        return threads
+
+    def close(self) -> None:
+        """`retire`, and wait for the threads."""
         end = time.monotonic() + CLOSE_S
-        for thread in threads:
+        for thread in self.retire():
             thread.join(max(0.0, end - time.monotonic()))
 
     def _call(self, function: Callable[[], _T], *, keeps: bool) -> _T:

@@ -188,6 +188,53 @@ async def test_a_read_only_primary_parks_nothing(view, clients):
 
 
 @on_postgres
+async def test_sessions_that_stay_read_only_are_replaced(view, clients):
+    await append(clients, range(2))
+    async with running(view.member(*clients, poison="park")) as task:
+        await until_applied(view, task, range(2))
+        with closing(view.admin()) as admin:
+            admin.execute("ALTER DATABASE postgres SET default_transaction_read_only = on")
+            try:
+                admin.execute(
+                    "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
+                    " WHERE datname = 'postgres' AND pid <> pg_backend_pid()"
+                )
+                await append(clients, range(2, 6))
+                await until_state(
+                    clients[0], lambda state: any("ReadOnly" in r.error for r in state.retries)
+                )
+            finally:
+                admin.execute("ALTER DATABASE postgres RESET default_transaction_read_only")
+        await until_applied(view, task, range(6))
+    assert set(view.attempts) == {1}
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("view", ["psycopg"], indirect=True)
+@pytest.mark.parametrize("has_drain", [True, False])
+async def test_read_only_sessions_that_no_probe_meets_are_replaced(view, clients, monkeypatch, has_drain):
+    async def probe():
+        return "writable"
+
+    def make_sessions_read_only(numbers, execute):
+        view.before = does_nothing
+        with ExitStack() as held:
+            for _ in range(pool.max_size):
+                held.enter_context(pool.connection(DEADLINE_S)).execute(
+                    "SET default_transaction_read_only = on"
+                )
+
+    pool, view.table.probe_database, view.before = view.table._connections, probe, make_sessions_read_only
+    if not has_drain:
+        monkeypatch.delattr(type(pool), "drain", raising=False)
+    await append(clients, range(3), "s")
+    async with running(view.member(*clients, poison="park")) as task:
+        await until_applied(view, task, range(3))
+    assert len(view.attempts) > 3
+    assert set(view.attempts) == {1}
+
+
+@on_postgres
 async def test_a_lock_timeout_is_no_attempt(view, clients, server, monkeypatch):
     monkeypatch.setattr(tables, "BOUNDS_WAITS", row_locks.YIELDS_TO_CLAIMS)
     view.query("INSERT INTO applied VALUES (0)")
