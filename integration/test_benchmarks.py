@@ -133,6 +133,16 @@ def test_conditional_appends_are_compared_with_plain_ones(scratch):
 
 
 @pytest.mark.slow
+def test_commands_are_compared_with_ones_by_hand(scratch):
+    options = ("--rounds", "1", "--seconds", WINDOW_S, "--callers", "2", "--long", "100")
+    table = run(sys.executable, ROOT / "scripts/bench.py", "commands", *options)
+    rates = re.findall(r"(?:short|long)\D+([\d,]+)", table)
+    assert len(rates) == 10
+    assert "0" not in rates
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(900)  # it needs a minute of CPU time
 def test_requests_at_their_limits_are_accepted_and_measured(scratch):
     table = run(sys.executable, ROOT / "scripts/bench.py", "stalls", "--bound-ms", "1e9", timeout=880)

@@ -21,6 +21,7 @@ NAMES = (
     "retention",
     "find",
     "conditions",
+    "commands",
     "contexts",
     "timers",
     "outbox",

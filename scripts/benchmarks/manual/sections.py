@@ -144,6 +144,12 @@ SECTIONS = {
         quick="--rounds 1 --seconds 0.2 --writers 4",
         lacks=_umadb,
     ),
+    "commands": Section(
+        "scripts/bench.py commands",
+        views.commands,
+        usual="--rounds 7 --seconds 1",
+        quick="--rounds 1 --seconds 0.2 --callers 2 --long 100",
+    ),
     "timers": Section(
         "scripts/bench.py timers",
         views.timers,

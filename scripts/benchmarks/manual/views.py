@@ -193,6 +193,15 @@ def conditions(output: str) -> str:
     )
 
 
+def commands(output: str) -> str:
+    return markdown(
+        {name: row[name] for name in ("callers", "streams", "command")}
+        | {"rate, relative to short streams by hand": row["of by hand"]}
+        for row in rows_of(output)
+        if row["command"] != "by hand"
+    )
+
+
 def timers(output: str) -> str:
     *memory, failover = rows_of(output)
     _, without, with_timers, _ = failover
