@@ -236,9 +236,8 @@ async def test_which_changes_let_old_and_new_workers_repeat_each_other(cluster, 
             {timer.stream.removeprefix(f"out-{prefix}") for timer in timers},
         )
 
-    # The manual says to upgrade the nodes first, because those of 0.6 compare a timer byte for byte.
-    has_old_nodes = request.node.callspec.params["cluster"] == OLD_NODES
-    assert await failures("before", "after") == (set(), {"timer_alone_data"} if has_old_nodes else set())
+    # The manual says to let the group catch up first, because a timer is compared byte for byte.
+    assert await failures("before", "after") == (set(), {"timer_alone_data"})
     # These are the cases in which the manual says to stop the old workers first.
     conflicts, revivals = await failures("after", "before")
     assert conflicts == {
@@ -250,7 +249,8 @@ async def test_which_changes_let_old_and_new_workers_repeat_each_other(cluster, 
         "changed_metadata",
         "changed_label",
     }
-    assert revivals == {"timer_alone_with_cause", "timer_alone_data"}
+    has_old_nodes = request.node.callspec.params["cluster"] == OLD_NODES
+    assert revivals == {"timer_alone_data"} | ({"timer_alone_with_cause"} if has_old_nodes else set())
 
 
 @on_old_nodes

@@ -90,7 +90,7 @@ async def test_both_work_during_a_rolling_upgrade(
 
         printed = await asyncio.to_thread(old.run, "-c", OLD_PROGRAM, cluster.addresses[0], CLIENT_SECRET)
         assert printed.split() == ["False", "True"]
-        with context(metadata={"request": 4}):
+        with context(metadata={"request": 3}):  # a client of 0.6 sends no `own_key`
             timer = Timer("t", timedelta(hours=1), NewEvent.json("Due", id=UUID(int=2)))
             assert (await client.append("old", [], timers=[timer])).duplicate
         assert await client.timers("old") == []

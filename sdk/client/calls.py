@@ -206,8 +206,10 @@ def judge(call: Call, error: AllsourceError, node_id: str) -> RetryAction:
 
 def _after_older_node(call: Call) -> RetryAction:
     """An older node leads now, and its rejection proves nothing about the earlier attempt."""
-    if isinstance(call.request, AppendRequest) and call.request.compares_data:
-        call.request = call.request._replace(compares_data=False)  # the attempts have the same bytes
+    request = call.request
+    if isinstance(request, AppendRequest) and (request.compares_data or request.own_key is not None):
+        # The attempts have the same events and timers, so that node recognizes the earlier one.
+        call.request = request._replace(compares_data=False, own_key=None)
         return RetryAction.LATER
     return RetryAction.UNKNOWN if _has_older_form(call.request) else RetryAction.LATER
 

@@ -1,4 +1,4 @@
-"""Lookups, and appends with `compares_data`, also for the nodes up to release 0.6, which reject both.
+"""Lookups, and appends with `compares_data` or `own_key`, also for nodes up to 0.6, which reject them.
 
 Such a node reveals what it has stored under an id only in the error of an append that cannot succeed
 (`_by_failing_append`). A retry in another context then reads the stored events, and repeats their metadata
@@ -76,8 +76,8 @@ class OlderNodes:
         return page._replace(appends=tuple([await _completed(each, calls) for each in page.appends]))
 
     async def append(self, request: AppendRequest, own: AppendRequest | None, calls: Calls) -> AppendResult:
-        """Send an append that may have `compares_data`. `own` is the append without a context, if known."""
-        if not request.compares_data:
+        """Send an append that may need a current node. `own` is the append without a context, if known."""
+        if not request.compares_data and request.own_key is None:
             return await calls.send(request)
         if request.parts and self._is_older(calls.partition):
             with suppress(EventIdConflict):
@@ -86,7 +86,7 @@ class OlderNodes:
             return await calls.send(request)
         except UpgradeRequired:
             self._until[calls.partition] = monotonic() + REMEMBER_S
-        request = request._replace(compares_data=False)
+        request = request._replace(compares_data=False, own_key=None)
         try:
             return await calls.send(request)
         except EventIdConflict as conflict:

@@ -87,8 +87,8 @@ class ClientWrites(ClientReads):
 
         Appends are idempotent: repeating one with the same event ids returns the first result with
         `duplicate` set. It must have the same types, data, metadata and labels. With `compare="data"`, and
-        in a `context` or a handler, the metadata and labels may differ, and the stored ones stay. Raises
-        `Rejected` or `OutcomeUnknown`.
+        in a `context` or a handler, the events' metadata and labels may differ, and the stored ones stay.
+        Raises `Rejected` or `OutcomeUnknown`.
         """
         if expected is not compat.UNSET:
             expected_version = arguments.deprecated_expected(expected, expected_version)

@@ -10,17 +10,23 @@ from allsource.storage.appending.outputs import append_output, is_output, send_r
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.append_context import NO_CONTEXT, AppendContext, with_context
+from allsource.storage.model.timer_rules.timer_changes import request_key
 
 
 def append_in_context(
     own: AppendRequest, current: AppendContext | None, send: Send, *, compress: bool
 ) -> Awaitable[AppendResult]:
-    """Send an append that has a context or `is_output`. Even an empty context sets `compares_data`,
-    because an earlier call may have had another one."""
+    """Send an append that has a context or `is_output`. For events, even an empty context sets
+    `compares_data`, because an earlier call may have had another one. Timers alone have no stored id, and
+    other metadata of their own makes them a new append, so they get `own_key` instead."""
     request = own
     if current is not None and (own.parts or own.timers):
-        request = with_context(own, current, compress=compress)._replace(compares_data=True)
+        request = with_context(own, current, compress=compress)
+        if own.parts:
+            request = request._replace(compares_data=True)
+        elif request is not own and (key := request_key(own)) != request_key(request):
+            request = request._replace(own_key=key)
         if current != NO_CONTEXT and not request.parts and is_in_handler():
-            # Another delivery may combine these timers with others.
+            # Release 0.6 has stored no `own_key` for an earlier delivery.
             send = partial(send_repeating_timers, owed=(), send=send)
     return append_output(request, send, compress=compress) if is_output(request) else send(request)

@@ -63,6 +63,7 @@ from allsource.storage.model.partition import (
 from allsource.storage.model.receipts import ReceiptKey
 from allsource.storage.model.retention import Policies, policies_in, policy_chunks
 from allsource.storage.model.timers import (
+    KEY_BYTES,
     TIMERS_MAX,
     CancelTimer,
     Cause,
@@ -85,6 +86,7 @@ _OptionalFiring = Firing | None
 _OptionalFired = FiredTimers | None
 _OptionalCause = Cause | None
 _OptionalRemembered = Remembered | None
+_OptionalKey = Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)] | None
 _OptionalReceipt = ReceiptKey | None
 """Aliases, because mypyc would reduce a union in a field's annotation to `type`."""
 
@@ -132,6 +134,7 @@ class AppendRequest(NamedTuple):
     If the `receipt` is stored, a request for one stream gets the rejection that it records. With a
     `marks_history`, the marks move only in that history. For `keeps_ids`, see `kept_ids`.
     With `compares_data`, a retry may have other metadata and labels than the stored events.
+    `own_key` is the `request_key` that an append without events had before a context changed its timers.
     """
 
     parts: tuple[AppendPart, ...]
@@ -155,6 +158,7 @@ class AppendRequest(NamedTuple):
     marks_history: _OptionalNatural = None
     keeps_ids: bool = False
     compares_data: bool = False
+    own_key: _OptionalKey = None
 
     def data_bytes(self) -> int:
         """The size of the events of its parts on the wire, in bytes. `append_fields` sizes the rest."""

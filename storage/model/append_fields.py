@@ -175,6 +175,7 @@ FIELDS = {
     "marks_history": Field(None, None, is_conditional=True, protocol_3="check the history of marks"),
     "keeps_ids": Field(None, None, is_conditional=True, protocol_3="keep the ids of deleted events"),
     "compares_data": Field(None, None, is_plain=True, protocol_3="compare a retry by its data"),
+    "own_key": Field(None, None, protocol_3="recognize a retry in another context"),
 }
 assert tuple(FIELDS) == AppendRequest._fields, "each field of an append needs a row, in the same order"
 

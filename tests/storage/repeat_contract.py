@@ -106,10 +106,10 @@ class RepeatContract:
         await append(1, compare)
         await events.append("a", [], timers=[Timer("other", HOUR, other)])
         pending = await events.timers("a")
-        assert (await append(2, "data")).duplicate
+        is_known = with_events or compare == "data"  # otherwise, the original's metadata counts
+        assert (await append(2 if is_known else 1, "data")).duplicate
         assert await events.timers("a") == pending
         await events.append("a", [], cancel_timers=["reminder"])
-        is_known = with_events or compare == "data"  # otherwise, only the pending timer had the metadata
         assert (await append(3 if is_known else 1, "data")).duplicate
         assert (await append(1, "all")).duplicate
         assert [timer.name for timer in await events.timers("a")] == ["other"]

@@ -8,6 +8,7 @@ from uuid import UUID
 import pytest
 
 from allsource import EventIdConflict, NewEvent, Timer, context, open_repository
+from allsource.storage.model.timer_state.timer_records import REQUESTS_MAX
 
 HOUR = timedelta(hours=1)
 CONTEXTS = {
@@ -26,6 +27,11 @@ def calls_with(labels):
         "set": (False, [timer], []),
         "set with an event": (True, [timer], []),
         "set other data": (False, [timer._replace(event=timer.event._replace(data=b"2"))], []),
+        "set other metadata": (
+            False,
+            [timer._replace(event=timer.event._replace(metadata=b'{"a":1}'))],
+            [],
+        ),
         "move": (False, [timer._replace(due=2 * HOUR)], []),
         "set both": (False, [timer, other], []),
         "swap": (False, [other], ["t"]),
@@ -61,3 +67,31 @@ async def test_every_three_calls_have_the_same_outcomes_with_and_without_context
                     names,
                 )
     assert results == {False, True, "timer_moved"}
+
+
+@pytest.mark.parametrize("kind", CONTEXTS)
+@pytest.mark.parametrize("changing", ["metadata", "labels"])
+async def test_a_timeout_slides_with_its_own_metadata_or_labels(kind, changing):
+    async with open_repository("memory://") as events:
+        for step in range(4):
+            metadata, labels = ({"last": step}, []) if changing == "metadata" else (None, [f"last:{step}"])
+            timer = Timer("idle", HOUR, NewEvent.json("Idle", id=UUID(int=1), metadata=metadata), labels)
+            for is_retry in (False, True):
+                with CONTEXTS[kind](2 * step + is_retry):
+                    assert (await events.append("a", [], timers=[timer])).duplicate == is_retry
+
+
+@pytest.mark.parametrize("compare", ["all", "data"])
+async def test_further_keys_do_not_change_how_many_appends_a_stream_remembers(compare):
+    async with open_repository("memory://") as events:
+        requests = count()
+
+        async def is_retry(number):
+            timer = Timer("t", HOUR, NewEvent.json("Due", number, id=UUID(int=number + 1)), ["own"])
+            with CONTEXTS["changing"](next(requests)):
+                return (await events.append("a", [], timers=[timer], compare=compare)).duplicate
+
+        for number in range(REQUESTS_MAX + 1):
+            assert not await is_retry(number)
+        assert await is_retry(1)
+        assert not await is_retry(0)

@@ -5,7 +5,7 @@ result:
 
 1. An append with events is a retry if its event ids are known. Its timers are then ignored, because they
    changed with the original. An append without events is a retry if its streams remember one of its
-   `_Keys`, or all that it imports.
+   `request_keys`, or all that it imports.
    Either is a conflict if the records show that the caller would be misled (`_unmade`, `_moved_back`).
 2. Its cancellations apply, unless a timer has fired. Then its new timers apply, unless a limit is exceeded.
    Those of its `repeated_timers` that were already set are left as they are, and so are the changes that
@@ -28,21 +28,18 @@ from allsource.storage.model.entry import Append, NewAppend, Place
 from allsource.storage.model.errors import EventIdConflict, MarkRefused, NotFound, Rejected, StreamDeleted
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.part_labels import label_bytes
-from allsource.storage.model.timer_rules.timer_changes import Asked, asked_in, with_metadata
+from allsource.storage.model.timer_rules.timer_changes import Asked, asked_in, request_keys
 from allsource.storage.model.timer_state import timer_records
 from allsource.storage.model.timer_state.timer_records import (
     Change,
     StreamTimers,
     Undated,
-    key_of,
     newest,
 )
 from allsource.storage.model.timer_state.timer_scan import Pausing, StepEnds, TimerScan, finished
-from allsource.storage.model.timer_state.timer_stamps import stamp_of
 from allsource.storage.model.timers import (
     TIMER_BYTES_MAX,
     Firing,
-    SetTimer,
     too_many_timer_bytes,
 )
 
@@ -130,18 +127,6 @@ def dated(draft: Decision | Draft, now_us: int) -> Decision:
     )
 
 
-class _Keys(NamedTuple):
-    """The keys of a request without events. A stream remembers one key for each request, so the key also
-    has to show whether that request's metadata and labels count."""
-
-    whole: bytes
-    """Covers the metadata and labels of the timers."""
-    remembered: bytes
-    """What the stream remembers of this request."""
-    by_data: tuple[bytes, ...]
-    """What it remembers of earlier requests that this one repeats with other metadata or labels."""
-
-
 @dataclass(slots=True)
 class _Changes:
     """The decision on a request that sets, cancels or imports timers. Its methods raise `StepEnds`."""
@@ -154,23 +139,22 @@ class _Changes:
 
     def decide(self, decision: Decision) -> Pausing[Decision | Draft]:
         request = self.request
-        key = b"" if request.parts else self._keys().remembered
+        keys: tuple[bytes, ...] = (
+            () if request.parts else self.scan.once("keys", lambda: request_keys(request))
+        )
         is_batch = request.cause is not None and request.cause.is_batch
-        is_repeated = not key and isinstance(decision, DuplicateIds)
+        is_repeated = not keys and isinstance(decision, DuplicateIds)
         if is_batch and (overlap := (yield from self._overlap(is_repeated))):
             return overlap
-        if key and (repeated := (yield from self._repetition())) is not None:
+        if keys and (repeated := (yield from self._repetition(keys))) is not None:
             return repeated
-        if key and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
+        if keys and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
             return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
         if isinstance(decision, DuplicateIds):
             return DuplicateIds(decision.place, (yield from self._unmade(decision.place)))
         if type(decision) is not NewAppend:
             return decision
-        return (yield from self._changing(self._asked(), decision, key))
-
-    def _keys(self) -> _Keys:
-        return self.scan.once("keys", lambda: _keys_of(self.request))
+        return (yield from self._changing(self._asked(), decision, keys))
 
     def _asked(self, *, is_known: bool = False, by_data: bool = False) -> dict[str, Asked]:
         request = self.request._replace(compares_data=True) if by_data else self.request
@@ -188,7 +172,7 @@ class _Changes:
         found = yield from self.scan.examine(f"overlap {is_repeated}", every, log, examine)
         return next(filter(None, found.values()), None)
 
-    def _repetition(self) -> Pausing[Decision | Draft | None]:
+    def _repetition(self, keys: tuple[bytes, ...]) -> Pausing[Decision | Draft | None]:
         """The decision for a request without events, if it repeats an earlier one."""
         request, log = self.request, self.log
         if (place := _place_of_import(request, log)) is not None:
@@ -196,16 +180,11 @@ class _Changes:
         first = self.scan.once("first", lambda: timed_streams(request)[0])
         timers, place = log.timers(first)
         is_stored = request.cause is not None and request.cause.is_stored
-        keys = self._keys()
-        known = [key for key in timers.requests if key == keys.whole or key in keys.by_data]
-        key = known[-1] if known else keys.whole
-        if not (known or is_stored):
-            if not (request.compares_data and request.timers and timers.requests):
-                return None
-            if (key := (yield from self._key_as_pending())) not in timers.requests:
-                return None
-        every = self._asked(is_known=True, by_data=key != keys.whole)
-        later = 0 if is_stored else timers.requests[::-1].index(key)
+        original, later = timer_records.remembered(timers, keys)
+        if not (original or is_stored):
+            return None
+        later = 0 if is_stored else later
+        every = self._asked(is_known=True, by_data=bool(original) and original != keys[0])
 
         def examine(stream: str) -> tuple[bool, str]:
             asked = every[stream]
@@ -218,35 +197,19 @@ class _Changes:
 
         found = yield from self.scan.examine("repetition", every, log, examine)
         if behind := {stream: every[stream] for stream, (is_behind, _) in found.items() if is_behind}:
-            return (yield from self._changing(behind, NewAppend(Append(()), ()), b""))
+            return (yield from self._changing(behind, NewAppend(Append(()), ()), ()))
         for stream, (_, moved) in found.items():
             if moved:
                 return ExpectationFailed(_moved_back(stream, moved), log.timers(stream)[1].index)
         return ExpectationFailed(NotFound(NOTHING_OWED), place.index) if is_stored else DuplicateIds(place)
 
-    def _key_as_pending(self) -> Pausing[bytes]:
-        """The request's whole key if its timers had the metadata and labels of the pending ones. Only they
-        show what a request without `compares_data` had. The key is empty if a timer is not pending."""
-        request, log, every = self.request, self.log, self._asked()
-
-        def examine(stream: str) -> dict[str, SetTimer] | None:
-            return every[stream].as_pending(newest(log, stream)[0])
-
-        streams = [stream for stream, asked in every.items() if asked.new]
-        for some in (streams[:1], streams):  # the first record shows that most requests are new
-            found = yield from self.scan.examine(f"pending {len(some)}", some, log, examine)
-            if None in found.values():
-                return b""
-        timers = [(found[timer.stream] or {})[timer.name] for timer in request.timers]
-        return _key_of(request._replace(timers=tuple(timers)))
-
     def _changing(
-        self, every: dict[str, Asked], decision: NewAppend, key: bytes
+        self, every: dict[str, Asked], decision: NewAppend, keys: tuple[bytes, ...]
     ) -> Pausing[Decision | Draft]:
         log = self.log
         changes: list[tuple[Change, Undated]] = []
         newest_index = size = 0
-        for stream, is_optional in (yield from self._streams_to_change(every, remembers=bool(key))):
+        for stream, is_optional in (yield from self._streams_to_change(every, remembers=bool(keys))):
             asked = every[stream]
             before, place = newest(log, stream)
             newest_index = max(newest_index, place.index)
@@ -255,8 +218,8 @@ class _Changes:
             version, index = log.head(stream)
             if version < 0 and undated.new and log.deletion(stream).forever:
                 return ExpectationFailed(StreamDeleted(stream), index)
-            if key and not changes:
-                undated = Undated(timer_records.remembering(undated.timers, key), undated.new)
+            if keys and not changes:
+                undated = Undated(timer_records.remembering(undated.timers, keys), undated.new)
             if isinstance(after := undated.at(self.now_us), Rejected):
                 return ExpectationFailed(after, place.index)
             size += timer_records.least_size(after) if after != before else 0
@@ -338,37 +301,6 @@ def timed_streams(request: AppendRequest) -> list[str]:
     if request.firing is not None:
         return [part.stream for part in request.parts[:1]]
     return request.timer_streams()
-
-
-def _keys_of(request: AppendRequest) -> _Keys:
-    whole = _key_of(request)
-    if not request.timers or request.fired_timers is not None:
-        return _Keys(whole, whole, ())
-    timers = [with_metadata(timer, b"", ()) for timer in request.timers]
-    bare = _key_of(request._replace(timers=tuple(timers)))
-    # With `bare` in its place, a request that adds a label to a timer without any would be a retry.
-    any_metadata = key_of(bare, "any metadata")
-    if not request.compares_data:
-        return _Keys(whole, whole, (any_metadata,))
-    return _Keys(whole, whole if whole == bare else any_metadata, (any_metadata, bare))
-
-
-def _key_of(request: AppendRequest) -> bytes:
-    """A caller repeats an append with the same events, here those of its timers. One that has none is
-    repeated by the client library, or by a handler for the same cause."""
-    cancelled: list[object] = [each[:2] if request.timers else each for each in request.cancelled_timers]
-    if (cause := request.cause) is not None and not request.timers:
-        cancelled = [
-            cause.consumer,
-            stamp_of(cause).call,
-            cause.step,
-            *[each[:2] for each in request.cancelled_timers],
-        ]
-    timers = [timer._replace(chunks=()) for timer in request.timers]
-    events = [unpack_chunks(timer.chunks) for timer in request.timers]
-    # The keys that 0.4 has stored must stay valid, also those of its imports.
-    imported = [request.fired_timers] if request.fired_timers and not timers else []
-    return key_of(timers, events, cancelled, request.marks, request.checks, *imported)
 
 
 def _decision(outcome: NewAppend | Rejected, index: int) -> Decision:

@@ -22,6 +22,7 @@ from allsource.storage.model.timer_state.timer_records import (
     TimerLog,
     key_of,
 )
+from allsource.storage.model.timer_state.timer_stamps import stamp_of
 from allsource.storage.model.timers import Cause, FiredTimers, SetTimer
 
 BATCH_OVERLAPS = "batch_overlaps"
@@ -120,12 +121,7 @@ class Asked:
     def _compared_with(self, pending: StoredTimer) -> SetTimer:
         """The new timer of this name. It takes from the pending one whatever a retry need not repeat."""
         timer = self.new[pending.name]
-        return with_metadata(timer, pending.event[3], pending.labels) if self.compares_data else timer
-
-    def as_pending(self, timers: StreamTimers) -> dict[str, SetTimer] | None:
-        """The new timers with the metadata and labels of the pending ones, if each name has one."""
-        found = {each.name: self._compared_with(each) for each in timers.pending if each.name in self.new}
-        return found if len(found) == len(self.new) else None
+        return _with_metadata(timer, pending.event[3], pending.labels) if self.compares_data else timer
 
     def moved_back(self, timers: StreamTimers, later: int, digests_max: int) -> str:
         """The name of a timer that has been moved with the same event since this request, if any. The
@@ -166,7 +162,38 @@ class Asked:
                 yield name
 
 
-def with_metadata(timer: SetTimer, metadata: bytes, labels: tuple[str, ...]) -> SetTimer:
+def request_keys(request: AppendRequest) -> tuple[bytes, ...]:
+    """The keys by which a request without events is remembered and recognized. The first one covers the
+    whole request. The others leave out its context, or all metadata and labels."""
+    keys = [request_key(request)]
+    if request.timers and request.fired_timers is None:
+        if request.own_key is not None:
+            keys.append(request.own_key)
+        if request.compares_data:
+            timers = [_with_metadata(timer, b"", ()) for timer in request.timers]
+            keys.append(request_key(request._replace(timers=tuple(timers))))
+    return tuple(dict.fromkeys(keys))
+
+
+def request_key(request: AppendRequest) -> bytes:
+    """A caller repeats an append with the same events, here those of its timers. One that has none is
+    repeated by the client library, or by a handler for the same cause."""
+    cancelled: list[object] = [each[:2] if request.timers else each for each in request.cancelled_timers]
+    if (cause := request.cause) is not None and not request.timers:
+        cancelled = [
+            cause.consumer,
+            stamp_of(cause).call,
+            cause.step,
+            *[each[:2] for each in request.cancelled_timers],
+        ]
+    timers = [timer._replace(chunks=()) for timer in request.timers]
+    events = [unpack_chunks(timer.chunks) for timer in request.timers]
+    # The keys that 0.4 has stored must stay valid, also those of its imports.
+    imported = [request.fired_timers] if request.fired_timers and not timers else []
+    return key_of(timers, events, cancelled, request.marks, request.checks, *imported)
+
+
+def _with_metadata(timer: SetTimer, metadata: bytes, labels: tuple[str, ...]) -> SetTimer:
     """The timer with this metadata and these labels in place of its own."""
     event_id, event_type, data, _, encoding = unpack_chunks(timer.chunks)[0]
     chunks = pack_chunks([(event_id, event_type, data, metadata, encoding)], compress=False)

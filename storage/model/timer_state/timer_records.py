@@ -69,6 +69,8 @@ COUNT_MARK, FROM_MARK = f"{TIMER_MARKS}count", f"{TIMER_MARKS}from"
 
 REQUESTS_MAX = 256
 """How many appends without events a stream remembers, to recognize a retry."""
+_FURTHER = b"+"
+"""The prefix of an append's further keys. Their length sets them apart, and release 0.6 ignores them."""
 
 _DIGEST_CHARS = 32
 _MARKS_BYTES = 200
@@ -124,7 +126,8 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     fired: tuple[bytes, ...] = ()
     """The keys of the names whose newest timer has fired, oldest first."""
     requests: tuple[bytes, ...] = ()
-    """The keys of the appends without events that changed the timers, oldest first."""
+    """The keys of the appends without events that changed the timers, oldest first. The key of a whole
+    request follows its further keys."""
     history: bytes = b""
     """The names that changed last (`timer_history`)."""
     history_after: Place = HERE
@@ -292,7 +295,9 @@ def was_set(timers: StreamTimers, candidates: Collection[SetTimer], *, is_repeti
 
 def may_have_forgotten(timers: StreamTimers) -> bool:
     """Whether the stream may have dropped the key of an append, or the digest of a timer."""
-    return len(timers.requests) >= REQUESTS_MAX or len(timers.former) >= KEY_BYTES * HISTORY_MAX
+    return (
+        len(_request_ends(timers.requests)) >= REQUESTS_MAX or len(timers.former) >= KEY_BYTES * HISTORY_MAX
+    )
 
 
 def inherited_among(timers: StreamTimers, candidates: Collection[SetTimer]) -> Iterator[str]:
@@ -545,9 +550,30 @@ def is_copy(timers: StreamTimers, row: HistoryRow) -> bool:
     return bool(row.id_key) and digest_of_setting(setting_of(row)) in timers.imported
 
 
-def remembering(timers: StreamTimers, request_key: bytes) -> StreamTimers:
-    """The timers with the key of an append that has no event id."""
-    return replace(timers, requests=(*timers.requests, request_key)[-REQUESTS_MAX:])
+def remembering(timers: StreamTimers, keys: Sequence[bytes]) -> StreamTimers:
+    """The timers with the `request_keys` of an append that has no event id."""
+    requests = (*timers.requests, *[_FURTHER + key for key in keys[1:]], keys[0])
+    ends = _request_ends(requests)
+    start = ends[-REQUESTS_MAX - 1] if len(ends) > REQUESTS_MAX else 0
+    return replace(timers, requests=requests[start:])
+
+
+def remembered(timers: StreamTimers, keys: Sequence[bytes]) -> tuple[bytes, int]:
+    """The whole key of the newest append that had one of these keys, or an empty one if there is none,
+    and the number of appends after it."""
+    wanted = {*keys, *[_FURTHER + key for key in keys]}
+    whole, later = b"", -1
+    for key in () if wanted.isdisjoint(timers.requests) else timers.requests[::-1]:
+        if len(key) == KEY_BYTES:
+            whole, later = key, later + 1
+        if key in wanted:
+            return whole, later
+    return b"", 0
+
+
+def _request_ends(requests: Sequence[bytes]) -> list[int]:
+    """For each remembered append, the index after its keys."""
+    return [at + 1 for at, key in enumerate(requests) if len(key) == KEY_BYTES]
 
 
 def _with_pending(timers: StreamTimers, pending: Sequence[StoredTimer]) -> StreamTimers:

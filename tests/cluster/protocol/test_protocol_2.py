@@ -290,6 +290,7 @@ def test_every_sample_survives_the_translation() -> None:
                 "receipt",
                 "marks_history",
                 "compares_data",
+                "own_key",
             )
         )
         is_new = has_timers or isinstance(

@@ -219,6 +219,7 @@ REQUESTS: list[Request] = [
     AppendRequest((), marks_history=7, keeps_ids=True),
     AppendRequest((), compares_data=True),
     LookupIds("order-1", (bytes(16),), True),
+    AppendRequest((), own_key=bytes(8)),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)

@@ -75,6 +75,7 @@ FIELDS = {
     "marks_history": Field(7, None, False),
     "keeps_ids": Field(True, None, False),
     "compares_data": Field(True, None, False),
+    "own_key": Field(bytes(8), None, False),
 }
 
 
