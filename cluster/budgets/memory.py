@@ -58,8 +58,13 @@ class MemoryAccount:
 
     def charge_for(self, size: int) -> int:
         """What a page of this size counts as. The most is over half the limit, so that only one such page
-        fits, and leaves room for other requests."""
-        return min(size, self.bytes_max * 5 // 8)
+        fits. It fits beside all prefetched events, which may wait for this very response, and leaves a
+        sixteenth of the limit for requests, including its own."""
+        return min(size, self.bytes_max - self.charge_for_prefetched(self.bytes_max) - self.bytes_max // 16)
+
+    def charge_for_prefetched(self, size: int) -> int:
+        """What the events that all hosted members have prefetched count as, if they have this size."""
+        return min(size, self.bytes_max * 3 // 8)
 
     def note(self, holder: MemoryUser, size: int) -> None:
         """Record the connection's current buffer size."""

@@ -53,7 +53,7 @@ class MemberMemory(ConnectionContext):
 
     def hold_ahead(self, more: int) -> None:
         self._held += more
-        charged = min(self._held, self._budget.bytes_max * 3 // 8)
+        charged = self._budget.charge_for_prefetched(self._held)
         self._budget.change(charged - self._charged)
         self._charged = charged
 

@@ -814,6 +814,22 @@ async def test_slow_workers_leave_room_for_subscriptions_and_ordered_members(nod
     assert not budget.is_under_pressure
 
 
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_events_that_fill_the_budget_are_fetched_and_read(http, client, monkeypatch, ordered):
+    """Here the members and the requests share one budget, as they do on every node."""
+    budgets, text = [], "x" * 1_000_000
+    with monkeypatch.context() as patch:
+        of = HttpConnection.budget.fget
+        patch.setattr(HttpConnection, "budget", property(lambda self: budgets.append(of(self)) or of(self)))
+        member = await join(http, ordered=ordered)
+    budgets[0].bytes_max = 1200 << 10  # a sixteenth is more than a write buffer
+    for stream in STREAMS:
+        await fill(client, stream, text)
+    assert data_of(await member.next())[0] == text
+    assert data_of(await call(http, "GET", f"/v1/streams/{STREAMS[0]}/events")) == [text]
+    assert await member.take(len(STREAMS)) == [text] * len(STREAMS)
+
+
 async def test_an_ordered_member_waits_for_memory_only_while_it_holds_none(http, client, budget):
     budget.change(budget.bytes_max // 2)
     for stream in STREAMS:
