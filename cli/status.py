@@ -1,7 +1,7 @@
 """`allsource status`: one node's view of the cluster.
 
-It also guides a cluster's move to TLS and users. Each node counts only its own plain and anonymous callers,
-so that part asks every member.
+It asks every member for what only that member knows: its warnings and, to guide a cluster's move to TLS and
+users, its plain and anonymous callers.
 """
 
 from __future__ import annotations
@@ -14,20 +14,17 @@ from typing import Any, NamedTuple
 import click
 from click.core import ParameterSource
 
-from allsource.cli.admin import AdminClient, AdminError
-from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows, owner_map
+from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows, owner_map, warning_lines
 from allsource.cli.groups import echo_groups, states_of_groups
 from allsource.cli.loop import run_loop
+from allsource.cli.member_views import MemberView, ask_members, view_over_http, with_warnings_of_members
 from allsource.cli.members.progress import ChangeProgress
 from allsource.cli.members.report import check_health
-from allsource.cli.node_warnings import view_over_http, with_warnings_of_members
 from allsource.cli.options import check_option, json_option
 from allsource.cli.output import echo_json, echo_table, say, to_type
 from allsource.cli.targets import Target, target_options
-from allsource.cli.web import Web
 from allsource.client import AccessDenied, GroupState, Unavailable
 from allsource.cluster.membership.liveness import DOWN
-from allsource.cluster.membership.status import NodeView
 from allsource.config.backends import BACKENDS
 from allsource.storage.model.printable import pluralize
 
@@ -66,10 +63,13 @@ def status(target: Target, as_json: bool, security: bool, check: bool) -> int:
     is_default = click.get_current_context().get_parameter_source("timeout") is ParameterSource.DEFAULT
     timeout_s = GROUPS_S if is_default else target.timeout_s
     view, groups = run_loop(_status(target, timeout_s))
-    view = run_loop(with_warnings_of_members(view, target.web, timeout_s))
-    status, members = ClusterStatus.read(view), None
-    if security or status.transition:
-        members = run_loop(ask_members(target.web, status.nodes, timeout_s))
+    status = ClusterStatus.read(view)
+    shows_security = security or bool(status.transition)
+    nodes = [node for node in status.nodes if shows_security or node.id != status.node]
+    answers = run_loop(ask_members(target.web, nodes, timeout_s))
+    view = with_warnings_of_members(view, answers)
+    status = ClusterStatus.read(view)
+    members = list(map(_security_of, answers)) if shows_security else None
     if as_json:
         behind = None if groups is None else {group.name: group.lag for group in groups}
         asked = {} if members is None else {"security": security_json(members)}
@@ -95,7 +95,7 @@ def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[Group
         say(f"INSECURE: {status.open_to_others}")
     if status.transition:
         say(f"TRANSITIONAL: {status.transition}")
-    for line in _warning_lines(status):
+    for line in (*warning_lines(status), *(f"CLOCK: {sentence}" for sentence in status.clock_warnings)):
         say(line)
     for line in _retention_notes(view):
         say(f"RETENTION: {line}")
@@ -125,13 +125,6 @@ def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[Group
         say("consumer groups: currently unavailable")
     elif groups:
         echo_groups(groups)
-
-
-def _warning_lines(status: ClusterStatus) -> Iterator[str]:
-    for warning in status.warnings:
-        yield f"{warning.kind.upper()}: {warning.message}. {warning.advice}"
-    for sentence in status.clock_warnings:
-        yield f"CLOCK: {sentence}"
 
 
 def _retention_notes(view: dict[str, Any]) -> Iterator[str]:
@@ -198,23 +191,11 @@ class NodeSecurity(NamedTuple):
     """Why the node's figures are unknown; empty if they are known."""
 
 
-async def ask_members(web: Web, members: Sequence[NodeView], timeout_s: float) -> list[NodeSecurity]:
-    """Ask every member for its modes and its insecure calls."""
-
-    async def ask(member: NodeView) -> NodeSecurity:
-        try:
-            return _read(member.id, await admin.request_json("GET", member.http_address, "/v1/cluster"))
-        except AdminError as error:
-            return NodeSecurity(member.id, error=error.reason)
-
-    async with AdminClient(web, timeout_s) as admin:
-        return await asyncio.gather(*map(ask, members))
-
-
-def _read(node: str, view: object) -> NodeSecurity:
+def _security_of(answer: MemberView) -> NodeSecurity:
+    node, view, error = answer
+    if error:
+        return NodeSecurity(node, error=error)
     match view:
-        case {"node": str(other)} if other != node:
-            return NodeSecurity(node, error=f"{other} responds at its address")
         case {"tls_mode": str(tls), "auth_mode": str(auth), "insecure_calls": list(calls)}:
             return NodeSecurity(node, tls, auth, calls)
         case {"tls_mode": str(tls), "auth_mode": str(auth)}:

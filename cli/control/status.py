@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from allsource.cli.numbers import ranges
 from allsource.cluster.membership.liveness import DOWN
-from allsource.cluster.membership.status import ClusterView, NodeView, PartitionView
+from allsource.cluster.membership.status import ClusterView, ClusterWarning, NodeView, PartitionView
 
 
 class ClusterStatus(ClusterView, frozen=True, kw_only=True):
@@ -85,8 +85,34 @@ def merge_statuses(statuses: Sequence[ClusterStatus]) -> ClusterStatus | None:
         newest,
         partitions=tuple(map(leader_view, newest.partitions)),
         moves=tuple(moves[partition] for partition in sorted(moves)),
-        warnings=tuple(dict.fromkeys(warning for status in statuses for warning in status.warnings)),
+        warnings=merge_warnings(statuses),
     )
+
+
+def merge_warnings(statuses: Iterable[ClusterStatus]) -> tuple[ClusterWarning, ...]:
+    """The warnings of all these nodes, each once."""
+    return tuple(dict.fromkeys(warning for status in statuses for warning in status.warnings))
+
+
+def with_expired_members(status: ClusterStatus, failures: Mapping[str, str]) -> ClusterStatus:
+    """Add a warning for each member that cannot report its own, because its certificate has expired.
+    `failures`: by node, why its status could not be read."""
+    expired = (
+        ClusterWarning(
+            kind="certificate",
+            message=f"{node.id} cannot be asked: {failures[node.id]}",
+            advice="Run `allsource certs check` on its machine.",
+            fails_check=True,
+        )
+        for node in status.nodes
+        if "certificate has expired" in failures.get(node.id, "")
+    )
+    return replace(status, warnings=(*status.warnings, *expired))
+
+
+def warning_lines(status: ClusterStatus) -> list[str]:
+    """A line for each warning, with its advice."""
+    return [f"{warning.kind.upper()}: {warning.message}. {warning.advice}" for warning in status.warnings]
 
 
 def node_rows(status: ClusterStatus) -> list[list[str]]:

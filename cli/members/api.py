@@ -12,7 +12,7 @@ import click
 import msgspec
 
 from allsource.cli.admin import NO_ANSWER, UNREACHABLE, AdminClient, AdminError
-from allsource.cli.control.status import ClusterStatus, founding_conflict
+from allsource.cli.control.status import ClusterStatus, founding_conflict, with_expired_members
 from allsource.cli.members.progress import listening
 from allsource.cli.targets import given_secret
 from allsource.cli.web import ask_together, web_of
@@ -104,7 +104,8 @@ class ClusterApi:
             for node in status.nodes
             if node.id == status.node
         }
-        return statuses
+        failures = {node: self._failures.get(address, "") for node, address in self._addresses.items()}
+        return [with_expired_members(status, failures) for status in statuses]
 
     def _best_first(self) -> list[str]:
         """The addresses to ask for a change: those that responded first, and of these the newest release,

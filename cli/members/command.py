@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import click
 
 from allsource.cli.config_file import config_argument, config_option
-from allsource.cli.control.status import ClusterStatus
+from allsource.cli.control.status import ClusterStatus, warning_lines
 from allsource.cli.loop import run_loop
 from allsource.cli.members.api import ClusterApi, NoResponse, OutdatedPlan
 from allsource.cli.members.founding import found
@@ -426,7 +426,7 @@ def show(now: ChangeProgress) -> None:
     echo_table("", MEMBER_COLUMNS, member_rows(now))
     if now.newest.moves:
         echo_table("moves", MOVE_COLUMNS, move_rows(now))
-    for line in (*waiting_moves(now), *missing_replicas(now)):
+    for line in (*warning_lines(now.newest), *waiting_moves(now), *missing_replicas(now)):
         say(line)
     if not now.is_done:
         say(progress_line(now, None))
@@ -437,7 +437,7 @@ def _lines(now: ChangeProgress, left_s: float | None) -> list[str]:
     moves = plain_table(MOVE_COLUMNS, rows[:_MOVES_SHOWN]) if rows else []
     more = [f"... and {len(rows) - _MOVES_SHOWN} more"] if len(rows) > _MOVES_SHOWN else []
     members = plain_table(MEMBER_COLUMNS, member_rows(now))
-    notes = [*waiting_moves(now)[:_MOVES_SHOWN], *missing_replicas(now)]
+    notes = [*warning_lines(now.newest), *waiting_moves(now)[:_MOVES_SHOWN], *missing_replicas(now)]
     return [head(now), *members, *moves, *more, *notes, progress_line(now, left_s)]
 
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import click
+from msgspec import to_builtins
 
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.members.progress import ChangeProgress, listening
@@ -312,6 +313,7 @@ def status_json(now: ChangeProgress) -> dict[str, Any]:
         "settled": now.is_done and not problems(now),
         "without_owner": newest.ownerless(),
         "without_copy": now.without_copy,
+        "warnings": to_builtins(newest.warnings),
         "members": [
             _member_json(row, node.machine)
             for row, node in zip(member_rows(now), newest.nodes, strict=True)

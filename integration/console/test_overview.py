@@ -120,6 +120,20 @@ def test_markup_in_a_warning_stays_text_and_its_command_is_quoted(page, cluster)
     assert shlex.split(command) == ["allsource", "groups", "show", MARKUP]
 
 
+def test_shows_the_warnings_of_other_members_once(page, cluster):
+    warning = {"kind": "certificate", "message": "a CA expires soon", "advice": "Renew it."}
+    for node in ("n2", "n3"):
+        status = {**cluster.call("GET", "/v1/cluster", node=node)[1], "warnings": [warning]}
+        page.route(
+            cluster.process.url(node, "/v1/cluster"),
+            lambda route, _, status=status: route.fulfill(
+                json=status, headers={"access-control-allow-origin": "*"}
+            ),
+        )
+    page.goto(cluster.url("/"))
+    expect(page.get_by_role("region", name="Warnings").get_by_text("a CA expires soon")).to_have_count(1)
+
+
 def test_the_warnings_about_retention_say_what_to_run(page, cluster):
     status = cluster.call("GET", "/v1/cluster")[1]
     status["retention_holds"] = [{"group": "billing", "prefix": "", "events": 3, "by_parked": 3}]

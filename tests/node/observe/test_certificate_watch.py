@@ -14,7 +14,10 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from structlog.testing import LogCapture
 
 from allsource.cli.certs.issue import Validity, create_authority
-from allsource.cli.node_warnings import with_warnings_of_members
+from allsource.cli.control.status import ClusterStatus
+from allsource.cli.member_views import ask_members, with_warnings_of_members
+from allsource.cli.members import api, command
+from allsource.cli.members.report import problems
 from allsource.cli.web import web_of
 from allsource.cluster.transport.certificates import BadCertificates, read_contexts
 from allsource.config.schema import TlsSettings
@@ -169,7 +172,21 @@ def test_the_dates_are_read_without_the_cryptography_package(site):
     assert float(output) == NOW.timestamp() + 5 * DAY
 
 
-async def test_a_running_node_reports_an_expiry_everywhere(site, tmp_path):
+async def shown_by_both_commands(settings, view, capsys):
+    """The view of `status`, after a check that `cluster status` has the same warnings."""
+    answers = await ask_members(web_of(settings), ClusterStatus.read(view).nodes, 60)
+    view = with_warnings_of_members(view, answers)
+    now = await command._status(settings, watching=False, as_json=False)
+    assert now.newest.warnings == ClusterStatus.read(view).warnings
+    shown = " ".join(capsys.readouterr().out.split())
+    for warning in now.newest.warnings:
+        assert f"{warning.kind.upper()}: {warning.message}" in shown
+        assert (warning.message in problems(now)) == warning.fails_check
+    return view
+
+
+async def test_a_running_node_reports_an_expiry_everywhere(site, tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(api, "OTHERS_S", 60.0)  # as long as a busy machine may need
     site.files.files("n1", by=site.ca, period=LONG)
     site.files.files("n2", by=site.ca, period=days(-100, 5))
     paths = {"cert": "{node}.pem", "key": "{node}.key", "peer_ca": "nodes-ca.pem"}
@@ -184,7 +201,7 @@ async def test_a_running_node_reports_an_expiry_everywhere(site, tmp_path):
         await until(lambda: any("certificate of n2 expires" in line["event"] for line in capture.entries))
         assert ("certificate_expiring", True, "node") in n2.view.samples()
 
-        view = await with_warnings_of_members(n1.view.describe(), web_of(nodes.settings), 60)
+        view = await shown_by_both_commands(nodes.settings, n1.view.describe(), capsys)
         (warning,) = (warning for warning in view["warnings"] if warning["kind"] == "certificate")
         assert ("n2" in warning["message"], warning["fails_check"]) == (True, False)
 
@@ -194,7 +211,7 @@ async def test_a_running_node_reports_an_expiry_everywhere(site, tmp_path):
 
         expired = read_contexts(site.files.files("n2", by=site.ca, period=days(-3, -2)))
         nodes.running["n2"].parts.certificates._contexts = expired  # a node would not load these files
-        view = await with_warnings_of_members(n1.view.describe(), web_of(nodes.settings), 60)
+        view = await shown_by_both_commands(nodes.settings, n1.view.describe(), capsys)
         (warning,) = (warning for warning in view["warnings"] if warning["kind"] == "certificate")
         assert ("n2" in warning["message"], warning["fails_check"]) == (True, True)
     finally:

@@ -1,4 +1,4 @@
-/** Fetches what the overview judges besides the cluster's status: the consumer groups and the newest backup. */
+/** Fetches what the overview judges besides the cluster's status: the consumer groups, the newest backup and the other nodes' warnings. */
 
 import { get } from "../lib/api.js";
 import { poll } from "../lib/poll.js";
@@ -9,12 +9,13 @@ import { askMembers } from "./operations/members.js";
 
 const GROUPS_MS = 10_000;
 const BACKUP_MS = 15_000;
+const MEMBERS_MS = 10_000;
 
 /** Call `callback` with the `Checks` of `overview-health.js`: at once, and after each request until the signal aborts. */
 export function followChecks(callback, signal) {
   const isOperator = me().unrestricted || can("ops");
   const seesAllGroups = isOperator || can("consume", "*");
-  const checks = { groups: [], backupAgeMs: undefined, pending: new Set(), unchecked: new Set() };
+  const checks = { groups: [], memberWarnings: [], backupAgeMs: undefined, pending: new Set(), unchecked: new Set() };
   const report = (part, isComplete) => {
     if (signal.aborted || !cluster()) return;
     checks.pending.delete(part);
@@ -48,10 +49,19 @@ export function followChecks(callback, signal) {
     report("backups", answers.length > 0);
   }
 
+  /** Only a node itself knows its certificates and the connections that it has refused. */
+  async function loadMemberWarnings() {
+    const answers = await askMembers((node) => (node === cluster().node ? null : get("/v1/cluster", null, { node, signal })));
+    checks.memberWarnings = answers.flatMap(({ value }) => value?.warnings ?? []);
+    report("other nodes' warnings", !answers.some(({ error }) => error));
+  }
+
   const seesGroups = seesAllGroups || can("consume");
   checks[seesGroups ? "pending" : "unchecked"].add("consumer groups");
   checks[isOperator ? "pending" : "unchecked"].add("backups");
+  checks.pending.add("other nodes' warnings");
   callback(checks);
+  poll(loadMemberWarnings, MEMBERS_MS, signal);
   if (seesGroups) watch(loadGroups, signal, GROUPS_MS);
   if (isOperator) poll(loadBackup, BACKUP_MS, signal);
 }

@@ -12,6 +12,7 @@
  *
  * @typedef {object} Checks
  * @property {object[]} groups The consumer groups, as GET /v1/groups lists them.
+ * @property {object[]} [memberWarnings] The `warnings` in the other members' statuses.
  * @property {?number} [backupAgeMs] The age of the newest backup; null if there is none, undefined if unknown.
  * @property {Set<string>} pending The parts that are still loading.
  * @property {Set<string>} unchecked The parts that the user may not see in full, or that did not load.
@@ -212,9 +213,10 @@ function damagedReplicas(cluster, partitions) {
   });
 }
 
-/** The warnings that the node has decided on. A node of release 0.6 has none. */
-function reported({ warnings = [] }) {
-  return warnings.map(({ message, advice }) => ({ level: "warn", title: message, steps: [{ text: advice }] }));
+/** The warnings that the nodes have decided on, each once. A node of release 0.6 has none. */
+function reported({ warnings = [] }, partitions, { memberWarnings = [] }) {
+  const byMessage = new Map([...warnings, ...memberWarnings].map(({ message, advice }) => [message, advice]));
+  return [...byMessage].map(([title, text]) => ({ level: "warn", title, steps: [{ text }] }));
 }
 
 function laggingNodes(cluster, partitions) {
