@@ -10,6 +10,7 @@ from allsource.cli.members.progress import ChangeProgress
 from allsource.cli.members.report import Degraded, check_health
 from allsource.cli.status import _show_status
 from allsource.cluster.consensus.messages import Append
+from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.config.compared import CHARACTERS_MAX, compared_settings
 from allsource.config.schema import AuthSettings, HttpSettings, StorageSettings, TlsSettings
 from allsource.config.version import VERSION
@@ -70,6 +71,7 @@ async def test_a_rolling_change_is_shown_until_it_is_complete(tmp_path, monkeypa
     nodes = Nodes(before := settings_in(tmp_path, 3))
     after = with_limits(before, checkpoints_max=3, append_events_max=500)
     events_differ = "The nodes differ in limits.append_events_max: 500 on n1, n2; 10000 on n3"
+    monkeypatch.setattr(WireLimits, "of", lambda limits, *_: limits)  # 0.6 has one frame limit for all
     try:
         with monkeypatch.context() as patch:
             patch.setattr(assembly, "own_profile", lambda settings: None)  # the handshake of 0.6
