@@ -1,4 +1,4 @@
-"""What `allsource status` reads from the nodes' HTTP ports, always with the user's credentials.
+"""What `allsource status` reads from the nodes' HTTP ports, with the user's credentials or not at all.
 
 Only a node itself knows its certificates, its callers and the connections that it has refused. The HTTP
 port has a connection limit of its own, so it responds while the native port refuses clients.

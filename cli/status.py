@@ -21,13 +21,17 @@ from allsource.cli.member_views import MemberView, ask_members, view_over_http, 
 from allsource.cli.members.progress import ChangeProgress
 from allsource.cli.members.report import check_health
 from allsource.cli.options import check_option, json_option
-from allsource.cli.output import echo_json, echo_table, say, to_type
+from allsource.cli.output import echo_json, echo_table, note, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.client import AccessDenied, GroupState, Unavailable
 from allsource.cluster.membership.liveness import DOWN
 from allsource.config.backends import BACKENDS
 from allsource.storage.model.printable import pluralize
 
+_PLAINTEXT = (
+    "Without TLS, that request would carry your credential in plaintext: pass --security to allow it, or"
+    " use only --config"
+)
 GROUPS_S = 2.0
 """How long `status` waits for consumer groups, and for other nodes, without `--timeout`. Short, because
 people run it on unhealthy clusters."""
@@ -62,10 +66,13 @@ def status(target: Target, as_json: bool, security: bool, check: bool) -> int:
     """
     is_default = click.get_current_context().get_parameter_source("timeout") is ParameterSource.DEFAULT
     timeout_s = GROUPS_S if is_default else target.timeout_s
-    view, groups = run_loop(_status(target, timeout_s))
+    view, groups = run_loop(_status(target, timeout_s, security))
     status = ClusterStatus.read(view)
     shows_security = security or bool(status.transition)
     nodes = [node for node in status.nodes if shows_security or node.id != status.node]
+    if nodes and target.web.reveals_credential and not shows_security:
+        note(f"allsource: the other nodes' warnings are not checked. {_PLAINTEXT}")
+        nodes = []
     answers = run_loop(ask_members(target.web, nodes, timeout_s))
     view = with_warnings_of_members(view, answers)
     status = ClusterStatus.read(view)
@@ -154,7 +161,9 @@ def _in_server(storage: str) -> bool:
     return traits is not None and traits.in_server
 
 
-async def _status(target: Target, groups_s: float) -> tuple[dict[str, Any], list[GroupState] | None]:
+async def _status(
+    target: Target, groups_s: float, security: bool
+) -> tuple[dict[str, Any], list[GroupState] | None]:
     """The cluster status and the groups that this user may see. The groups are None if unavailable."""
     try:
         return await _native_status(target, groups_s)
@@ -163,6 +172,8 @@ async def _status(target: Target, groups_s: float) -> tuple[dict[str, Any], list
             raise
         if not target.http_addresses:
             raise Unavailable(f"{error.message}; with --config, this command asks the HTTP port") from error
+        if target.web.reveals_credential and not security:
+            raise Unavailable(f"{error.message}. The HTTP port may respond. {_PLAINTEXT}") from error
         if (view := await view_over_http(target.http_addresses, target.web, target.timeout_s)) is None:
             raise
         return view, None

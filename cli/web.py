@@ -39,6 +39,11 @@ class Web(NamedTuple):
             return self._replace(secret="", token=given)
         return self
 
+    @property
+    def reveals_credential(self) -> bool:
+        """Whether a request would carry the credential in plaintext. The native protocol never does."""
+        return bool(self.token) and self.tls is None
+
     def url(self, address: str, path: str = "") -> str:
         """The URL of `path` on the HTTP listener at `host:port`."""
         return f"{'http' if self.tls is None else 'https'}://{address}{path}"

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from allsource.cli import status as command
+from allsource.cli.admin import AdminClient
 from allsource.cli.app import run
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.member_views import view_over_http
@@ -47,9 +48,11 @@ def views(nodes):
     return [node.parts.participation.view for node in nodes.running.values()]
 
 
-async def check(nodes):
+async def check(nodes, options=("--security",)):
     address = f"127.0.0.1:{nodes.settings.node('n1').port}"
-    return await asyncio.to_thread(run, ["status", "--check", "--node", address, "--timeout", "60"])
+    return await asyncio.to_thread(
+        run, ["status", "--check", "--node", address, "--timeout", "60", *options]
+    )
 
 
 async def test_no_member_is_called_anonymously(nodes):
@@ -58,6 +61,19 @@ async def test_no_member_is_called_anonymously(nodes):
     assert await view_over_http([address], Web(token=nodes.settings.client_secret), 60)
     calls = [calls for view in views(nodes) for calls in view.describe()["insecure_calls"]]
     assert [one["total"] for one in calls if one["kind"] == "anonymous_http"] == [0, 0, 0]
+
+
+async def test_no_credential_is_sent_in_plaintext_unless_the_user_asks(nodes, monkeypatch, capsys):
+    view = views(nodes)[0].describe()
+    view.pop("transition", None)
+
+    async def in_a_final_mode(*_):
+        return view, None
+
+    monkeypatch.setattr(command, "_status", in_a_final_mode)
+    monkeypatch.setattr(AdminClient, "request_json", lambda *_: pytest.fail("an HTTP port was asked"))
+    assert await check(nodes, ()) == 0
+    assert "not checked" in capsys.readouterr().err
 
 
 async def test_the_check_fails_if_only_other_members_report_a_warning(nodes, monkeypatch, capsys):
