@@ -4,13 +4,21 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from traceback import walk_tb
 
-from django.db import connections
+from django.db import Error, connections
 from django.db.utils import DatabaseErrorWrapper
 
-from allsource.client.consuming.database_errors import Cause, ReadOnlyDatabase, cause_of, error_chain
+from allsource.client.consuming.database_errors import (
+    OWN_READ_ONLY,
+    Cause,
+    ReadOnlyDatabase,
+    cause_of,
+    error_chain,
+)
 from allsource.client.read_models.blocking_tables import drain_pool
+from allsource.client.read_models.tables import CHOSE_READ_ONLY, IMPOSES_READ_ONLY
 
 
 def return_pooled() -> None:
@@ -39,8 +47,12 @@ class Connections:
     def release_thread(self) -> None:
         """Close the calling thread's connections. After a failure, its exception must be active."""
         if (error := sys.exception()) is not None:
-            for alias in _aliases_in(error):
-                self._failed[alias, cause_of(error) is Cause.READ_ONLY] = object()
+            aliases, is_read_only = set(_aliases_in(error)), cause_of(error) is Cause.READ_ONLY
+            if is_read_only and aliases and all(map(_chose_read_only, aliases)):
+                for each in error_chain(error):
+                    vars(each)[OWN_READ_ONLY] = True
+            else:
+                self._failed.update({(alias, is_read_only): object() for alias in aliases})
         connections.close_all()
 
     def _sql_replace_connections(self) -> None:
@@ -54,9 +66,7 @@ class Connections:
             with connections[alias].cursor() as cursor:
                 if needs_primary:
                     self._were_read_only.add(alias)
-                    cursor.execute(
-                        "SELECT pg_is_in_recovery() OR current_setting('transaction_read_only') = 'on'"
-                    )
+                    cursor.execute(f"SELECT pg_is_in_recovery() OR {IMPOSES_READ_ONLY}")
                     if cursor.fetchone()[0]:
                         raise ReadOnlyDatabase(
                             "the server is a standby or read-only, and accepts no writes"
@@ -64,6 +74,14 @@ class Connections:
             connections[alias].close()
             if self._failed.get((alias, needs_primary)) is token:  # else it has failed again meanwhile
                 del self._failed[alias, needs_primary]
+
+
+def _chose_read_only(alias: str) -> bool:
+    """Ask the calling thread's connection. If it cannot tell, the probe decides."""
+    with suppress(Error), connections[alias].cursor() as cursor:
+        cursor.execute(f"SELECT {CHOSE_READ_ONLY}")
+        return bool(cursor.fetchone()[0])
+    return False
 
 
 def _aliases_in(error: BaseException) -> Iterator[str]:

@@ -463,6 +463,32 @@ def test_pooled_connections_are_returned_and_only_the_failed_database_is_awaited
     )
 
 
+def test_a_write_through_an_alias_that_is_read_only_on_purpose_is_an_attempt(
+    postgres: Shop, node: MemoryNode, tmp_path: Path
+) -> None:
+    Project(tmp_path, node, default=postgres, replica=postgres).run(
+        """
+        from contextlib import suppress
+        from allsource import Backoff, HandlerFailed
+        from allsource.django import new_client
+
+        connections["replica"].settings_dict["OPTIONS"] = {"options": "-c default_transaction_read_only=on"}
+        client, attempts = new_client(), []
+
+        @client.consumer("mails", retry=Backoff(2, 0.01, 0.01))
+        def mail(event, context):
+            attempts.append(context.attempt)
+            with connections["replica"].cursor() as cursor:
+                cursor.execute("CREATE TABLE mails ()")
+
+        with client, suppress(HandlerFailed):
+            client.append("order-1", NewEvent.json("Placed"))
+            mail.run()
+        assert attempts == [1, 2], attempts
+        """
+    )
+
+
 def test_a_consumer_without_a_table_waits_for_a_promotion(
     postgres: Shop, node: MemoryNode, tmp_path: Path
 ) -> None:

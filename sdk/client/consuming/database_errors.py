@@ -19,6 +19,8 @@ _CONFLICT_STATES = ("40001", "40P01", LOCK_NOT_AVAILABLE)
 _LOST_STATES = ("08", "57P")
 """The SQLSTATE classes of a broken connection, and of a server that shuts down or starts."""
 _READ_ONLY, _DISK_FULL = "25006", "53100"
+OWN_READ_ONLY = "_allsource_own_read_only"
+"""An attribute of an error whose connection is known to have chosen read-only mode itself."""
 _LASTING = (ClientClosed.code, "timeout")
 """The `reason`s of a store's errors that recur however long the caller waits: its client is closed, or its
 own timeout is too short for a long read."""
@@ -78,7 +80,7 @@ def _own_cause(error: BaseException) -> Cause:
         return Cause.LOST_CONNECTION if is_lost else Cause.CODE
     if (library, name) in _POOL_TIMEOUTS:
         return Cause.POOL_TIMEOUT
-    if state == _READ_ONLY:
+    if state == _READ_ONLY and not hasattr(error, OWN_READ_ONLY):
         return Cause.READ_ONLY
     if state or isinstance(error, OSError | EOFError) or (library in _LIBRARIES and name not in _MISUSES):
         return Cause.UNKNOWN

@@ -26,6 +26,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import threading
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -72,6 +74,23 @@ QUIET_CONFLICTS = 16
 _SHOW_AN_OUTAGE = (Cause.LOST_CONNECTION, Cause.POOL_TIMEOUT, Cause.READ_ONLY)
 """Without a table, only these errors lead to a probe."""
 _jitter = SystemRandom().random
+_replacements: dict[int, tuple[float, int]] = {}
+"""By the id of a pool: when its connections were last replaced, and how many times in a row."""
+_replacements_lock = threading.Lock()
+
+
+def take_replacement(pool: object) -> bool:
+    """Whether the caller may replace a pool's connections now. That slows the application, so all consumers
+    of the pool share one backoff. Its longest delay ends before a call's free attempts do."""
+    with _replacements_lock:
+        now = time.monotonic()
+        for key in [key for key, (at, _) in _replacements.items() if now > at + REMIND_S]:
+            del _replacements[key]
+        at, count = _replacements.get(id(pool), (-inf, 0))
+        if count and now < at + backoff_s(count, MOST_S, 5 * MOST_S):
+            return False
+        _replacements[id(pool)] = now, count + 1
+        return True
 
 
 def waiting_for(error: BaseException) -> str:
@@ -281,7 +300,7 @@ class Database:
             return self.error
 
     async def _replace_connections(self) -> None:
-        """At most once in `MOST_S`, however many calls wait, because the application shares the pool."""
+        """Ask the table once in `MOST_S`, however many calls wait. It applies `take_replacement`."""
         now = asyncio.get_running_loop().time()
         if self._replace is None or now < self._replaced_at + MOST_S:
             return

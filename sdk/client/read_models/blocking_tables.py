@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from allsource.client.consuming.options import Context
+from allsource.client.consuming.outages import take_replacement
 from allsource.client.read_models.tables import (
     Outcome,
     SqliteTable,
@@ -93,7 +94,9 @@ def send_to_cursor(cursor: Any, statement: Statement) -> Outcome:
 
 
 def drain_pool(pool: Any) -> None:
-    """Replace the connections of a psycopg pool."""
+    """Replace the connections of a psycopg pool, unless that was done recently."""
+    if not take_replacement(pool):
+        return
     if hasattr(pool, "drain"):
         pool.drain()
         return

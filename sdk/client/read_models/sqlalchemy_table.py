@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from allsource.client.consuming.options import Context
+from allsource.client.consuming.outages import take_replacement
 from allsource.client.read_models import tables
 from allsource.client.read_models.blocking_tables import BlockingTable
 from allsource.client.read_models.tables import Outcome, Statement, commits_each
@@ -83,7 +84,8 @@ class SqlAlchemyTable(BlockingTable):
 
     async def _sql_replace_connections(self) -> None:
         """As SQLAlchemy does after a disconnect. `dispose` would never close those that are in use."""
-        self._engine.pool._invalidate(None)
+        if take_replacement(self._engine.pool):
+            self._engine.pool._invalidate(None)
 
     @contextmanager
     def _transaction(self) -> Iterator[Any]:

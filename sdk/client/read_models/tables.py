@@ -39,6 +39,7 @@ from allsource.client.consuming.database_errors import (
     sqlstate_of,
 )
 from allsource.client.consuming.options import BatchContext, Context, replay_row
+from allsource.client.consuming.outages import take_replacement
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.client.read_models.last_commit import LastCommit
 from allsource.client.read_models.row_locks import (
@@ -496,7 +497,8 @@ class PostgresTable(SqlTable):
         return await super().probe_database()
 
     async def _sql_replace_connections(self) -> None:
-        await self._pool.expire_connections()
+        if take_replacement(self._pool):
+            await self._pool.expire_connections()
 
     async def _sql_transact(
         self, statements: Sequence[Statement], then: Callable[[Any], Any] | None = None
@@ -531,8 +533,14 @@ _SQLITE_LOCKS: WeakValueDictionary[int, threading.RLock] = WeakValueDictionary()
 """By the id of a connection, which several tables may share."""
 _NUMBERED = re.compile(r"\$(\d)")
 
+CHOSE_READ_ONLY = """EXISTS (SELECT 1 FROM pg_settings
+WHERE name = 'default_transaction_read_only' AND setting = 'on' AND source IN ('client', 'session'))"""
+"""Whether the connection's own options or its session have set read-only mode, so no wait ends it."""
+IMPOSES_READ_ONLY = f"""(current_setting('transaction_read_only') = 'on'
+AND current_setting('default_transaction_read_only') = 'on' AND NOT {CHOSE_READ_ONLY})"""
+"""Whether a setting of the server, the database or the role makes the transaction read-only."""
 _PROBE = f"""
-SELECT pg_postmaster_start_time(), pg_is_in_recovery(), current_setting('transaction_read_only') = 'on',
+SELECT pg_postmaster_start_time(), pg_is_in_recovery(), {IMPOSES_READ_ONLY},
 CAST(own.oid AS bigint), relhasindex,
 'pg_restore' IN (SELECT application_name FROM pg_stat_activity WHERE datname = current_database())
 FROM to_regclass('{TABLE}') AS found LEFT JOIN pg_class AS own ON own.oid = found"""

@@ -5,6 +5,7 @@ import sqlite3
 import threading
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from functools import partial
+from types import SimpleNamespace
 
 import asyncpg
 import psycopg
@@ -232,6 +233,51 @@ async def test_read_only_sessions_that_no_probe_meets_are_replaced(view, clients
         await until_applied(view, task, range(3))
     assert len(view.attempts) > 3
     assert set(view.attempts) == {1}
+
+
+@on_postgres
+async def test_a_read_only_mode_that_the_connection_has_chosen_is_no_outage(view, monkeypatch):
+    transact = view.table._sql_transact
+
+    def in_read_only_session(*statement):
+        modes = "SET LOCAL default_transaction_read_only = on", "SET TRANSACTION READ ONLY"
+        return transact([*((mode,) for mode in modes), statement])
+
+    started = await view.table.probe_database()
+    monkeypatch.setattr(view.table, "_sql_execute", in_read_only_session)
+    assert await view.table.probe_database() == started
+    if hasattr(view.table, "_sql_threads"):
+        view.table._sql_threads.close()
+
+
+@pytest.mark.postgres
+async def test_a_table_whose_options_are_read_only_fails_its_member(server, clients, monkeypatch):
+    monkeypatch.setattr(outages, "FREE_ATTEMPTS", 2)
+    table = PsycopgTable(
+        partial(psycopg.connect, server.dsn, options="-c default_transaction_read_only=on")
+    )
+    member = InThread(clients[1].consumer("g", table=table, retry=Backoff(1))(lambda event, context: None))
+    try:
+        with pytest.raises(HandlerFailed, match="read-only"):
+            await asyncio.wait_for(member.run(), DEADLINE_S)
+    finally:
+        member.stop()
+
+
+async def test_the_tables_of_a_pool_share_a_backoff_for_its_replacement(monkeypatch):
+    class Pool:
+        async def expire_connections(self):
+            replaced.append(now)
+
+        acquire = fetch = execute = fetchval = transaction = None
+
+    pool, replaced = Pool(), []
+    monkeypatch.setattr(outages, "_replacements", {})
+    monkeypatch.setattr(outages, "time", SimpleNamespace(monotonic=lambda: now))
+    for now in (*range(40), *range(200, 203)):  # noqa: B007
+        for _ in range(3):
+            await PostgresTable(pool)._sql_replace_connections()
+    assert replaced == [0, 2, 6, 14, 24, 34, 200, 202]
 
 
 @on_postgres
