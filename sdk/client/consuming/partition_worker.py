@@ -317,8 +317,16 @@ class PartitionWorker:
                     work.create_task(self._replay_when_asked(links_read, work)),
                     work.create_task(self._position.watch(self._claim)),
                 ]
-                # Awaiting the task itself would cancel it before the others.
-                await asyncio.wait([work.create_task(self._follow_and_finish(work))])
+                following = work.create_task(self._follow_and_finish(work))
+                try:
+                    await asyncio.wait([following])  # awaiting the task would cancel it before `idle`
+                except asyncio.CancelledError:
+                    if not idle.cancelling():
+                        idle.cancel()
+                        following.cancel()
+                    with suppress(Exception):  # the group raises it
+                        await following  # passes on further cancellations, which the group does not
+                    raise
                 for task in beside:
                     task.cancel()
             if (failed := self.stopping.failed_event) is not None:

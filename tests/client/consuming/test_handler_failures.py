@@ -345,3 +345,25 @@ async def test_cancelling_the_run_is_no_attempt_whatever_the_handler_raises(clie
     assert task.cancelled()
     assert await client.group("g").parked() == []
     assert "attempt 1" not in caplog.text
+
+
+async def test_a_second_cancellation_reaches_a_handler_that_hangs_in_its_cleanup(client):
+    steps = asyncio.Queue()
+
+    async def hang():
+        steps.put_nowait(None)
+        await asyncio.Event().wait()
+
+    @client.consumer("g")
+    async def handle(event, context):
+        try:
+            await hang()
+        finally:
+            await hang()
+
+    task = asyncio.create_task(handle.run())
+    for _ in range(2):
+        await asyncio.wait_for(steps.get(), DEADLINE_S)
+        task.cancel()
+    await asyncio.wait([task], timeout=DEADLINE_S)
+    assert task.cancelled()
