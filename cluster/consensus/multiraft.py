@@ -358,7 +358,11 @@ class MultiRaft(Environment):
 
     def pace_heartbeats(self, expected_us: list[int]) -> None:
         """Send heartbeats at the shortest of this node's interval and those that its peers expect."""
-        self._beat_interval_us = min([self.config.heartbeat_us, *expected_us])
+        interval_us = min([self.config.heartbeat_us, *expected_us])
+        if interval_us < self._beat_interval_us:
+            self._beat_due = min(self._beat_due, self._now + interval_us)
+            self.wake_at(self._beat_due)
+        self._beat_interval_us = interval_us
 
     def tick(self, now: int) -> None:
         """Advance the time. Call this at `next_deadline()`, and at least once per heartbeat interval."""
