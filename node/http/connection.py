@@ -88,6 +88,8 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         self._clock = loop.time
         self._timeout_watch = TimeoutWatch(listener.timeouts, loop.time())
         self._held = 0
+        self._charged = 0
+        """What `_held` counts as in the budget."""
         self._ahead = 0
         self._unsent = 0
         self._queued: deque[bytes] = deque()
@@ -207,8 +209,18 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
             self.drop("HTTP: memory limit reached; connection closed")
 
     def _hold(self, size: int) -> None:
-        self._listener.budget.change(size - self._held)
-        self._held = size
+        """Charge the connection's bytes to the budget. The charge for a response is capped, unless the
+        others are charged as much as the cap, so at most one response exceeds its charge. Bodies and pages
+        count in full, because only the budget stops their growth."""
+        budget = self._listener.budget
+        charge = budget.charge_for(size)
+        if charge < size and (
+            self._timeout_watch.phase in (Phase.BODY, Phase.WORKING)
+            or budget.total - self._charged >= charge
+        ):
+            charge = size
+        budget.change(charge - self._charged)
+        self._held, self._charged = size, charge
 
     def _enter(self, phase: Phase) -> None:
         self._timeout_watch.enter(phase, self._clock())
@@ -225,6 +237,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         unsent = transport.get_write_buffer_size()
         if self._timeout_watch.phase is Phase.ANSWER:
             self._timeout_watch.moved(max(0, self._unsent - unsent))
+            self._hold(self._held)  # the cap may have become available
         elif self._timeout_watch.phase in (Phase.IDLE, Phase.CLOSING):
             self._hold(unsent)
         self._unsent = unsent
@@ -248,7 +261,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         self._enter(Phase.BODY if has_body else Phase.WORKING)
 
     def room_for(self, size: int) -> bool:
-        return size <= self._listener.budget.room() + self._held  # part of it has already arrived
+        return size <= self._listener.budget.room() + self._charged  # part of it has already arrived
 
     def received(self) -> None:
         self._enter(Phase.WORKING)
@@ -295,9 +308,9 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
     def answering(self, size: int) -> None:
         if self.transport is None:
             return
+        self._enter(Phase.ANSWER)
         self._hold(size + self._ahead)
         self._unsent = size
-        self._enter(Phase.ANSWER)
 
     async def taken(self) -> None:
         """Wait until the client has read most of the response.

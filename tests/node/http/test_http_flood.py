@@ -201,6 +201,41 @@ async def test_unread_responses_never_exceed_the_budget() -> None:
         assert (await listener.answer(GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")))[0] == 200
 
 
+async def test_one_unread_response_above_the_budget_leaves_room_for_requests() -> None:
+    async with open_listener(ListenerLimits(held_bytes_max=MIB, timeouts=CALM)) as listener:
+        fill(listener.service, 3 * MIB, 4)
+        reader, writer = await listener.send(GET)
+        await reader.readuntil(b"\r\n\r\n")
+        assert (await listener.answer(post(BODY)))[0] == 201
+        assert (await listener.answer(GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")))[0] == 503
+        assert MIB // 2 < listener.server.held_bytes < MIB
+        hang_up((reader, writer))
+
+
+async def test_only_one_response_at_a_time_is_charged_less_than_its_size() -> None:
+    """A response can be much larger than the page for which it was admitted."""
+    async with open_listener(ListenerLimits(held_bytes_max=MIB, timeouts=CALM)) as listener:
+        clients = [await listener.send(b"") for _ in range(2)]
+        await until(lambda: len(listener.server.connections) == 2)
+        first, second = listener.server.connections
+        first.answering(2 * MIB)
+        second.answering(3 * MIB)
+        assert listener.server.held_bytes > 3 * MIB
+        first.answered(is_last=False)
+        await until(lambda: MIB // 2 < listener.server.held_bytes < MIB)
+        hang_up(*clients)
+
+
+async def test_the_pages_of_one_request_are_charged_in_full() -> None:
+    async with open_listener(ListenerLimits(held_bytes_max=MIB, timeouts=CALM)) as listener:
+        client = await listener.send(b"")
+        await until(lambda: listener.server.connections)
+        (connection,) = listener.server.connections
+        connection.begun(has_body=False)
+        assert [connection.hold_page(MIB // 4) for _ in range(5)] == [True] * 4 + [False]
+        hang_up(client)
+
+
 async def test_pipelined_input_is_bounded() -> None:
     async with open_listener(ListenerLimits(timeouts=CALM)) as listener:
         listener.service.meet = lambda request, reply: ToyService.SWALLOW
