@@ -301,7 +301,7 @@ async def test_events_that_wait_for_credit_leave_memory_for_others(
     monkeypatch.setattr(module, "UNWANTED_S", 0.5)
     listener = node.running["n1"].parts.http._http_listener
     assert listener is not None
-    monkeypatch.setattr(listener.budget, "bytes_max", 2_000_000)
+    monkeypatch.setattr(listener.budget, "bytes_max", 3_000_000)  # the page is below the cap
     for number in range(8):
         await append(http, "s", f"{number}" * 100_000)
     async with http.ws_connect("/v1/subscribe?stream=s&grant=1") as idle:
