@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from allsource.storage.model.answers import AppendResult
+from allsource.storage.model.answers import AppendedStream, AppendResult
 from allsource.storage.model.append import STREAMS_MAX
 from allsource.storage.model.append_context import members_of
 from allsource.storage.model.arguments import describe_value
@@ -82,7 +82,7 @@ class KeyedCommand:
         if not stored.result.index and (later := await self._ids_stored_with(stored)):
             # A node of release 0.6 describes only those events of a batch handler whose ids it gets.
             stored = await self._look_up(*later) or stored
-        return stored.result
+        return _own_result(self._stream, stored)
 
     async def _look_up(self, *other_ids: bytes) -> StoredPart | None:
         look_up = partial(self._events.base.lookup, self._stream, [self._id, *other_ids])
@@ -153,6 +153,20 @@ def keyed_command(
     if key is None and fingerprint is not None:
         raise InvalidRequest("a fingerprint belongs to a key: pass key too")
     return None if key is None else KeyedCommand(events, stream, key, fingerprint, attempts)
+
+
+def _own_result(stream: str, stored: StoredPart) -> AppendResult:
+    """The result without the events of other commands, which an import may have put into one append."""
+    result, (first, last) = stored.result, stored[:2]
+    if [each[:2] for each in result.streams] == [(stream, first)]:
+        return result
+    if len(result.streams) == 1:
+        position = result.first_position + first - result.streams[0].first_version
+        number = result.tag_number and result.tag_number - (result.streams[0].last_version - last)
+        result = result._replace(
+            first_position=position, last_position=position + last - first, tag_number=number
+        )
+    return result._replace(streams=(AppendedStream(stream, first, last),))
 
 
 def _digest(first_id: bytes, fingerprint: object) -> str:
