@@ -119,8 +119,12 @@ def encoded(codec: Codec[T], value: T) -> bytes:
         back = codec.decode(data)
         is_ours = isinstance(codec, _Msgspec | _Pydantic)
         lost = lost_field(value, back) if is_ours else None
-        if lost is None and (codec.encode(back) == data or is_same(codec, value, data)):
-            return with_sorted_sets(value, data) if is_ours else data
+        if is_ours and lost is None and (ordered := with_sorted_sets(value, data)) != data:
+            data, back = ordered, codec.decode(ordered)
+        if (again := codec.encode(back)) != data and is_ours:
+            again = with_sorted_sets(back, again)
+        if lost is None and (again == data or is_same(codec, value, data)):
+            return data
     except Exception as error:  # a class's own validation may raise anything
         raise InvalidRequest(f"this {type(value).__name__} cannot be stored: {fault(error)}") from error
     raise InvalidRequest(
