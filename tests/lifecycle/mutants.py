@@ -75,7 +75,7 @@ MUTANTS = {
     ),
     "retry-of-an-erased-event-conflicts": Mutant(
         "storage.model.append_results._is_stored_as",
-        lambda stream, event, stored: event == stored,
+        lambda stream, event, stored, compares_data: event == stored,
         "append('log-1', 2); erase('log-1', 0); scavenge(); backup(False); restore(0, 0, False);"
         " retry_append(0, False)",
         "a true retry of log-1 version 1 is a conflict",
