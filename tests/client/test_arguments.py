@@ -214,6 +214,15 @@ WRONG = {
     ),
     "read_stream token": Wrong(lambda c, v: c.read_stream("s", token=v), "token", NO_TOKEN),
     "read_stream timeout": Wrong(lambda c, v: c.read_stream("s", timeout_s=v), "timeout_s", NO_TIMEOUT),
+    "append compare": Wrong(lambda c, v: c.append("s", GOOD, compare=v), "compare", ["metadata", None, 1]),
+    "append_many compare": Wrong(
+        lambda c, v: c.append_many(TAGGED, compare=v), "compare", ["metadata", None, 1]
+    ),
+    "lookup stream": Wrong(lambda c, v: c.lookup(v, [bytes(16)]), "stream", NO_STREAM),
+    "lookup ids": Wrong(
+        lambda c, v: c.lookup("s", v), "id", [None, "an id", bytes(16), [b"short"], ["text"]]
+    ),
+    "lookup timeout": Wrong(lambda c, v: c.lookup("s", [bytes(16)], timeout_s=v), "timeout_s", NO_TIMEOUT),
     "stream_info stream": Wrong(lambda c, v: c.stream_info(v), "stream", NO_STREAM),
     "stream_info consistency": Wrong(
         lambda c, v: c.stream_info("s", consistency=v), "consistency", ["x", None]

@@ -60,7 +60,7 @@ async def test_status_gets_through_to_a_node_that_refuses_clients(nodes):
     await nodes.ready()
     async with nodes.client() as only:
         await only.cluster()
-        view, groups = await _status(_target_of(nodes.settings), 1)
+        view, groups = await _status(_target_of(nodes.settings), 1, security=False)
     assert groups is None
     assert [warning["kind"] for warning in view["warnings"]] == ["connections"]
     assert any("limit of 1 client connections" in line["event"] for line in lines)
