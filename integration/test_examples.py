@@ -163,7 +163,7 @@ def test_the_page_lists_every_example() -> None:
     files = {path.name for path in EXAMPLES.iterdir()} - {"README.md"}
     assert listed == files
     here = Path(__file__)
-    services = here.parent / "billing.py", here.parent / "console" / "shop.py"
+    services = [here.parent / name for name in ("billing.py", "console/shop.py", "test_warehouse.py")]
     tests = here, *services, Path(example_programs.__file__)
     tested = "".join(path.read_text() for path in tests)
     assert all(f'"{name}"' in tested for name in files)
