@@ -33,6 +33,7 @@ from allsource.typed.renames import Names, Renames
 
 SCHEMA_VERSION = "schema_version"
 """The key in an event's metadata."""
+_VERSION_KEY = SCHEMA_VERSION.encode()
 
 _NO_VERSION = (
     "it has no schema version, and this registry requires one. Let its writer set one: schemaVersion in"
@@ -197,6 +198,8 @@ class EventTypes(Generic[V]):
         self._downcasters: dict[Schema, Upcaster] = {}
         self._upcast_chains: dict[Schema, UpcastChain] = {}
         self._codecs: dict[str, Codec[Any]] = {}
+        self._first_versions: dict[str, Codec[Any]] = {}
+        """The codecs of the types whose events are current if they have no schema version."""
         self._erased: Callable[[Event], V] | None = None
         self._closed = False
 
@@ -319,6 +322,9 @@ class EventTypes(Generic[V]):
             if codecs[way.to.type].encoding != JSON:
                 raise InvalidRequest(f"upcasters convert JSON, and the data of {way.to.type} is binary")
         self._check_downcasters()
+        if not self._stores_first_version:
+            first = [type_ for type_, each in self._registered.items() if each.schema.version == 1]
+            self._first_versions = {type_: codecs[type_] for type_ in first}
         self._upcast_chains, self._codecs, self._closed = ways, codecs, True
 
     def _check_downcasters(self) -> None:
@@ -417,6 +423,12 @@ class EventTypes(Generic[V]):
     def to_value(self, event: Event | NewEvent) -> V:
         """Decode an event, upcasting it to the current version. The value of a deletion record, which only
         a reader that asks for notices gets, is its `Notice`. Raises `UnreadableEvent`."""
+        codec = self._first_versions.get(event.type)
+        if codec and event.data and event.encoding == codec.encoding and _VERSION_KEY not in event.metadata:
+            try:  # the common case, which a command meets for each event of its stream
+                return cast("V", codec.decode(event.data))
+            except Exception:
+                pass  # the full path reports it
         self.close()
         if not event.data and isinstance(event, Event) and event.erased:
             if self._erased is None:
@@ -578,7 +590,7 @@ def schema_version(event: Event | NewEvent) -> int:
 
 
 def _stored_version(event: Event | NewEvent) -> int | None:
-    if SCHEMA_VERSION.encode() not in event.metadata:  # most often
+    if _VERSION_KEY not in event.metadata:  # most often
         return None
     try:
         version = _version_in(event.metadata).schema_version
