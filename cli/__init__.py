@@ -3,23 +3,20 @@
 Commands reach a cluster only as users do, through `allsource.client` and the HTTP API, so a drill tests
 what users get. Nothing that a node needs in order to serve belongs here.
 
-Commands:
-- `status`, `basic` (append, read), `streams`, `groups`, `retention`, `transfer` (tail, export, import)
-- `remove` (truncate, delete, erase), `timers`, `why`
-- `init`, `node`, `launch`, `members` (cluster), `configure` (config), `certs`, `users`
-- `backup`, `checkpoint`, `restore`, `restore_report`, `scavenge`, `verify`, `recover` (unsafe-recover)
-- `worker`, `rebuild`, `outbox`
-- `drill`, `bench`, `compile`
+Commands, by package:
+- `events`, `consumers`, `deletion`, `transfer` (tail, export, import)
+- `init`, `nodes`, `launch`, `members` (cluster), `certs`, `users`
+- `backup`, `recovery`
+- `drill`, `bench`
 
 Shared code:
 - `app` dispatches and reports errors; `loop` runs the event loop; `__main__` starts the command
 - `options` has the conventions that all commands follow; `config_file` finds the config file
 - `targets` and `web` connect to a cluster, and `admin` calls its HTTP API
 - `control` runs nodes as local processes
-- `output`, `show` and `numbers` format output; `atomic_file` writes files
-- `records` splits JSON input, and `event_fields` parses it
-- `group_waits` reports a group's progress during a wait
-- `cut` finds a consistent cut, and `cause_tree` links events to their causes
+- `output` and `numbers` format output; `atomic_file` writes files
+- `event_text` parses and formats events
+- `cut` finds a consistent cut
 - `preflight` runs checks before a node starts
 
 Each command is imported on first use, so a node does not load the others. Results go to standard output, as

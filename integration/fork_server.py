@@ -25,7 +25,7 @@ def import_node() -> None:
     from allsource.node.compiled import loading
 
     loading.use()  # as `allsource node` does before any other import
-    for name in ("cli.app", "cli.node", "node.daemon", "storage.rocksdb.storage"):
+    for name in ("cli.app", "cli.nodes.node", "node.daemon", "storage.rocksdb.storage"):
         import_module(f"allsource.{name}")
 
 

@@ -25,7 +25,7 @@ SMOKE_TESTS = (
     "tests/cli/test_cli_app.py",
     "tests/cli/test_cli_output.py",
     "tests/cli/test_cli_overview.py",
-    "tests/cli/test_cli_parquet.py",
+    "tests/cli/transfer/test_cli_parquet.py",
     "tests/config",
     "tests/node/http/test_http_reference.py",
     "tests/node/observe",

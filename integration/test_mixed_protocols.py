@@ -19,8 +19,8 @@ from allsource.client import (
     UpgradeRequired,
     WrongExpectedVersion,
 )
-from allsource.storage.model.append import deletion_request
-from allsource.storage.model.deletions import Deletion
+from allsource.storage.model.appends.append import deletion_request
+from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.partition import partition_of_tag
 from allsource.testing.node import MemoryNode

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from allsource import BlockingClient, NewEvent, Timer
-from allsource.storage.model.groups import stream_of_group
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.stream_names.groups import stream_of_group
 from integration.billing import until
 from integration.console.nodes import Nodes, running
 from integration.deploy.tools import ROOT, tied

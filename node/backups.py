@@ -15,13 +15,13 @@ from allsource.node.cut import CutParticipant
 from allsource.node.http.backups import LogPage
 from allsource.node.replica.member import ServingNode
 from allsource.storage.interface import Storage
+from allsource.storage.model.cleanup.scavenge import pending_barrier, progress_of, rewritten_as_of
 from allsource.storage.model.clock import AHEAD_MAX_US
-from allsource.storage.model.deletions import record_of
+from allsource.storage.model.deletion.deletions import record_of
 from allsource.storage.model.errors import Corrupt, Unavailable
 from allsource.storage.model.history import pairs_of
 from allsource.storage.model.log import StreamSlice
 from allsource.storage.model.partition import deletions_stream
-from allsource.storage.model.scavenge import pending_barrier, progress_of, rewritten_as_of
 
 PAGE_BYTES = 512 << 10
 _LAST_BACKUP = "last-backup"

@@ -71,8 +71,8 @@ from allsource.storage.concurrency.event_loop import new_event_loop
 from allsource.storage.interface import Remote, Storage
 from allsource.storage.migration.format1 import MIGRATED_FROM
 from allsource.storage.model.errors import AllsourceError, DiskFull, InvalidRequest, StorageFault
-from allsource.storage.model.forced import FORCED
 from allsource.storage.model.printable import printable_lines
+from allsource.storage.model.recovery.forced import FORCED
 
 EXIT_OK, EXIT_SETTINGS = 0, 2
 

@@ -33,9 +33,9 @@ from allsource.storage.groups.group_records import newest_type
 from allsource.storage.groups.parked_index import ParkedIndex
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import Event
-from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.groups import group_exists, group_of_stream, stream_of_group
 from allsource.storage.model.partition import GROUPS, partition_of
+from allsource.storage.model.stream_names.group_filter import GroupFilter
+from allsource.storage.model.stream_names.groups import group_exists, group_of_stream, stream_of_group
 
 REFRESH_S = 10.0
 """The shortest pause between two rounds. After a long round, the pause is `_PAUSE_FACTOR` times as long."""

@@ -33,7 +33,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, Protocol, runtime_checkable
 
-from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.appends.append import AppendRequest
+from allsource.storage.model.appends.priority import Priority, priority_of
 from allsource.storage.model.entry import Entry, Place, decode_entry
 from allsource.storage.model.errors import Corrupt, Unavailable
 from allsource.storage.model.identity import Identity
@@ -46,7 +47,6 @@ from allsource.storage.model.log import (
     TagHead,
     TagSlice,
 )
-from allsource.storage.model.priority import Priority, priority_of
 
 INDEX_MAX = 2**63 - 1
 """An upper bound for log indexes."""

@@ -45,7 +45,7 @@ from allsource.storage.model.log import (
 )
 from allsource.storage.model.lookups import until_bytes
 from allsource.storage.model.partition import PARTITION_COUNT
-from allsource.storage.model.verification import audit
+from allsource.storage.model.recovery.verification import audit
 
 
 class _Undo(NamedTuple):

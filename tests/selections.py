@@ -9,7 +9,7 @@ from __future__ import annotations
 QUICK = {
     "the layers match the map": "tests/test_architecture.py tests/test_architecture_page.py",
     "a config file means what it says": "tests/config/test_load.py tests/config/test_examples.py",
-    "an append is decided correctly, and stays stored": """tests/storage/model/test_append.py
+    "an append is decided correctly, and stays stored": """tests/storage/model/appends/test_append.py
         tests/storage/model/test_entry.py tests/storage/kernels tests/storage/test_repository.py
         tests/storage/rocksdb/test_rocksdb.py""",
     "nodes agree, also under simulated faults": """tests/cluster/consensus/test_rules.py
@@ -21,8 +21,8 @@ QUICK = {
     "the client retries, and groups handle each event": """tests/client/test_client.py
         tests/client/test_failures.py tests/client/consuming/test_consumers.py""",
     "the guides' code runs": "tests/test_guides.py",
-    "exports and backups bring the events back": """tests/cli/test_cli_transfer.py
-        tests/cli/test_cli_backup.py tests/cli/test_cli_restore.py""",
+    "exports and backups bring the events back": """tests/cli/transfer/test_cli_transfer.py
+        tests/cli/backup/test_cli_backup.py tests/cli/recovery/test_cli_restore.py""",
     "three real nodes lose nothing when one is killed": "integration/test_readme.py",
 }
 """`scripts/test` adds `--quick`, which leaves out the tests that need more than the test process."""
@@ -36,8 +36,9 @@ NEWEST = {
         tests/node/http/test_openapi.py tests/test_python_reference.py""",
     "the C extension and the other wheels": """tests/storage/kernels tests/storage/model
         tests/storage/rocksdb/test_rocksdb.py tests/node/http/test_http.py tests/node/observe""",
-    "the standard library's parsers": """tests/cli/test_cli_csv.py tests/cli/test_cli_lines.py
-        tests/cli/test_cli_inflow.py tests/cli/test_cli_transfer.py tests/node/http/test_http_bodies.py""",
+    "the standard library's parsers": """tests/cli/transfer/test_cli_csv.py
+        tests/cli/transfer/test_cli_lines.py tests/cli/transfer/test_cli_inflow.py
+        tests/cli/transfer/test_cli_transfer.py tests/node/http/test_http_bodies.py""",
     "sqlite3's modes, and the newest Django": """tests/outbox/test_writer.py tests/outbox/test_django.py
         tests/client/consuming/test_table_contract.py""",
     "the import system": "tests/releases/test_old_forms.py tests/test_package.py",

@@ -7,7 +7,7 @@ from typing import get_args
 import httpx
 
 from allsource import NewEvent
-from allsource.cli.cause_tree import Reason
+from allsource.cli.events.cause_tree import Reason
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page, replaced, run
 from tests.support.imports import Commands

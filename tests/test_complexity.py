@@ -19,14 +19,14 @@ from tests.support.checkout import ROOT
 pytestmark = pytest.mark.smoke
 
 EXCEPTIONS = {
-    "cli/basic.py read PLR0917": 12,
+    "cli/events/basic.py read PLR0917": 12,
     "cli/bench/command.py bench C901": 14,
     "cli/bench/command.py bench PLR0913": 13,
     "cli/bench/command.py bench PLR0917": 13,
-    "cli/find.py find PLR0917": 12,
+    "cli/events/find.py find PLR0917": 12,
     "cli/launch/layout.py _state C901": 13,
-    "cli/retention.py set_ PLR0917": 9,
-    "cli/status.py _show_status C901": 14,
+    "cli/deletion/retention.py set_ PLR0917": 9,
+    "cli/nodes/status.py _show_status C901": 14,
     "cli/transfer/exporter/tail.py tail PLR0913": 13,
     "cli/transfer/exporter/tail.py tail PLR0917": 13,
     "cluster/consensus/multiraft.py __init__ PLR0913": 14,

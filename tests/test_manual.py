@@ -95,7 +95,7 @@ def test_the_source_paths_that_pages_name_exist() -> None:
         for path in (*MANUAL, ROOT / "ARCHITECTURE.md", ROOT / "CONTRIBUTING.md")
         for name in re.findall(rf"`((?:{folders})/[\w/]*(?:\.py|/))`", prose(path))
     }
-    assert "storage/model/decision.py" in named
+    assert "storage/model/appends/decision.py" in named
     assert [name for name in named if not (ROOT / name).exists()] == []
 
 

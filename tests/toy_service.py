@@ -40,10 +40,10 @@ from allsource.cluster.protocol.requests import (
     parse_token,
 )
 from allsource.storage.model.answers import StreamInfo
-from allsource.storage.model.append import partition_of_append
+from allsource.storage.model.appends.append import partition_of_append
+from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.errors import AllsourceError, NotFound
 from allsource.storage.model.partition import partition_of, partition_of_tag, tag_of
-from allsource.storage.model.stored_ids import IdsPage, LookupIds
 from tests.storage.model.pure_log import PureLog
 
 Reply = Callable[[Result | AllsourceError], None]

@@ -35,11 +35,11 @@ from allsource.cli.cut import find_cut
 from allsource.cli.output import note
 from allsource.cli.targets import Target
 from allsource.node.http.backups import LogPage
+from allsource.storage.model.deletion.stored_errors import error_in
 from allsource.storage.model.entry import GAP, Entry, decode_entry, make_gap
 from allsource.storage.model.errors import AllsourceError, Corrupt, InvalidRequest, Unavailable
 from allsource.storage.model.history import history_at, lineage_of
 from allsource.storage.model.partition import GROUPS
-from allsource.storage.model.stored_errors import error_in
 from allsource.storage.model.times import rfc3339
 
 SEGMENT_BYTES = 16 << 20

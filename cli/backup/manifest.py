@@ -20,7 +20,7 @@ from allsource.cluster.membership.replica_names import generation_of
 from allsource.storage.model.entry import CONFIG, GAP, Configuration, Entry, decode_entry
 from allsource.storage.model.errors import Corrupt, StorageFault
 from allsource.storage.model.partition import DELETION_MARKS
-from allsource.storage.model.restore_point import periods_ahead
+from allsource.storage.model.recovery.restore_point import periods_ahead
 from allsource.storage.model.times import as_microseconds, read_time
 
 FORMAT = 1

@@ -13,12 +13,12 @@ from allsource.cli.backup.stores import Archived
 from allsource.cli.backup.unhandled import groups_in, groups_that_need
 from allsource.cli.numbers import ranges
 from allsource.storage.files.format import Format
+from allsource.storage.model.deletion.retention import Policies, StoredPolicies, policy_for
 from allsource.storage.model.entry import GAP, Entry, NewAppend
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
-from allsource.storage.model.restore_deletions import LaterDeletions
-from allsource.storage.model.restore_point import MARGIN_US, RestorePoint
-from allsource.storage.model.retention import Policies, StoredPolicies, policy_for
+from allsource.storage.model.recovery.restore_deletions import LaterDeletions
+from allsource.storage.model.recovery.restore_point import MARGIN_US, RestorePoint
 from allsource.storage.model.timer_state.restore_timers import ErasedTimers, ScavengedTimers
 from allsource.storage.model.times import rfc3339
 from allsource.storage.rocksdb.restoring import Restore

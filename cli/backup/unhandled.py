@@ -10,11 +10,16 @@ from collections.abc import Iterable, Mapping
 
 from allsource.storage.groups.group_records import apply_link, parked_event
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.cleanup.retention_plan import position_in
 from allsource.storage.model.entry import GAP, Entry, Mark, is_filler
 from allsource.storage.model.events import Event
-from allsource.storage.model.groups import group_exists, group_of_stream, group_owning, mark_of_group
-from allsource.storage.model.restore_point import GroupRewind
-from allsource.storage.model.retention_plan import position_in
+from allsource.storage.model.recovery.restore_point import GroupRewind
+from allsource.storage.model.stream_names.groups import (
+    group_exists,
+    group_of_stream,
+    group_owning,
+    mark_of_group,
+)
 
 _MARKS = mark_of_group("")
 

@@ -22,7 +22,7 @@ from allsource.cli.drill.history import (
     History,
     Written,
 )
-from allsource.storage.model.deletions import record_of
+from allsource.storage.model.deletion.deletions import record_of
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.printable import pluralize

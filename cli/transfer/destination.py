@@ -11,8 +11,8 @@ from typing import NamedTuple, ParamSpec, TypeVar
 
 import msgspec
 
+from allsource.cli.event_text.records import Place
 from allsource.cli.output import note
-from allsource.cli.records import Place
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.records import DeletionRecords, read_records, read_timer_record
 from allsource.client import (
@@ -33,13 +33,13 @@ from allsource.client import (
 )
 from allsource.client.older_nodes import begun_before_0_5
 from allsource.config.schema import ScavengeSettings
-from allsource.storage.model import stored_ids
 from allsource.storage.model.answers import removals_of
-from allsource.storage.model.append import AppendRequest, deletion_request
-from allsource.storage.model.append_fields import UNDATED_US
+from allsource.storage.model.appends import stored_ids
+from allsource.storage.model.appends.append import AppendRequest, deletion_request
+from allsource.storage.model.appends.append_fields import UNDATED_US
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.deleted_parts import Remembered
-from allsource.storage.model.deletions import Deletion
+from allsource.storage.model.deletion.deleted_parts import Remembered
+from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.errors import Rejected, UpgradeRequired
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.expected import EXISTS

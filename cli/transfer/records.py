@@ -8,7 +8,7 @@ from allsource.client import Client, NotFound
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import ReadTimers, TimersPage
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.deletions import DeletionState, Ranges, merged, record_of
+from allsource.storage.model.deletion.deletions import DeletionState, Ranges, merged, record_of
 from allsource.storage.model.partition import deletions_stream, partition_of
 
 _PAGE = 1000

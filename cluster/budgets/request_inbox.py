@@ -25,7 +25,7 @@ from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.protocol.codec import RequestItem
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.requests import AppendRequest, OnBehalf, Request, Result
-from allsource.storage.model.append_fields import wire_bytes
+from allsource.storage.model.appends.append_fields import wire_bytes
 from allsource.storage.model.errors import (
     AllsourceError,
     InvalidRequest,

@@ -67,8 +67,8 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Rejected, UpgradeRequired
 from allsource.storage.model.packing import Natural
-from allsource.storage.model.pages import CachedSlices, PackedStreamPage
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.reads.pages import CachedSlices, PackedStreamPage
 
 TIMEOUT_MS_MAX = 3_600_000
 

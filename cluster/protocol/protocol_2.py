@@ -47,8 +47,8 @@ from allsource.cluster.protocol.requests import (
     parse_token,
 )
 from allsource.storage.model.answers import Removals, StreamInfo
-from allsource.storage.model.append import deletion_in
-from allsource.storage.model.append_fields import FIELDS, options_in
+from allsource.storage.model.appends.append import deletion_in
+from allsource.storage.model.appends.append_fields import FIELDS, options_in
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import PLAIN, Chunk
 from allsource.storage.model.entry import FORMAT_WITH_DELETIONS, Mark
@@ -61,8 +61,8 @@ from allsource.storage.model.errors import (
     UpgradeRequired,
 )
 from allsource.storage.model.history import stamped, unstamped
-from allsource.storage.model.pages import TYPES_MAX, Page, addressed_partition
 from allsource.storage.model.partition import POLICY_STREAM
+from allsource.storage.model.reads.pages import TYPES_MAX, Page, addressed_partition
 
 VERSION = 2
 

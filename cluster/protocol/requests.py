@@ -23,30 +23,30 @@ from allsource.storage.model.answers import AppendResult as AppendResult
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.answers import make_token as make_token
 from allsource.storage.model.answers import parse_token as parse_token
-from allsource.storage.model.append import AppendPart as AppendPart
-from allsource.storage.model.append import AppendRequest as AppendRequest
-from allsource.storage.model.deleted_parts import DeletedPart
+from allsource.storage.model.appends.append import AppendPart as AppendPart
+from allsource.storage.model.appends.append import AppendRequest as AppendRequest
+from allsource.storage.model.appends.stored_ids import IdsPage as IdsPage
+from allsource.storage.model.appends.stored_ids import LookupIds as LookupIds
+from allsource.storage.model.deletion.deleted_parts import DeletedPart
 from allsource.storage.model.errors import AllsourceError
-from allsource.storage.model.finding import FindEvents as FindEvents
-from allsource.storage.model.finding import FoundPage as FoundPage
-from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.packing import Natural, new_tuple
-from allsource.storage.model.pages import ROWS_MAX, Types
-from allsource.storage.model.pages import TYPES_MAX as TYPES_MAX
-from allsource.storage.model.pages import ChunkSlice as ChunkSlice
-from allsource.storage.model.pages import PageRead as PageRead
-from allsource.storage.model.pages import PartitionPage as PartitionPage
-from allsource.storage.model.pages import ReadPartition as ReadPartition
-from allsource.storage.model.pages import ReadStream as ReadStream
-from allsource.storage.model.pages import ReadTag as ReadTag
-from allsource.storage.model.pages import StreamPage as StreamPage
-from allsource.storage.model.pages import TagPage as TagPage
-from allsource.storage.model.pages import of_types as of_types
-from allsource.storage.model.pages import read_from as read_from
-from allsource.storage.model.pages import until_of as until_of
-from allsource.storage.model.prefixes import Prefixes
-from allsource.storage.model.stored_ids import IdsPage as IdsPage
-from allsource.storage.model.stored_ids import LookupIds as LookupIds
+from allsource.storage.model.reads.finding import FindEvents as FindEvents
+from allsource.storage.model.reads.finding import FoundPage as FoundPage
+from allsource.storage.model.reads.pages import ROWS_MAX, Types
+from allsource.storage.model.reads.pages import TYPES_MAX as TYPES_MAX
+from allsource.storage.model.reads.pages import ChunkSlice as ChunkSlice
+from allsource.storage.model.reads.pages import PageRead as PageRead
+from allsource.storage.model.reads.pages import PartitionPage as PartitionPage
+from allsource.storage.model.reads.pages import ReadPartition as ReadPartition
+from allsource.storage.model.reads.pages import ReadStream as ReadStream
+from allsource.storage.model.reads.pages import ReadTag as ReadTag
+from allsource.storage.model.reads.pages import StreamPage as StreamPage
+from allsource.storage.model.reads.pages import TagPage as TagPage
+from allsource.storage.model.reads.pages import of_types as of_types
+from allsource.storage.model.reads.pages import read_from as read_from
+from allsource.storage.model.reads.pages import until_of as until_of
+from allsource.storage.model.stream_names.group_filter import GroupFilter
+from allsource.storage.model.stream_names.prefixes import Prefixes
 from allsource.storage.model.timer_state.timer_records import StoredTimer, listed
 from allsource.storage.model.timers import Edition, FormerKeys, NameKeys, PendingTimer, Reaches, SettingKeys
 

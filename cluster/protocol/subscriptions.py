@@ -11,11 +11,11 @@ from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import HistoryChanged, NotFound, Overloaded, Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history, lineage_in
-from allsource.storage.model.pages import Page as Page
-from allsource.storage.model.pages import newest_of as newest_of
 from allsource.storage.model.partition import deletions_stream
-from allsource.storage.model.prefixes import prefix_fields
-from allsource.storage.model.subscriptions import EventSource, Selection, Span
+from allsource.storage.model.reads.pages import Page as Page
+from allsource.storage.model.reads.pages import newest_of as newest_of
+from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
+from allsource.storage.model.stream_names.prefixes import prefix_fields
 
 _T = TypeVar("_T")
 

@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 import pytest
 from playwright.sync_api import expect
 
-from allsource.storage.model import groups
+from allsource.storage.model.stream_names import groups
 from integration.console.events import (
     append,
     button,

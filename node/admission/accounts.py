@@ -28,7 +28,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.admission.redaction import Reply
 from allsource.node.admission.users import NO_LIMITS, LimitName, User, UserLimits
-from allsource.storage.model.append_fields import cost_of
+from allsource.storage.model.appends.append_fields import cost_of
 from allsource.storage.model.errors import AllsourceError, Overloaded
 from allsource.storage.model.printable import pluralize
 

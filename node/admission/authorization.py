@@ -37,13 +37,11 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.admission.grants import Rights, Role
 from allsource.node.admission.users import User
-from allsource.storage.model.append import deletion_in
-from allsource.storage.model.append_fields import Grant, options_in
+from allsource.storage.model.appends.append import deletion_in
+from allsource.storage.model.appends.append_fields import Grant, options_in
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.deletions import ERASURE_MARKS
+from allsource.storage.model.deletion.deletions import ERASURE_MARKS
 from allsource.storage.model.errors import AccessDenied, InvalidRequest
-from allsource.storage.model.finding import Scope
-from allsource.storage.model.groups import group_owning, owner_of_mark
 from allsource.storage.model.partition import (
     DELETIONS,
     GROUPS,
@@ -54,6 +52,8 @@ from allsource.storage.model.partition import (
     SYSTEM_PREFIX,
     tag_of,
 )
+from allsource.storage.model.reads.finding import Scope
+from allsource.storage.model.stream_names.groups import group_owning, owner_of_mark
 
 
 class MissingGrant(NamedTuple):

@@ -26,8 +26,8 @@ from allsource.node.admission.users import User
 from allsource.node.observe.audit import Audit
 from allsource.node.requests.context import RequestSource
 from allsource.node.requests.internal import Submit
-from allsource.storage.model.append import deletion_in
-from allsource.storage.model.deletions import Deletion
+from allsource.storage.model.appends.append import deletion_in
+from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.errors import (
     AllsourceError,
     InvalidRequest,

@@ -36,7 +36,7 @@ from allsource.node.admission.authorization import may_append, refusal
 from allsource.node.admission.grants import Rights
 from allsource.node.admission.users import User
 from allsource.storage.model.chunks import Chunk, pack_events
-from allsource.storage.model.deletions import record_in
+from allsource.storage.model.deletion.deletions import record_in
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.partition import DELETIONS, SYSTEM_PREFIX, tag_of

@@ -69,8 +69,8 @@ from allsource.node.reconcile.local_replicas import founding_replicas
 from allsource.storage.interface import Storage
 from allsource.storage.migration.format1 import MIGRATED_FROM
 from allsource.storage.model.errors import DiskFull, StorageFault, Unavailable
-from allsource.storage.model.forced import GENERATION_OFFSET, RESTORED
 from allsource.storage.model.identity import FOUNDING_ID
+from allsource.storage.model.recovery.forced import GENERATION_OFFSET, RESTORED
 
 _FORMED = "formed"
 MAP_KEY = "map"

@@ -29,7 +29,7 @@ from allsource.node.replica.exit import ending_on_failure
 from allsource.node.requests.internal import PendingResult
 from allsource.node.requests.routing.forwarding import Peers
 from allsource.storage.interface import Storage
-from allsource.storage.model.deletions import RANGES_MAX
+from allsource.storage.model.deletion.deletions import RANGES_MAX
 from allsource.storage.model.entry import (
     FORMAT,
     FORMAT_WITH_ARCHIVES,

@@ -41,7 +41,8 @@ _BY_FOLDER = {
     "node.requests.read": "long_polls pages reads",
     "node.requests.routing": "wait_queue",
     "node.requests.write": "batcher pending",
-    "storage.model": "append append_results chunks decision entry expected log packing partition recent",
+    "storage.model": "chunks entry expected log packing partition recent",
+    "storage.model.appends": "append append_results decision",
     "storage.reading": "committed entries filters log_view reader runs",
     "storage.rocksdb": "batch keys pressure",
 }

@@ -28,8 +28,8 @@ from allsource.node.consumer_groups.coordinator import (
     GroupMetrics,
 )
 from allsource.storage.model.errors import NotFound, Overloaded
-from allsource.storage.model.group_filter import Definition, definition_in
-from allsource.storage.model.groups import CREATED, DELETED, PAUSED, stream_of_group
+from allsource.storage.model.stream_names.group_filter import Definition, definition_in
+from allsource.storage.model.stream_names.groups import CREATED, DELETED, PAUSED, stream_of_group
 from allsource.storage.reading.reader import LogReader
 
 

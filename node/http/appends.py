@@ -44,7 +44,7 @@ from allsource.node.http.identity import Identity
 from allsource.node.requests.write.oversized import HIGHEST_LIMITS
 from allsource.storage.kernels.twins import split_ids
 from allsource.storage.model.answers import StreamAppend
-from allsource.storage.model.append import (
+from allsource.storage.model.appends.append import (
     STREAMS_MAX,
     AppendPart,
     partition_of_append,

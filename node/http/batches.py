@@ -39,6 +39,7 @@ from allsource.node.http.queries import TIMEOUTS, Query
 from allsource.node.http.receipts import ReceiptSlot, can_change, with_receipt
 from allsource.node.http.repeats import Repeats
 from allsource.node.http.submission import ServiceRoutes
+from allsource.storage.model.appends.receipts import ReceiptKey
 from allsource.storage.model.clock import with_after
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -51,7 +52,6 @@ from allsource.storage.model.errors import (
     UpgradeRequired,
 )
 from allsource.storage.model.partition import check_stream_id, partition_of
-from allsource.storage.model.receipts import ReceiptKey
 
 APPENDS_MAX = 1000
 

@@ -18,8 +18,8 @@ from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
 from allsource.node.http.queries import CONSISTENCY, ID, STREAM, TIMEOUTS, Query, parameters_of, stream_of
 from allsource.node.http.submission import ServiceRoutes
+from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds, look_up
 from allsource.storage.model.errors import InvalidRequest, UpgradeRequired
-from allsource.storage.model.stored_ids import IdsPage, LookupIds, look_up
 
 LOOKUP_IDS_MAX = 100
 """The most ids of a lookup. They fit into a URL of 8 KB."""

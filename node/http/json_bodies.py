@@ -33,7 +33,7 @@ from allsource.node.http.appends import (
     from_base64,
     too_many,
 )
-from allsource.storage.model.append import MARKS_MAX
+from allsource.storage.model.appends.append import MARKS_MAX
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY, EVENT_TYPE_BYTES_MAX, JSON
 from allsource.storage.model.labels import MATCHES_MAX, Query

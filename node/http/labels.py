@@ -41,8 +41,10 @@ from allsource.node.http.queries import (
 )
 from allsource.node.http.receipts import ReceiptSlot, receipt_key
 from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
-from allsource.storage.model import deletions, queries
-from allsource.storage.model.append import AppendRequest, deletion_request
+from allsource.storage.model import queries
+from allsource.storage.model.appends.append import AppendRequest, deletion_request
+from allsource.storage.model.appends.receipts import Outcome, Receipt
+from allsource.storage.model.deletion import deletions
 from allsource.storage.model.errors import (
     AllsourceError,
     EventIdConflict,
@@ -51,7 +53,7 @@ from allsource.storage.model.errors import (
     UpgradeRequired,
 )
 from allsource.storage.model.events import Event, new_event_id
-from allsource.storage.model.finding import (
+from allsource.storage.model.reads.finding import (
     CURSOR,
     FindCursor,
     FindEvents,
@@ -60,7 +62,6 @@ from allsource.storage.model.finding import (
     MergedFind,
     Search,
 )
-from allsource.storage.model.receipts import Outcome, Receipt
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.searches import LabelErasure

@@ -23,9 +23,9 @@ from allsource.node.http.submission import ServiceRoutes
 from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
 from allsource.storage.model.errors import HistoryChanged, Unavailable, UpgradeRequired
 from allsource.storage.model.events import Event
-from allsource.storage.model.notices import only_notices, without_records
-from allsource.storage.model.ordering import BackwardMerge
-from allsource.storage.model.subscriptions import (
+from allsource.storage.model.reads.notices import only_notices, without_records
+from allsource.storage.model.reads.ordering import BackwardMerge
+from allsource.storage.model.reads.subscriptions import (
     Selection,
     read_cursor,
     selection_of,

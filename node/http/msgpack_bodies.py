@@ -26,7 +26,7 @@ from allsource.node.http.appends import (
     located,
     too_many,
 )
-from allsource.storage.model.append import MARKS_MAX, too_many_marks
+from allsource.storage.model.appends.append import MARKS_MAX, too_many_marks
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY, event_too_large, too_many_events
 from allsource.storage.model.json_text import json_of

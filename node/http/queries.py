@@ -21,14 +21,14 @@ from allsource.node.http.operations import Operation, Parameter
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import check_event_type
 from allsource.storage.model.expected import VERSION_MAX
-from allsource.storage.model.groups import check_group
 from allsource.storage.model.partition import (
     check_beginning,
     check_name,
     check_stream_id,
     check_tag,
 )
-from allsource.storage.model.prefixes import PREFIXES_MAX, Prefix, prefix_of
+from allsource.storage.model.stream_names.groups import check_group
+from allsource.storage.model.stream_names.prefixes import PREFIXES_MAX, Prefix, prefix_of
 from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time
 
 TIMEOUT_MS_MAX = 60_000

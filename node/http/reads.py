@@ -52,9 +52,9 @@ from allsource.node.http.queries import (
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes, effort_of
 from allsource.storage.model.errors import HistoryChanged, NotFound, StreamDeleted, Unavailable
-from allsource.storage.model.pages import PageRead, addressed_partition, read_from
 from allsource.storage.model.partition import partition_of, partitions_of
 from allsource.storage.model.queries import with_query
+from allsource.storage.model.reads.pages import PageRead, addressed_partition, read_from
 
 STREAMS_MAX = 1000
 """The most streams in one page of a list."""

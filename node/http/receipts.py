@@ -1,4 +1,4 @@
-"""Stores the receipts of keyed requests (`storage.model.receipts`), so that any node recognizes a copy.
+"""Stores the receipts of keyed requests (`model.appends.receipts`), so that any node recognizes a copy.
 
 A request that has a receipt's key is rejected once that receipt is stored. So of two concurrent copies, one
 cannot report a rejection while the other takes effect: it reports only after `settle` has found that the
@@ -15,6 +15,7 @@ from hashlib import blake2b
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, MarkState, ReadMark
 from allsource.node.http.identity import Identity
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
+from allsource.storage.model.appends.receipts import RINGS, SLOTS, Receipt, ReceiptKey, key_reused
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     MarkRefused,
@@ -26,7 +27,6 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.expected import ANY, NO_STREAM
 from allsource.storage.model.packing import pack
-from allsource.storage.model.receipts import RINGS, SLOTS, Receipt, ReceiptKey, key_reused
 
 _ATTEMPTS = 32
 

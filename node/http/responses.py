@@ -49,10 +49,10 @@ from allsource.node.http.shapes import (
 from allsource.storage.kernels import all_json
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.events import BINARY, Event, NewEvent
-from allsource.storage.model.finding import matching_events, seen_up_to
 from allsource.storage.model.json_text import is_json
-from allsource.storage.model.pages import Page
 from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted, tag_of
+from allsource.storage.model.reads.finding import matching_events, seen_up_to
+from allsource.storage.model.reads.pages import Page
 from allsource.storage.model.times import rfc3339
 
 JSON_TYPE = "application/json"

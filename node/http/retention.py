@@ -32,8 +32,18 @@ from allsource.node.peer_requests import PeerRequests
 from allsource.node.requests.internal import within
 from allsource.node.retention.policies import affected_prefixes, authorize, change_policies, read_policies
 from allsource.node.retention.service import Effect, Retention
-from allsource.storage.model.append import AppendPart, AppendRequest
+from allsource.storage.model.appends.append import AppendPart, AppendRequest
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.deletion.retention import (
+    POLICIES_MAX,
+    RESUMED,
+    Policies,
+    StoredPolicies,
+    encode_policies,
+    policies_of,
+    policy_chunks,
+    scope_warnings,
+)
 from allsource.storage.model.errors import (
     EventIdConflict,
     InvalidRequest,
@@ -45,16 +55,6 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.partition import POLICY_STREAM, STREAM_ID_BYTES_MAX, partition_of
-from allsource.storage.model.retention import (
-    POLICIES_MAX,
-    RESUMED,
-    Policies,
-    StoredPolicies,
-    encode_policies,
-    policies_of,
-    policy_chunks,
-    scope_warnings,
-)
 
 _Limit = Annotated[int, msgspec.Meta(ge=1, le=NUMBER_MAX)]
 

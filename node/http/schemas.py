@@ -11,9 +11,9 @@ from typing import Any
 
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX
-from allsource.storage.model.groups import NAME_BYTES_MAX
 from allsource.storage.model.labels import LABELS_MAX
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX
+from allsource.storage.model.stream_names.groups import NAME_BYTES_MAX
 
 Schema = dict[str, Any]
 

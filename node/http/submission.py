@@ -30,9 +30,9 @@ from allsource.node.http.clock import advance_clock, clock_in
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.queries import Query
 from allsource.node.requests.internal import PendingResult, SubmitSystem, within
+from allsource.storage.model.appends.stored_ids import IdsPage
 from allsource.storage.model.clock import newest_timestamp, with_after
 from allsource.storage.model.errors import AllsourceError, Overloaded
-from allsource.storage.model.stored_ids import IdsPage
 
 EVENT_ENVELOPE_BYTES = 300
 """Response bytes per event, besides its data."""

@@ -48,9 +48,9 @@ from allsource.node.http.repeats import Repeats
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
 from allsource.node.requests.internal import call, within
-from allsource.storage.model import deletions
-from allsource.storage.model.append import deletion_request
+from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.deletion import deletions
 from allsource.storage.model.errors import (
     ConditionFailed,
     EventIdConflict,

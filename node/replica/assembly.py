@@ -49,10 +49,10 @@ from allsource.node.retention.service import Retention
 from allsource.node.retention.stored_errors import StoredErrors
 from allsource.storage.interface import IndexesInSteps, Remote, Storage
 from allsource.storage.model.errors import AllsourceError
-from allsource.storage.model.forced import RESTORED, start_history
 from allsource.storage.model.history import ORIGIN, history_id
 from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import PartitionState
+from allsource.storage.model.recovery.forced import RESTORED, start_history
 from allsource.storage.reading.entries import RecentEntries
 
 WAITING_MAX = 8192

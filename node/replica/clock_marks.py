@@ -14,7 +14,7 @@ from allsource.cluster.shell.replica import Replica
 from allsource.node.requests.internal import TIMEOUT_MS, SubmitSystem
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import AllsourceError
-from allsource.storage.model.restore_point import ahead_mark
+from allsource.storage.model.recovery.restore_point import ahead_mark
 
 
 class ClockMarks:

@@ -1,6 +1,6 @@
 """The background task that removes deleted data from this node's replicas and files.
 
-It works in rounds. A round runs `storage.model.scavenge` over each hosted partition, up to its stored
+It works in rounds. A round runs `model.cleanup.scavenge` over each hosted partition, up to its stored
 commit index (rule 43), in short slices on the event loop. Then storage purges its files in a thread, as far
 as that pays. A *complete* purge, which leaves the data in no file, runs at most once in
 `scavenge.purge_interval`, and for every request of an operator.
@@ -31,16 +31,16 @@ from allsource.cluster.shell.replica import Replica
 from allsource.config.schema import ScavengeSettings
 from allsource.node.requests.internal import SubmitSystem, call
 from allsource.storage.interface import INDEX_MAX, Storage
-from allsource.storage.model.errors import AllsourceError, Corrupt, NotFound, Overloaded
-from allsource.storage.model.partition import deletions_stream
-from allsource.storage.model.priority import Priority
-from allsource.storage.model.scavenge import (
+from allsource.storage.model.appends.priority import Priority
+from allsource.storage.model.cleanup.scavenge import (
     Scavenge,
     ScavengeStore,
     cleared_of,
     progress_of,
     rewritten_as_of,
 )
+from allsource.storage.model.errors import AllsourceError, Corrupt, NotFound, Overloaded
+from allsource.storage.model.partition import deletions_stream
 
 ROUND_S = 2.0
 AFTER_FAILURE_S = 30.0

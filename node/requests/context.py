@@ -30,9 +30,9 @@ from allsource.cluster.protocol.requests import (
     ReadTag,
     Result,
 )
-from allsource.storage.model.append_fields import NAME_BYTES, NO_OPTIONS, held_bytes, options_of
-from allsource.storage.model.append_results import settles as _settles
-from allsource.storage.model.append_results import unknown_because as unknown_because
+from allsource.storage.model.appends.append_fields import NAME_BYTES, NO_OPTIONS, held_bytes, options_of
+from allsource.storage.model.appends.append_results import settles as _settles
+from allsource.storage.model.appends.append_results import unknown_because as unknown_because
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import Entry, NewAppend
 from allsource.storage.model.errors import (

@@ -57,11 +57,10 @@ from allsource.node.requests.read.reads import Reads
 from allsource.node.requests.routing.forwarding import Forwarding
 from allsource.node.requests.routing.wait_queue import RetryQueue, WaitQueue, leaving
 from allsource.node.requests.write.batcher import Batcher
-from allsource.storage.model.append import partition_of_append
-from allsource.storage.model.append_fields import NO_OPTIONS, options_in, options_of
+from allsource.storage.model.appends.append import partition_of_append
+from allsource.storage.model.appends.append_fields import NO_OPTIONS, options_in, options_of
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded, QueueFull
 from allsource.storage.model.events import check_event_type
-from allsource.storage.model.groups import check_group, stream_of_group
 from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import (
     DELETIONS,
@@ -76,7 +75,8 @@ from allsource.storage.model.partition import (
     partition_of_tag,
     partitions_of,
 )
-from allsource.storage.model.prefixes import check_prefix_fields
+from allsource.storage.model.stream_names.groups import check_group, stream_of_group
+from allsource.storage.model.stream_names.prefixes import check_prefix_fields
 
 SWEEP_S = 0.010
 """How often deadlines are checked and waiting requests retried, while any request is in flight."""

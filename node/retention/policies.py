@@ -18,12 +18,9 @@ from allsource.node.admission.redaction import Reply
 from allsource.node.admission.users import User
 from allsource.node.observe.audit import Audit
 from allsource.node.requests.internal import SubmitSystem, call
-from allsource.storage.model.append import AppendPart, policies_set_by
+from allsource.storage.model.appends.append import AppendPart, policies_set_by
 from allsource.storage.model.chunks import unpack_chunks
-from allsource.storage.model.errors import AllsourceError, NotFound, WrongExpectedVersion
-from allsource.storage.model.expected import ANY
-from allsource.storage.model.partition import POLICY_STREAM
-from allsource.storage.model.retention import (
+from allsource.storage.model.deletion.retention import (
     RESUMED,
     SUSPENDED,
     Policies,
@@ -31,6 +28,9 @@ from allsource.storage.model.retention import (
     changed_prefixes,
     policy_chunks,
 )
+from allsource.storage.model.errors import AllsourceError, NotFound, WrongExpectedVersion
+from allsource.storage.model.expected import ANY
+from allsource.storage.model.partition import POLICY_STREAM
 
 
 async def read_policies(submit: SubmitSystem, version: int = 0) -> StoredPolicies:

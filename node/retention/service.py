@@ -1,6 +1,6 @@
 """The background rounds that turn the retention policies into deletion records.
 
-A round plans over this node's committed log (`storage.model.retention_plan`), and submits the truncations
+A round plans over this node's committed log (`model.cleanup.retention_plan`), and submits the truncations
 of the partitions that it leads as any client would. A truncation names a version, so it stays correct if
 the leader changes meanwhile. Before each batch, the round confirms that the policies are still the same,
 and leaves out the streams that a consumer group may need again.
@@ -35,31 +35,31 @@ from allsource.node.requests.internal import SubmitSystem, call, gather_all
 from allsource.node.retention.policies import read_policies
 from allsource.storage.groups.group_records import apply_link, parked_event
 from allsource.storage.interface import Storage
-from allsource.storage.model.append import deletion_request
+from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.deletions import truncation
-from allsource.storage.model.entry import Entry, LocatedPart
-from allsource.storage.model.errors import AllsourceError, Unavailable
-from allsource.storage.model.events import new_event_id
-from allsource.storage.model.forced import RESTORED
-from allsource.storage.model.groups import (
-    DELETED,
-    group_exists,
-    group_of_stream,
-    mark_of_group,
-    parked_stream,
-)
-from allsource.storage.model.history import unstamped
-from allsource.storage.model.partition import GROUPS, POLICY_STREAM, partition_of
-from allsource.storage.model.retention import Policies, StoredPolicies, policy_for
-from allsource.storage.model.retention_plan import (
+from allsource.storage.model.cleanup.retention_plan import (
     Expired,
     GroupPosition,
     RetentionPlanner,
     policies_at,
     position_in,
 )
-from allsource.storage.model.retention_sizes import RetentionLog
+from allsource.storage.model.cleanup.retention_sizes import RetentionLog
+from allsource.storage.model.deletion.deletions import truncation
+from allsource.storage.model.deletion.retention import Policies, StoredPolicies, policy_for
+from allsource.storage.model.entry import Entry, LocatedPart
+from allsource.storage.model.errors import AllsourceError, Unavailable
+from allsource.storage.model.events import new_event_id
+from allsource.storage.model.history import unstamped
+from allsource.storage.model.partition import GROUPS, POLICY_STREAM, partition_of
+from allsource.storage.model.recovery.forced import RESTORED
+from allsource.storage.model.stream_names.groups import (
+    DELETED,
+    group_exists,
+    group_of_stream,
+    mark_of_group,
+    parked_stream,
+)
 
 ROUND_INTERVAL_US = 500_000
 """The shortest time between the starts of two rounds."""

@@ -1,4 +1,4 @@
-"""Erases the stored errors of consumer groups whose events are gone (`storage.model.stored_errors`).
+"""Erases the stored errors of consumer groups whose events are gone (`model.deletion.stored_errors`).
 
 An error can be stored before or after its event is removed, so a partition's leader checks both ways: each
 new error of the partition, and after a deletion all errors about its events. Links are in the partition of
@@ -29,16 +29,16 @@ from allsource.cluster.protocol.requests import (
 from allsource.cluster.shell.replica import Replica
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
-from allsource.storage.model.append import deletion_request
+from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.deletions import RANGES_MAX, Deletion, DeletionView, mark_name, merged
+from allsource.storage.model.cleanup.retention_sizes import RetentionLog
+from allsource.storage.model.deletion.deletions import RANGES_MAX, Deletion, DeletionView, mark_name, merged
+from allsource.storage.model.deletion.stored_errors import StoredError, erased_as_of, error_in, is_outdated
 from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.events import new_event_id
-from allsource.storage.model.groups import PARKED, has_failures
 from allsource.storage.model.log import StreamHead
 from allsource.storage.model.partition import GROUPS, SYSTEM_PREFIX, deletions_stream
-from allsource.storage.model.retention_sizes import RetentionLog
-from allsource.storage.model.stored_errors import StoredError, erased_as_of, error_in, is_outdated
+from allsource.storage.model.stream_names.groups import PARKED, has_failures
 
 PAUSE_US = 2_000_000
 """The shortest pause between two rounds. After a long round, the pause is `_PAUSE_FACTOR` times as long."""

@@ -32,7 +32,7 @@ def appender(client: Client, variant: str) -> Callable[[str], Awaitable[object]]
         return lambda stream: client.append(stream, NewEvent.json("Paid", DATA, METADATA), labels=LABELS)
 
     from allsource.storage.appending.contexts import only
-    from allsource.storage.model.append_context import caused_by
+    from allsource.storage.model.appends.append_context import caused_by
 
     cause = Event("order-1234", 1, 0, 1, 0, uuid4().bytes, "Placed", b"{}", b'{"actor":"ada"}', 0)
 

@@ -29,10 +29,10 @@ from allsource.node.http.bodies import body_bytes_max
 from allsource.node.http.groups.workers import MEMBERS_MAX
 from allsource.storage.appending.causes import HandlerCall
 from allsource.storage.appending.outputs import batch_handler
-from allsource.storage.model.append import MARKS_MAX, STREAMS_MAX
-from allsource.storage.model.deletions import RANGES_MAX
-from allsource.storage.model.prefixes import PREFIXES_MAX
-from allsource.storage.model.retention import POLICIES_MAX, RetentionPolicy
+from allsource.storage.model.appends.append import MARKS_MAX, STREAMS_MAX
+from allsource.storage.model.deletion.deletions import RANGES_MAX
+from allsource.storage.model.deletion.retention import POLICIES_MAX, RetentionPolicy
+from allsource.storage.model.stream_names.prefixes import PREFIXES_MAX
 from allsource.storage.model.timers import TIMERS_MAX
 from allsource.storage.subscriptions.subscription import Subscription
 from scripts.benchmarks.shared import ONE_NODE, temporary

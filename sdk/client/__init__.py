@@ -66,7 +66,9 @@ from allsource.storage.model.answers import (
     StreamAppend,
     StreamInfo,
 )
+from allsource.storage.model.appends.stored_ids import StoredPart
 from allsource.storage.model.batches import EventBatch, StoredBatch
+from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -96,11 +98,9 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent
-from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.labels import Condition, Match
-from allsource.storage.model.notices import Notice
-from allsource.storage.model.retention import RetentionPolicy
-from allsource.storage.model.stored_ids import StoredPart
+from allsource.storage.model.reads.notices import Notice
+from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.timers import PendingTimer, Timer
 from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import Batch, Subscription

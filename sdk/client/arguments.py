@@ -35,7 +35,6 @@ from allsource.storage.model.arguments import (
 )
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.expected import Expectation
-from allsource.storage.model.groups import check_group, stream_of_group
 from allsource.storage.model.partition import (
     check_name,
     partition_of,
@@ -43,6 +42,7 @@ from allsource.storage.model.partition import (
 )
 from allsource.storage.model.queries import Consistency as Consistency
 from allsource.storage.model.queries import checked_partition, is_local, partition_numbers, timeout_of
+from allsource.storage.model.stream_names.groups import check_group, stream_of_group
 
 SECRET_CHARACTERS_MAX = 1024
 NAME_CHARACTERS_MAX = 255

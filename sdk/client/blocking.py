@@ -40,7 +40,7 @@ from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.labels import Condition
 from allsource.storage.model.queries import Comparison
-from allsource.storage.model.subscriptions import Delivery
+from allsource.storage.model.reads.subscriptions import Delivery
 from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.subscription import Batch, OnDeleted, Subscription
 

@@ -48,7 +48,7 @@ from allsource.cluster.protocol.requests import (
     TagPage,
     TimersPage,
 )
-from allsource.storage.model.append_results import is_permanent, settles
+from allsource.storage.model.appends.append_results import is_permanent, settles
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.clock import after_rejection
 from allsource.storage.model.errors import (

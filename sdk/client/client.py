@@ -66,13 +66,13 @@ from allsource.cluster.protocol.requests import (
 from allsource.config import compat
 from allsource.storage.concurrency.forwarding import constructor
 from allsource.storage.model import queries
-from allsource.storage.model.append import partition_of_append
+from allsource.storage.model.appends.append import partition_of_append
 from allsource.storage.model.arguments import flag, whole_number
 from allsource.storage.model.clock import HybridClock
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
-from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.subscriptions import Types, selection_of
+from allsource.storage.model.reads.subscriptions import Types, selection_of
+from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.subscription import OnDeleted, Start
 

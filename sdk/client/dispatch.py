@@ -23,10 +23,10 @@ from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Welcome
 from allsource.cluster.protocol.requests import ClusterView, PageRead, Request, Result
 from allsource.storage.kernels.twins import UNREADABLE
-from allsource.storage.model.append_results import unknown_because
+from allsource.storage.model.appends.append_results import unknown_because
 from allsource.storage.model.clock import GIVEN_UP, HybridClock, newest_timestamp
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotOwner, UpgradeRequired
-from allsource.storage.model.pages import PackedStreamPage, StreamPage
+from allsource.storage.model.reads.pages import PackedStreamPage, StreamPage
 
 SWEEP_S = 0.02
 """The accuracy of deadlines and retry delays."""

@@ -24,9 +24,9 @@ from allsource.cluster.protocol.subscriptions import (
 )
 from allsource.storage.model.errors import NotFound, Unavailable
 from allsource.storage.model.events import Event
-from allsource.storage.model.pages import TYPES_MAX
-from allsource.storage.model.prefixes import Prefix
-from allsource.storage.model.subscriptions import EventSource, Selection, Span
+from allsource.storage.model.reads.pages import TYPES_MAX
+from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
+from allsource.storage.model.stream_names.prefixes import Prefix
 
 WAIT_S = 30.0
 """The timeout of each read."""

@@ -18,8 +18,9 @@ from typing import Any, NamedTuple
 
 from allsource.storage.appending.causes import Send
 from allsource.storage.model.answers import AppendedStream, AppendResult
-from allsource.storage.model.append import AppendPart, AppendRequest, append_part
-from allsource.storage.model.append_context import as_stored, without_context
+from allsource.storage.model.appends.append import AppendPart, AppendRequest, append_part
+from allsource.storage.model.appends.append_context import as_stored, without_context
+from allsource.storage.model.appends.stored_ids import FoundAppend, IdsPage, LookupIds
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -33,7 +34,6 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.labels import labels_of
-from allsource.storage.model.stored_ids import FoundAppend, IdsPage, LookupIds
 
 REMEMBER_S = 5.0
 

@@ -41,8 +41,9 @@ from allsource.cluster.protocol.subscriptions import deleted_at
 from allsource.storage.model.answers import PartitionStats, StreamInfo
 from allsource.storage.model.errors import NotFound, Unavailable, overtaken
 from allsource.storage.model.events import Event
-from allsource.storage.model.finding import Found, Search, seen_up_to
-from allsource.storage.model.pages import (
+from allsource.storage.model.queries import NO_LIMIT
+from allsource.storage.model.reads.finding import Found, Search, seen_up_to
+from allsource.storage.model.reads.pages import (
     Page,
     PageRead,
     PartitionPage,
@@ -53,7 +54,6 @@ from allsource.storage.model.pages import (
     newest_of,
     read_from,
 )
-from allsource.storage.model.queries import NO_LIMIT
 
 PAGE_EVENTS = 1000
 """The page size of the iterators, and of reads without a limit."""

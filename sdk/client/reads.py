@@ -30,9 +30,9 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import partition_of, partition_of_tag, partitions_of
-from allsource.storage.model.prefixes import Prefix, prefix_of
 from allsource.storage.model.queries import Consistency
-from allsource.storage.model.subscriptions import Types, selection_of
+from allsource.storage.model.reads.subscriptions import Types, selection_of
+from allsource.storage.model.stream_names.prefixes import Prefix, prefix_of
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.ordered import subscription_of

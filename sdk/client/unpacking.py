@@ -30,9 +30,9 @@ from allsource.storage.model.chunks import CHUNK_EVENTS_MAX, CHUNK_RAW_MAX, EVEN
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import Event
 from allsource.storage.model.packing import new_tuple
-from allsource.storage.model.pages import PackedStreamPage
 from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.reads.pages import PackedStreamPage
 
 PAGE_RAW_MAX = 64 << 20
 """The maximum unpacked size of a page, apart from its largest event. Nodes end a page earlier."""

@@ -19,25 +19,21 @@ from allsource.storage.appending.contexts import CONTEXT
 from allsource.storage.appending.outputs import is_output
 from allsource.storage.appending.reused_events import append_timers
 from allsource.storage.appending.sending import append_in_context
-from allsource.storage.model import deletions, queries
+from allsource.storage.model import queries
 from allsource.storage.model.answers import StreamAppend
-from allsource.storage.model.append import (
+from allsource.storage.model.appends.append import (
     AppendPart,
     append_part,
     deletion_request,
     partition_of_append,
     policy_request,
 )
-from allsource.storage.model.append_fields import NO_OPTIONS, held_bytes, options_of
+from allsource.storage.model.appends.append_fields import NO_OPTIONS, held_bytes, options_of
+from allsource.storage.model.appends.stored_ids import Id, IdsPage, LookupIds, StoredPart, look_up
 from allsource.storage.model.arguments import flag
 from allsource.storage.model.clock import with_after
-from allsource.storage.model.errors import NotFound
-from allsource.storage.model.events import Event, Events, new_event_id
-from allsource.storage.model.expected import ANY, Expectation
-from allsource.storage.model.labels import Condition
-from allsource.storage.model.partition import POLICY_STREAM, partition_of
-from allsource.storage.model.queries import Comparison
-from allsource.storage.model.retention import (
+from allsource.storage.model.deletion import deletions
+from allsource.storage.model.deletion.retention import (
     RESUMED,
     PolicyArguments,
     RetentionPolicy,
@@ -45,7 +41,12 @@ from allsource.storage.model.retention import (
     policies_of,
     policy_chunks,
 )
-from allsource.storage.model.stored_ids import Id, IdsPage, LookupIds, StoredPart, look_up
+from allsource.storage.model.errors import NotFound
+from allsource.storage.model.events import Event, Events, new_event_id
+from allsource.storage.model.expected import ANY, Expectation
+from allsource.storage.model.labels import Condition
+from allsource.storage.model.partition import POLICY_STREAM, partition_of
+from allsource.storage.model.queries import Comparison
 from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.searches import LabelErasure

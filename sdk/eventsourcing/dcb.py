@@ -41,8 +41,8 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event, NewEvent, new_event_id
 from allsource.storage.model.json_text import json_of
 from allsource.storage.model.labels import Condition, Match
-from allsource.storage.model.matching import matches
-from allsource.storage.model.pages import TYPES_MAX
+from allsource.storage.model.reads.matching import matches
+from allsource.storage.model.reads.pages import TYPES_MAX
 from allsource.storage.repository import EventStreamRepository
 
 if TYPE_CHECKING:

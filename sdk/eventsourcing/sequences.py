@@ -46,8 +46,8 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.partition import partition_of_tag
+from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.recent import Recent
-from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.repository import EventStreamRepository
 
 HEADS_MAX = 4096

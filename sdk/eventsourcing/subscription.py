@@ -19,7 +19,7 @@ from allsource.storage.embedded.stream_repository import feed_of
 from allsource.storage.model.errors import Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import current_history
-from allsource.storage.model.subscriptions import write_cursor
+from allsource.storage.model.reads.subscriptions import write_cursor
 from allsource.storage.repository import EventStreamRepository
 from allsource.storage.subscriptions.subscription import Subscription as Following
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from allsource.storage.model.append import AppendPart, AppendRequest, StreamCheck
+from allsource.storage.model.appends.append import AppendPart, AppendRequest, StreamCheck
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.labels import Labels

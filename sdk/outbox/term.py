@@ -29,7 +29,7 @@ from allsource.client.client import Client, partition_count, send_append
 from allsource.client.errors import ConnectionRefused
 from allsource.outbox.rows import Row, without_cancellations
 from allsource.outbox.table import OutboxTable
-from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AccessDenied,

@@ -13,8 +13,8 @@ from allsource.outbox import rows, schema
 from allsource.outbox.connections import execute, execute_async
 from allsource.storage.appending.contexts import CONTEXT
 from allsource.storage.model.answers import StreamAppend
-from allsource.storage.model.append import AppendRequest, check_append, partition_of_append
-from allsource.storage.model.append_context import NO_CONTEXT, with_context
+from allsource.storage.model.appends.append import AppendRequest, check_append, partition_of_append
+from allsource.storage.model.appends.append_context import NO_CONTEXT, with_context
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.errors import Rejected
 from allsource.storage.model.events import Events

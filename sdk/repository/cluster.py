@@ -40,24 +40,24 @@ from allsource.config.placeholders import variable_in
 from allsource.config.text_file import trimmed
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, ScavengeResult, StreamInfo
-from allsource.storage.model.append import (
+from allsource.storage.model.appends.append import (
     AppendRequest,
     partition_of_append,
 )
+from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value
 from allsource.storage.model.chunks import CheckedEvents, PackedEvent
 from allsource.storage.model.clock import HybridClock
 from allsource.storage.model.errors import CheckpointsUnsupported, InvalidRequest, StorageFault
 from allsource.storage.model.events import Event
-from allsource.storage.model.finding import Found, Search
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.ordering import Fetch
-from allsource.storage.model.pages import PageRead, PartitionPage, ReadPartition, ReadStream, ReadTag
 from allsource.storage.model.partition import EntityId
-from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.queries import NO_LIMIT, Consistency, StreamsRead
-from allsource.storage.model.stored_ids import IdsPage, LookupIds
-from allsource.storage.model.subscriptions import Selection, Span
+from allsource.storage.model.reads.finding import Found, Search
+from allsource.storage.model.reads.ordering import Fetch
+from allsource.storage.model.reads.pages import PageRead, PartitionPage, ReadPartition, ReadStream, ReadTag
+from allsource.storage.model.reads.subscriptions import Selection, Span
+from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.subscriptions.ordered import Read
 from allsource.storage.subscriptions.searches import LabelErasure

@@ -21,7 +21,7 @@ from allsource.outbox import HeldRows, Relay
 from allsource.outbox.databases import database_of
 from allsource.outbox.schema import HELD, READY
 from allsource.storage.model.errors import InvalidRequest, Rejected
-from allsource.storage.model.subscriptions import EventSource
+from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.testing.clock import microseconds_of
 from allsource.worker.targets import Job, load, start
 

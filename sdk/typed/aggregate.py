@@ -10,7 +10,7 @@ from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.errors import EventsDeleted, NotFound, StreamDeleted, WrongExpectedVersion
 from allsource.storage.model.expected import Expectation, is_met, parse_expected, show_expected
 from allsource.storage.model.partition import check_stream_id
-from allsource.storage.model.snapshots import SNAPSHOT as SNAPSHOT
+from allsource.storage.model.stream_names.snapshots import SNAPSHOT as SNAPSHOT
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
 from allsource.typed.codecs import Codec
 from allsource.typed.commands import keyed_command

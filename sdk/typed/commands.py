@@ -17,8 +17,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from allsource.storage.model.answers import AppendedStream, AppendResult
-from allsource.storage.model.append import STREAMS_MAX
-from allsource.storage.model.append_context import members_of
+from allsource.storage.model.appends.append import STREAMS_MAX
+from allsource.storage.model.appends.append_context import members_of
+from allsource.storage.model.appends.stored_ids import StoredPart
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import (
     EventIdConflict,
@@ -32,7 +33,6 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event, NewEvent
-from allsource.storage.model.stored_ids import StoredPart
 from allsource.typed.bases import pages
 from allsource.typed.store import Typed
 from allsource.typed.updates import Decision

@@ -15,8 +15,8 @@ from typing import Any, cast
 import msgspec
 
 from allsource.storage.model.answers import StreamAppend
-from allsource.storage.model.append_context import members_of
-from allsource.storage.model.deletions import merged
+from allsource.storage.model.appends.append_context import members_of
+from allsource.storage.model.deletion.deletions import merged
 from allsource.storage.model.errors import (
     AccessDenied,
     EventIdConflict,

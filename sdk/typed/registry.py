@@ -26,7 +26,7 @@ from allsource.storage.model.arguments import describe_value, is_async, whole_nu
 from allsource.storage.model.errors import InvalidRequest, Rejected
 from allsource.storage.model.events import JSON, Event, NewEvent, check_event_type
 from allsource.storage.model.json_text import json_of
-from allsource.storage.model.notices import Notice
+from allsource.storage.model.reads.notices import Notice
 from allsource.typed.codecs import Codec, codec_for, encoded, fault
 from allsource.typed.comparison import other_value
 from allsource.typed.renames import Names, Renames

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from allsource.storage.model.errors import TooLarge
 from allsource.storage.model.events import Event
 from allsource.storage.model.labels import MATCH_TYPES_MAX, MATCHES_MAX, Match
-from allsource.storage.model.matching import matches
+from allsource.storage.model.reads.matching import matches
 
 Names = tuple[str, ...]
 """The names that an event has while it is upcast: the stored one first, and that of its class last."""

@@ -2,9 +2,9 @@
 
 A snapshot is a `Snapshot` event in a separate stream, and holds the state at one version. That stream has
 no `{tag}`, whose numbers it would use up, so it is in another partition. Its name depends on the state's
-class, shape and schema version (`model.snapshots`). So a program never reads a snapshot that was written
-for other fields, and an old and a new program do not replace each other's. If the user's grants do not
-cover that stream, one with a scoped name is used.
+class, shape and schema version (`model.stream_names.snapshots`). So a program never reads a snapshot that
+was written for other fields, and an old and a new program do not replace each other's. If the user's grants
+do not cover that stream, one with a scoped name is used.
 
 Old snapshots are left to a retention policy. Deleting them here would need the role `delete`, and would
 stop a worker of release 0.6 that has `on_deleted="raise"`.
@@ -25,7 +25,7 @@ from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.json_text import json_of
 from allsource.storage.model.partition import EntityId
-from allsource.storage.model.snapshots import (
+from allsource.storage.model.stream_names.snapshots import (
     SNAPSHOT,
     scoped_snapshot_stream,
     snapshot_stream,

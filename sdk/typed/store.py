@@ -15,8 +15,8 @@ from allsource.storage.model.errors import EventIdConflict, InvalidRequest, Upgr
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.labels import Condition, Match, query_of
-from allsource.storage.model.notices import Notice
 from allsource.storage.model.partition import check_stream_id, tag_of
+from allsource.storage.model.reads.notices import Notice
 from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 from allsource.typed.bases import Base, append, checked_base, pages

@@ -7,5 +7,5 @@ Modules
     causes         the cause that a handler's changes of timers carry
     reused_events  tells a new timer around a used event from a retry
 
-The store's decision on an append is in `storage.model.decision`.
+The store's decision on an append is in `storage.model.appends.decision`.
 """

@@ -9,7 +9,7 @@ from math import inf
 from time import monotonic
 
 from allsource.storage.model.answers import AppendResult
-from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.errors import InvalidRequest, NotFound, UpgradeRequired
 from allsource.storage.model.events import Event
 from allsource.storage.model.timer_rules.timer_changes import BATCH_OVERLAPS

@@ -1,4 +1,4 @@
-"""`context`: metadata and labels for all appends of a block of code (`storage.model.append_context`).
+"""`context`: metadata and labels for all appends of a block of code (`model.appends.append_context`).
 
 Blocks do not always end in the reverse order of their start, or where they started. A web framework can
 leave one in another task, and the garbage collector closes a generator in whatever code is running. So a
@@ -16,7 +16,7 @@ from functools import wraps
 from types import TracebackType
 from typing import Any, TypeVar, cast
 
-from allsource.storage.model.append_context import AppendContext, context_of
+from allsource.storage.model.appends.append_context import AppendContext, context_of
 from allsource.storage.model.arguments import describe_value, flag
 from allsource.storage.model.errors import InvalidRequest
 

@@ -26,8 +26,8 @@ from allsource.storage.appending.causes import (
     with_cause,
 )
 from allsource.storage.model.answers import AppendedStream, AppendResult
-from allsource.storage.model.append import STREAMS_MAX, AppendPart, AppendRequest, StreamCheck
-from allsource.storage.model.append_fields import options_in
+from allsource.storage.model.appends.append import STREAMS_MAX, AppendPart, AppendRequest, StreamCheck
+from allsource.storage.model.appends.append_fields import options_in
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.errors import (
     EventIdConflict,

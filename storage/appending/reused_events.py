@@ -21,7 +21,7 @@ from typing import NamedTuple
 from allsource.storage.appending.causes import Send
 from allsource.storage.appending.outputs import is_output
 from allsource.storage.model.answers import AppendResult
-from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.chunks import pack_chunks
 from allsource.storage.model.events import NewEvent, new_event_id
 from allsource.storage.model.recent import Recent

@@ -8,8 +8,8 @@ from functools import partial
 from allsource.storage.appending.causes import Send, is_in_handler
 from allsource.storage.appending.outputs import append_output, is_output, send_repeating_timers
 from allsource.storage.model.answers import AppendResult
-from allsource.storage.model.append import AppendRequest
-from allsource.storage.model.append_context import NO_CONTEXT, AppendContext, with_context
+from allsource.storage.model.appends.append import AppendRequest
+from allsource.storage.model.appends.append_context import NO_CONTEXT, AppendContext, with_context
 from allsource.storage.model.timer_rules.timer_changes import request_key
 
 

@@ -16,7 +16,7 @@ from time import monotonic
 from allsource.config.schema import Limits
 from allsource.storage.concurrency.event_loop import keep_running
 from allsource.storage.concurrency.tasks import has_ended_elsewhere
-from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.errors import AllsourceError, EventIdConflict, NotFound
 from allsource.storage.reading.timers import NEVER, QueuePage
 

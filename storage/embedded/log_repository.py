@@ -42,9 +42,12 @@ from allsource.storage.model.answers import (
     PartitionStats,
     StreamInfo,
 )
-from allsource.storage.model.append import AppendRequest, compressed, may_change_timers
-from allsource.storage.model.append_fields import wire_bytes
-from allsource.storage.model.append_results import result_of, result_of_retry
+from allsource.storage.model.appends.append import AppendRequest, compressed, may_change_timers
+from allsource.storage.model.appends.append_fields import wire_bytes
+from allsource.storage.model.appends.append_results import result_of, result_of_retry
+from allsource.storage.model.appends.conditions import Unfinished
+from allsource.storage.model.appends.decision import DuplicateIds, ExpectationFailed, decide
+from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.batches import EventBatch, pack_rows
 from allsource.storage.model.chunks import (
@@ -56,9 +59,7 @@ from allsource.storage.model.chunks import (
     PackedEvent,
     compress_chunks,
 )
-from allsource.storage.model.conditions import Unfinished
-from allsource.storage.model.decision import DuplicateIds, ExpectationFailed, decide
-from allsource.storage.model.deletions import (
+from allsource.storage.model.deletion.deletions import (
     head_of,
     state_at,
 )
@@ -72,23 +73,11 @@ from allsource.storage.model.errors import (
     StreamDeleted,
 )
 from allsource.storage.model.events import Event
-from allsource.storage.model.finding import FindEvents, Found, FoundPage, Search
-from allsource.storage.model.forced import found_history
 from allsource.storage.model.history import CONTINUED, Lineage, current_history, history_id
 from allsource.storage.model.log import (
     MarkAt,
     PartitionState,
     forks_in,
-)
-from allsource.storage.model.pages import (
-    PageRead,
-    PartitionPage,
-    ReadPartition,
-    ReadStream,
-    TagPage,
-    newest_of,
-    of_types,
-    read_from,
 )
 from allsource.storage.model.partition import (
     POLICY_STREAM,
@@ -99,8 +88,19 @@ from allsource.storage.model.partition import (
     partition_of_tag,
 )
 from allsource.storage.model.queries import StreamsRead
-from allsource.storage.model.stored_ids import IdsPage, LookupIds
-from allsource.storage.model.subscriptions import EventSource
+from allsource.storage.model.reads.finding import FindEvents, Found, FoundPage, Search
+from allsource.storage.model.reads.pages import (
+    PageRead,
+    PartitionPage,
+    ReadPartition,
+    ReadStream,
+    TagPage,
+    newest_of,
+    of_types,
+    read_from,
+)
+from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.recovery.forced import found_history
 from allsource.storage.model.timer_rules.timed_append import Decision, with_timers
 from allsource.storage.model.timer_state import timer_records
 from allsource.storage.model.timer_state.timer_scan import TimerScan

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.interface import Storage
-from allsource.storage.model.decision import size_in_record
+from allsource.storage.model.appends.decision import size_in_record
 from allsource.storage.model.entry import EVENTS, Entry, NewAppend, Place, StoredAppend, make_entry
 from allsource.storage.model.errors import OutcomeUnknown
 from allsource.storage.model.history import Lineage

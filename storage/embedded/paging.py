@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import TypeAlias
 
-from allsource.storage.model import ordering
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.errors import NotFound, overtaken
 from allsource.storage.model.events import Event
-from allsource.storage.model.pages import PageRead, ReadPartition, ReadStream
-from allsource.storage.model.subscriptions import EventSource, Span
+from allsource.storage.model.reads import ordering
+from allsource.storage.model.reads.pages import PageRead, ReadPartition, ReadStream
+from allsource.storage.model.reads.subscriptions import EventSource, Span
 from allsource.storage.subscriptions.ordered import Read
 
 Fetch: TypeAlias = Callable[[PageRead], Awaitable[list[Event]]]

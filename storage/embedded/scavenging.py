@@ -23,11 +23,11 @@ from allsource.storage.concurrency.threads import in_thread
 from allsource.storage.interface import Storage
 from allsource.storage.model.answers import ScavengeResult as ScavengeResult
 from allsource.storage.model.arguments import describe_value
-from allsource.storage.model.deletions import Deletion
+from allsource.storage.model.cleanup.retention_plan import RetentionPlanner, policies_at
+from allsource.storage.model.cleanup.scavenge import Scavenge, cleared_of
+from allsource.storage.model.deletion.deletions import Deletion
+from allsource.storage.model.deletion.retention import Policies
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
-from allsource.storage.model.retention import Policies
-from allsource.storage.model.retention_plan import RetentionPlanner, policies_at
-from allsource.storage.model.scavenge import Scavenge, cleared_of
 
 DEDUPLICATION_WINDOW_S = 86_400.0
 """For how long after a deletion a retried append of the deleted events is recognized, by default."""

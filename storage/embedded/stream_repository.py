@@ -47,7 +47,7 @@ from allsource.storage.embedded.scavenging import (
     ScavengeResult,
     ScavengeScheduler,
 )
-from allsource.storage.model import deletions, queries
+from allsource.storage.model import queries
 from allsource.storage.model.answers import (
     AppendResult,
     PartitionStats,
@@ -55,7 +55,7 @@ from allsource.storage.model.answers import (
     StreamInfo,
     parse_token,
 )
-from allsource.storage.model.append import (
+from allsource.storage.model.appends.append import (
     AppendRequest,
     append_part,
     check_append,
@@ -63,6 +63,7 @@ from allsource.storage.model.append import (
     partition_of_append,
     policy_request,
 )
+from allsource.storage.model.appends.stored_ids import Id, IdsPage, LookupIds, StoredPart, look_up
 from allsource.storage.model.arguments import describe_value, flag, text, whole_number
 from allsource.storage.model.chunks import CheckedEvents, PackedEvent
 from allsource.storage.model.clock import (
@@ -72,6 +73,14 @@ from allsource.storage.model.clock import (
     is_administrative,
     too_far_ahead,
     with_after,
+)
+from allsource.storage.model.deletion import deletions
+from allsource.storage.model.deletion.retention import (
+    Policies,
+    PolicyArguments,
+    RetentionPolicy,
+    StoredPolicies,
+    policies_of,
 )
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -85,19 +94,15 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
-from allsource.storage.model.finding import Found, Search, TagEventList
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.ordering import OrderedMerge
-from allsource.storage.model.pages import PageRead, ReadPartition, ReadStream, addressed_partition
 from allsource.storage.model.partition import (
     POLICY_STREAM,
     EntityId,
     check_name,
     partition_of_tag,
 )
-from allsource.storage.model.prefixes import Prefix, prefix_of
 from allsource.storage.model.queries import (
     Comparison,
     Consistency,
@@ -105,16 +110,12 @@ from allsource.storage.model.queries import (
     checked_partition,
     page_size,
 )
-from allsource.storage.model.retention import (
-    Policies,
-    PolicyArguments,
-    RetentionPolicy,
-    StoredPolicies,
-    policies_of,
-)
-from allsource.storage.model.stored_ids import Id, IdsPage, LookupIds, StoredPart, look_up
+from allsource.storage.model.reads.finding import Found, Search, TagEventList
+from allsource.storage.model.reads.ordering import OrderedMerge
+from allsource.storage.model.reads.pages import PageRead, ReadPartition, ReadStream, addressed_partition
+from allsource.storage.model.reads.subscriptions import EventSource, Types, selection_of
+from allsource.storage.model.stream_names.prefixes import Prefix, prefix_of
 from allsource.storage.model.streams import EventStream
-from allsource.storage.model.subscriptions import EventSource, Types, selection_of
 from allsource.storage.model.timers import PendingTimer, Timer
 from allsource.storage.reading.timers import QueuePage
 from allsource.storage.subscriptions import searches
@@ -510,7 +511,7 @@ class EventStreamRepository(ABC):
     async def _append(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        """Apply the outcome of `model.decision.decide` for a validated request."""
+        """Apply the outcome of `model.appends.decision.decide` for a validated request."""
 
     async def lookup(
         self, stream: str, ids: Iterable[Id], *, timeout_s: float | None = None

@@ -8,5 +8,6 @@ Modules
     parked_index     counts and pages parked events, without reading their links twice
     partition_reads  lets a read of many partitions continue without those that are unavailable
 
-The members of a group are in `client.consuming`, and the names of its streams in `storage.model.groups`.
+The members of a group are in `client.consuming`, and the names of its streams in
+`storage.model.stream_names.groups`.
 """

@@ -50,8 +50,10 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Events, NewEvent, new_event_id
 from allsource.storage.model.expected import Expectation
-from allsource.storage.model.group_filter import EVERYTHING, Definition, GroupFilter
-from allsource.storage.model.groups import (
+from allsource.storage.model.partition import check_stream_id, deletions_stream, partition_of
+from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.stream_names.group_filter import EVERYTHING, Definition, GroupFilter
+from allsource.storage.model.stream_names.groups import (
     PAUSED,
     REPLAY_ASKED,
     REPLAYED,
@@ -68,8 +70,6 @@ from allsource.storage.model.groups import (
     skipped_marks,
     stream_of_group,
 )
-from allsource.storage.model.partition import check_stream_id, deletions_stream, partition_of
-from allsource.storage.model.subscriptions import EventSource
 
 ABOVE_CLAIMS = 1000
 """A change raises the generation by this much. A member that read the mark earlier claims the next

@@ -19,8 +19,10 @@ from allsource.storage.groups.partition_reads import PartitionReads
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import AccessDenied, NotFound
 from allsource.storage.model.events import Event, NewEvent
-from allsource.storage.model.group_filter import Definition, definition_in
-from allsource.storage.model.groups import (
+from allsource.storage.model.partition import DELETIONS, partition_of
+from allsource.storage.model.reads.notices import Notice
+from allsource.storage.model.stream_names.group_filter import Definition, definition_in
+from allsource.storage.model.stream_names.groups import (
     CREATED,
     DELETED,
     FAILED,
@@ -35,8 +37,6 @@ from allsource.storage.model.groups import (
     mark_of_group,
     stream_of_group,
 )
-from allsource.storage.model.notices import Notice
-from allsource.storage.model.partition import DELETIONS, partition_of
 from allsource.storage.model.times import as_datetime
 
 RECENT = 100

@@ -18,7 +18,7 @@ from allsource.storage.groups.group_records import GroupReader
 from allsource.storage.groups.partition_reads import PartitionReads
 from allsource.storage.groups.stream_standing import NoticesAbout, StreamStanding
 from allsource.storage.model.errors import NotFound, StreamDeleted
-from allsource.storage.model.group_filter import GroupFilter
+from allsource.storage.model.stream_names.group_filter import GroupFilter
 
 COUNTING_S = 2.5
 """Half of the default timeout."""

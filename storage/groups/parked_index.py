@@ -22,7 +22,7 @@ from allsource.storage.groups.group_records import (
     parked_event,
 )
 from allsource.storage.model.errors import NotFound
-from allsource.storage.model.groups import parked_stream
+from allsource.storage.model.stream_names.groups import parked_stream
 
 POSITIONS_MAX = 500_000
 """How many positions an index remembers. Each takes about 100 bytes."""

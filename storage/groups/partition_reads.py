@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from typing import TypeVar
 
 from allsource.storage.model.errors import Unavailable
-from allsource.storage.model.groups import stream_of_group
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.stream_names.groups import stream_of_group
 
 _T = TypeVar("_T")
 

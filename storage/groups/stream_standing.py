@@ -19,9 +19,9 @@ from allsource.storage.groups.group_records import (
 )
 from allsource.storage.model.errors import AccessDenied, NotFound, StreamDeleted
 from allsource.storage.model.events import Event
-from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.groups import is_bookkeeping
-from allsource.storage.model.notices import Notice
+from allsource.storage.model.reads.notices import Notice
+from allsource.storage.model.stream_names.group_filter import GroupFilter
+from allsource.storage.model.stream_names.groups import is_bookkeeping
 
 EXAMINED_MAX = 1000
 """How many events a search for one that passes the filter examines. The next is assumed to pass."""

@@ -33,7 +33,7 @@ _Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Chunk = tuple[_Natural, _Natural, _Natural, bytes]
 """The count, the uncompressed size, the codec and the bytes."""
 _Slice = tuple[str, _Natural, _Natural, _Natural, _Natural, _Natural, _Natural, _Chunk]
-"""`storage.model.pages.ChunkSlice`."""
+"""`storage.model.reads.pages.ChunkSlice`."""
 UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError)
 
 decode_events = msgspec.msgpack.Decoder(list[PackedEvent]).decode

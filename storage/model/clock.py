@@ -13,14 +13,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from allsource.storage.model.answers import AppendResult
-from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value
 from allsource.storage.model.errors import AllsourceError, EventIdConflict, InvalidRequest, TimestampAhead
 from allsource.storage.model.events import Event
-from allsource.storage.model.finding import FoundPage
 from allsource.storage.model.packing import new_tuple
-from allsource.storage.model.pages import PartitionPage, StreamPage, TagPage
 from allsource.storage.model.partition import SYSTEM_PREFIX
+from allsource.storage.model.reads.finding import FoundPage
+from allsource.storage.model.reads.pages import PartitionPage, StreamPage, TagPage
 from allsource.storage.model.times import rfc3339
 
 AHEAD_MAX_US = 5_000_000

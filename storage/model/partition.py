@@ -27,15 +27,16 @@ SYSTEM_PREFIX = "$"
 OWN = SYSTEM_PREFIX
 """Its released name."""
 GROUPS = "$group/"
-"""What the names of consumer groups' streams begin with. Clients append to them (`model.groups`)."""
+"""What the names of consumer groups' streams begin with. Clients append to them
+(`model.stream_names.groups`)."""
 CONTROL_STREAM = "$cluster"
 """The stream of the cluster map."""
 AUDIT_STREAM = "$audit"
 """The stream of administrative actions and failed authentications."""
 DELETIONS = "$deletions/"
-"""The prefix of the streams of deletion records, one in each partition (`model.deletions`)."""
+"""The prefix of the streams of deletion records, one in each partition (`model.deletion.deletions`)."""
 ARCHIVE_MARKS = "$erased/"
-"""The prefix of the marks that hold erased versions (`model.erasure_archive`)."""
+"""The prefix of the marks that hold erased versions (`model.deletion.erasure_archive`)."""
 DELETION_MARKS = "$deleted/"
 """The prefix of the marks that point to deletion records."""
 TIMER_MARKS = "$timers/"
@@ -43,9 +44,10 @@ TIMER_MARKS = "$timers/"
 RECEIPT_MARKS = "allsource:receipts/"
 """The prefix of the marks that hold the outcomes of requests over HTTP (`receipts`)."""
 KEPT_IDS_MARK = "allsource:kept-ids"
-"""Counts the appends whose ids outlast the deduplication window (`model.kept_ids`)."""
+"""Counts the appends whose ids outlast the deduplication window (`model.appends.kept_ids`)."""
 POLICY_STREAM = "$retention"
-"""The stream of the retention policies (`model.retention`). It is hashed like an application's stream."""
+"""The stream of the retention policies (`model.deletion.retention`). It is hashed like an application's
+stream."""
 _CONTROL_STREAMS = (CONTROL_STREAM, AUDIT_STREAM)
 DOT_SEGMENTS = (".", "..")
 """The names that HTTP clients remove from a URL's path, even if they are percent-encoded (RFC 3986 §5.2.4).

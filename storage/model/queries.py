@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from allsource.storage.model.answers import StreamAppend
-from allsource.storage.model.append import (
+from allsource.storage.model.appends.append import (
     AppendPart,
     AppendRequest,
     StreamCheck,
@@ -33,13 +33,13 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import NO_EVENTS, Events, NewEvent
 from allsource.storage.model.expected import ANY, Expectation, parse_expected
-from allsource.storage.model.finding import FindEvents
 from allsource.storage.model.labels import Condition, Match, labels_of, query_of
 from allsource.storage.model.packing import new_tuple
-from allsource.storage.model.pages import ReadPartition, ReadStream, ReadTag, until_of
 from allsource.storage.model.partition import check_beginning, check_stream_id, check_tag
-from allsource.storage.model.prefixes import prefix_fields, prefix_of
-from allsource.storage.model.subscriptions import Types, types_of
+from allsource.storage.model.reads.finding import FindEvents
+from allsource.storage.model.reads.pages import ReadPartition, ReadStream, ReadTag, until_of
+from allsource.storage.model.reads.subscriptions import Types, types_of
+from allsource.storage.model.stream_names.prefixes import prefix_fields, prefix_of
 from allsource.storage.model.timers import CancelTimer, SetTimer, Timer, cancellations_of, timers_of
 from allsource.storage.model.times import as_microseconds
 

@@ -1,6 +1,6 @@
 """Runs one append inside a transaction: lock the partition, decide, and write.
 
-`storage.model.decision` decides, based on the state *after* the lock was taken. The writing statement
+`model.appends.decision` decides, based on the state *after* the lock was taken. The writing statement
 (`tables`) updates a stream only if it still has that version, so a manual change that bypasses the lock
 raises `LostRace`.
 
@@ -25,21 +25,26 @@ from typing import Any
 from uuid import UUID
 
 from allsource.storage.model.answers import AppendResult
-from allsource.storage.model.append import STREAMS_MAX, AppendRequest, deletion_in, may_change_timers
-from allsource.storage.model.append_fields import is_plain
-from allsource.storage.model.append_results import result_of, result_of_retry
+from allsource.storage.model.appends.append import (
+    STREAMS_MAX,
+    AppendRequest,
+    deletion_in,
+    may_change_timers,
+)
+from allsource.storage.model.appends.append_fields import is_plain
+from allsource.storage.model.appends.append_results import result_of, result_of_retry
+from allsource.storage.model.appends.conditions import Matched, Unfinished
+from allsource.storage.model.appends.decision import DuplicateIds, ExpectationFailed, decide
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
-from allsource.storage.model.conditions import Matched, Unfinished
-from allsource.storage.model.decision import DuplicateIds, ExpectationFailed, decide
-from allsource.storage.model.deletions import Deletion, DeletionState, applied
+from allsource.storage.model.deletion.deletions import Deletion, DeletionState, applied
 from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend, filler, with_content
 from allsource.storage.model.errors import EventIdConflict
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import ORIGIN
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.pages import ReadTag
 from allsource.storage.model.partition import ARCHIVE_MARKS, DELETIONS, tag_of
+from allsource.storage.model.reads.pages import ReadTag
 from allsource.storage.model.timer_rules.timed_append import timed_streams, with_timers
 from allsource.storage.model.timer_state.timer_records import COUNT_MARK, NOWHERE, StreamTimers
 from allsource.storage.model.times import time_of_append
@@ -80,8 +85,8 @@ class LongSearch(Exception):
 
 @dataclass(frozen=True, slots=True)
 class _Log:
-    """The view of a partition that `model.decision.decide` gets under the lock. There is no log, so a
-    `Place` holds the append's position instead of a log index."""
+    """The view of a partition that `model.appends.decision.decide` gets under the lock. There is no log, so
+    a `Place` holds the append's position instead of a log index."""
 
     versions: Mapping[str, int]
     known: Place | None

@@ -2,7 +2,7 @@
 
 A deletion removes its rows from `events`, or blanks them, in the transaction that stores its record. No
 reader therefore has to filter. A stream's state is the metadata of its newest record, which a mark points
-to (`model.deletions`). Looking it up needs only tables that every schema has.
+to (`model.deletion.deletions`). Looking it up needs only tables that every schema has.
 
 A repository has no log, so it also keeps what later appends need: the first ids and the types of deleted
 parts in `deleted_parts`, and the highest deleted number of each tag in a mark. The parts of an append are
@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.deletions import INTACT, DeletionState, mark_name
+from allsource.storage.model.deletion.deletions import INTACT, DeletionState, mark_name
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import JSON
 from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, tag_of

@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from math import inf
 from typing import Any
 
-from allsource.storage.model.deletions import record_in
+from allsource.storage.model.deletion.deletions import record_in
 from allsource.storage.model.entry import Entry, decode_entry
 from allsource.storage.model.errors import Corrupt, Overloaded
 from allsource.storage.model.partition import DELETIONS

@@ -36,17 +36,16 @@ from allsource.storage.embedded.append_order import PartitionTurns
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, ScavengeResult
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
-from allsource.storage.model.append import AppendRequest, check_append, deletion_request
-from allsource.storage.model.append_fields import options_in
+from allsource.storage.model.appends.append import AppendRequest, check_append, deletion_request
+from allsource.storage.model.appends.append_fields import options_in
+from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.chunks import CheckedEvents
-from allsource.storage.model.deletions import truncation
+from allsource.storage.model.deletion.deletions import truncation
 from allsource.storage.model.errors import CheckpointsUnsupported, NotFound, Overloaded, StreamDeleted
 from allsource.storage.model.events import Event, new_event_id
-from allsource.storage.model.finding import Found, Search
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.pages import PageRead, ReadStream, ReadTag
 from allsource.storage.model.partition import (
     DELETIONS,
     PARTITION_COUNT,
@@ -56,8 +55,9 @@ from allsource.storage.model.partition import (
     partition_of,
 )
 from allsource.storage.model.queries import StreamsRead
-from allsource.storage.model.stored_ids import IdsPage, LookupIds
-from allsource.storage.model.subscriptions import EventSource
+from allsource.storage.model.reads.finding import Found, Search
+from allsource.storage.model.reads.pages import PageRead, ReadStream, ReadTag
+from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.timer_state.timer_records import listed
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.model.times import as_datetime, as_microseconds

@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 
 from allsource.storage.embedded import scavenging
 from allsource.storage.embedded.scavenging import Run, ScavengeResult
-from allsource.storage.model.deletions import DeletionState
+from allsource.storage.model.cleanup.retention_plan import is_age_due, is_excess_due
+from allsource.storage.model.deletion.deletions import DeletionState
+from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, policy_for
 from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
-from allsource.storage.model.retention import Policies, RetentionPolicy, policy_for
-from allsource.storage.model.retention_plan import is_age_due, is_excess_due
 from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres import deleting, purging
 from allsource.storage.postgres.deleting import STREAM_STATES, state_in
@@ -136,8 +136,8 @@ class Scavenging:
 
 # -- the events that exceed the retention policies
 #
-# `model.retention_plan` does this for a log. Here a round pages through the streams under each prefix, and
-# asks `events` for times and sizes. It writes nothing, and its memory is only a cache of sizes.
+# `model.cleanup.retention_plan` does this for a log. Here a round pages through the streams under each
+# prefix, and asks `events` for times and sizes. It writes nothing, and its memory is only a cache of sizes.
 
 STREAMS_AT_ONCE = 256
 EVENTS_AT_ONCE = 10_000

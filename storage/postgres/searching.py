@@ -14,9 +14,9 @@ from functools import cache
 from typing import Any
 
 from allsource.storage.model.entry import NUMBERS_END
-from allsource.storage.model.finding import FindEvents, Found, Search, matching_events
 from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import PARTITION_COUNT, SYSTEM_PREFIX, partition_of_tag
+from allsource.storage.model.reads.finding import FindEvents, Found, Search, matching_events
 from allsource.storage.model.times import as_datetime
 from allsource.storage.postgres.deleting import TAG_MARKS
 from allsource.storage.postgres.lookups import last_until

@@ -73,7 +73,7 @@ from allsource.storage.model.log import (
 from allsource.storage.model.lookups import until_bytes
 from allsource.storage.model.partition import DELETION_MARKS, PARTITION_COUNT, tag_of
 from allsource.storage.model.recent import Recent
-from allsource.storage.model.verification import audit
+from allsource.storage.model.recovery.verification import audit
 from allsource.storage.postgres import log_indexes, log_tables
 from allsource.storage.postgres.driver import NO_CHECKPOINTS
 from allsource.storage.postgres.key_filter import tag_key

@@ -1,4 +1,4 @@
-"""Looks up event ids in the rows of a repository (`storage.model.stored_ids`). It takes no lock."""
+"""Looks up event ids in the rows of a repository (`storage.model.appends.stored_ids`). It takes no lock."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from operator import itemgetter
 from typing import Any
 from uuid import UUID
 
+from allsource.storage.model.appends.stored_ids import IdsPage, IdsPageBuilder, LookupIds
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.entry import Part, StoredAppend, filler
-from allsource.storage.model.stored_ids import IdsPage, IdsPageBuilder, LookupIds
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.postgres.deleting import HAS_TYPES
 

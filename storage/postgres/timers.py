@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any
 
-from allsource.storage.model.deletions import Deletion
+from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.entry import Place, TimerRecord
 from allsource.storage.model.timer_state.timer_records import StreamTimers, timers_in
 from allsource.storage.postgres.log_tables import HAS_LABELS, RAISE_FORMAT_FOR_LABELS

@@ -11,12 +11,12 @@ from typing import NamedTuple
 
 from allsource.storage.interface import Storage
 from allsource.storage.model.chunks import unpack_chunk
-from allsource.storage.model.deletions import DeletionView
+from allsource.storage.model.deletion.deletions import DeletionView
 from allsource.storage.model.entry import Entry, LocatedPart
-from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.groups import is_bookkeeping
 from allsource.storage.model.lookups import STEP_WORK
 from allsource.storage.model.partition import DELETIONS, SYSTEM_PREFIX
+from allsource.storage.model.stream_names.group_filter import GroupFilter
+from allsource.storage.model.stream_names.groups import is_bookkeeping
 from allsource.storage.reading.filters import subject_of
 
 WORK_BYTES = 32 << 20

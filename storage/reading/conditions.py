@@ -1,4 +1,4 @@
-"""One step of the search for an event that fails an append's condition (`model.conditions`).
+"""One step of the search for an event that fails an append's condition (`model.appends.conditions`).
 
 Unlike a read, it examines everything in storage, committed or not. An item with labels visits only the
 index rows of those labels under the tag, so the events of unrelated writers cost nothing. An item without
@@ -11,14 +11,14 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from allsource.storage.interface import Storage
+from allsource.storage.model.appends.conditions import Matched, Unfinished
 from allsource.storage.model.chunks import Chunk
-from allsource.storage.model.conditions import Matched, Unfinished
-from allsource.storage.model.deletions import DeletionState
+from allsource.storage.model.deletion.deletions import DeletionState
 from allsource.storage.model.entry import Entry, Part
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import TagSlice
 from allsource.storage.model.lookups import Lookups
-from allsource.storage.model.matching import (
+from allsource.storage.model.reads.matching import (
     ANY_LABEL,
     candidate_parts,
     matches,

@@ -10,12 +10,12 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from allsource.storage.interface import Storage
-from allsource.storage.model.deleted_parts import SKIPPED_TYPE, DeletedPart
-from allsource.storage.model.deletions import INTACT, DeletionView
+from allsource.storage.model.appends.kept_ids import keeps_ids
+from allsource.storage.model.deletion.deleted_parts import SKIPPED_TYPE, DeletedPart
+from allsource.storage.model.deletion.deletions import INTACT, DeletionView
 from allsource.storage.model.entry import Entry, Part, Place
-from allsource.storage.model.kept_ids import keeps_ids
 from allsource.storage.model.partition import SYSTEM_PREFIX
-from allsource.storage.model.prefixes import Prefix
+from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.reading.committed import are_expired, last_record_by
 
 WORK_BYTES = 2 << 20

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from allsource.storage.model.deletions import record_in
+from allsource.storage.model.deletion.deletions import record_in
 from allsource.storage.model.entry import Entry, LocatedPart, Part
 from allsource.storage.model.partition import DELETIONS, GROUPS
-from allsource.storage.model.prefixes import Prefix
+from allsource.storage.model.stream_names.prefixes import Prefix
 
 
 class Filter:

@@ -12,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from allsource.storage.interface import Storage
+from allsource.storage.model.appends.stored_ids import IdsPage, IdsPageBuilder, LookupIds
 from allsource.storage.model.chunks import PLAIN, unpack_chunk
-from allsource.storage.model.deletions import DeletionRecords
+from allsource.storage.model.deletion.deletions import DeletionRecords
 from allsource.storage.model.entry import GAP, Entry, LocatedPart, Place, StoredAppend
 from allsource.storage.model.lookups import STEP_WORK
-from allsource.storage.model.stored_ids import IdsPage, IdsPageBuilder, LookupIds
 from allsource.storage.model.timer_state.timer_scan import finished
 from allsource.storage.reading.committed import began_with_kept_ids, was_deleted_by
 from allsource.storage.reading.entries import RecentEntries

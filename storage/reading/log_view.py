@@ -1,6 +1,6 @@
 """A partition's log as its writer, a leader or an embedded store, must see it to decide the next append.
 
-`storage.model.decision` makes the decision. Its input must include uncommitted entries, and appends that
+`model.appends.decision` makes the decision. Its input must include uncommitted entries, and appends that
 are decided but not yet proposed, because a second append is ordered after the first before the first
 commits.
 """
@@ -11,10 +11,16 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from allsource.storage.interface import Storage
+from allsource.storage.model.appends.conditions import Matched, Unfinished
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import PLAIN, Chunk
-from allsource.storage.model.conditions import Matched, Unfinished
-from allsource.storage.model.deletions import DeletionRecords, DeletionState, bitmaps_of, head_of, record_in
+from allsource.storage.model.deletion.deletions import (
+    DeletionRecords,
+    DeletionState,
+    bitmaps_of,
+    head_of,
+    record_in,
+)
 from allsource.storage.model.entry import Entry, NewAppend, Part, Place
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.labels import Match

@@ -11,12 +11,14 @@ from collections.abc import Sequence
 from allsource.config.schema import Limits
 from allsource.storage.interface import Storage
 from allsource.storage.model.answers import StreamInfo
-from allsource.storage.model.deletions import INTACT, DeletionView, DeletionViews, listed
+from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
+from allsource.storage.model.deletion.deletions import INTACT, DeletionView, DeletionViews, listed
 from allsource.storage.model.entry import GAP, Entry
 from allsource.storage.model.errors import NotFound, StreamDeleted
-from allsource.storage.model.finding import FindEvents, FoundPage
 from allsource.storage.model.packing import new_tuple
-from allsource.storage.model.pages import (
+from allsource.storage.model.partition import GROUPS, POLICY_STREAM, SYSTEM_PREFIX
+from allsource.storage.model.reads.finding import FindEvents, FoundPage
+from allsource.storage.model.reads.pages import (
     CachedSlices,
     ChunkSlice,
     Page,
@@ -28,10 +30,8 @@ from allsource.storage.model.pages import (
     StreamPage,
     TagPage,
 )
-from allsource.storage.model.partition import GROUPS, POLICY_STREAM, SYSTEM_PREFIX
-from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.recent import Doorkeeper, Recent
-from allsource.storage.model.stored_ids import IdsPage, LookupIds
+from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.model.structs import NativeStruct
 from allsource.storage.reading.committed import info_of, is_until, last_of, newest_slice
 from allsource.storage.reading.continuation import Continuation

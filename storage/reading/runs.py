@@ -20,16 +20,16 @@ from collections.abc import Iterator, Sequence
 from allsource.config.schema import Limits
 from allsource.storage.interface import Storage
 from allsource.storage.model.chunks import ZSTD, Chunk, PackedEvent, pack_chunks, unpack_chunk
-from allsource.storage.model.deletions import INTACT, DeletionState, DeletionView
+from allsource.storage.model.deletion.deletions import INTACT, DeletionState, DeletionView
+from allsource.storage.model.deletion.stored_errors import served_link
 from allsource.storage.model.entry import ChunkHead, Entry, LabelledPart, LocatedPart, Part, is_filler
 from allsource.storage.model.errors import Corrupt
-from allsource.storage.model.groups import PARKED
 from allsource.storage.model.log import StreamSlice, TagSlice
 from allsource.storage.model.lookups import STEP_WORK
 from allsource.storage.model.packing import new_tuple
-from allsource.storage.model.pages import ChunkSlice
 from allsource.storage.model.partition import GROUPS, tag_of
-from allsource.storage.model.stored_errors import served_link
+from allsource.storage.model.reads.pages import ChunkSlice
+from allsource.storage.model.stream_names.groups import PARKED
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.filters import EVERYTHING, Filter
 

@@ -1,7 +1,8 @@
 """Fills a page with the events that match a query, through the index of labels.
 
-`model.matching` finds the candidates and decides what matches, as it does for conditions. This module adds
-what a read needs: a range of numbers and times, the user's scope, and a bound on the work for one page.
+`model.reads.matching` finds the candidates and decides what matches, as it does for conditions. This module
+adds what a read needs: a range of numbers and times, the user's scope, and a bound on the work for one
+page.
 """
 
 from __future__ import annotations
@@ -11,10 +12,15 @@ from collections.abc import Sequence
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import Entry, LocatedPart
 from allsource.storage.model.errors import Corrupt
-from allsource.storage.model.finding import FindEvents, Scope, Search
 from allsource.storage.model.log import TagSlice
-from allsource.storage.model.matching import ANY_LABEL, candidate_parts, matching_offsets, with_type_sets
 from allsource.storage.model.partition import SYSTEM_PREFIX, tag_of
+from allsource.storage.model.reads.finding import FindEvents, Scope, Search
+from allsource.storage.model.reads.matching import (
+    ANY_LABEL,
+    candidate_parts,
+    matching_offsets,
+    with_type_sets,
+)
 from allsource.storage.reading.committed import last_of
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.runs import PageBuilder

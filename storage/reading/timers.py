@@ -11,12 +11,12 @@ from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from allsource.storage.interface import INDEX_MAX, Storage
+from allsource.storage.model.cleanup.scavenge import progress_of
 from allsource.storage.model.entry import Entry, Place
 from allsource.storage.model.errors import Corrupt, Overloaded
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.lookups import Lookups
 from allsource.storage.model.recent import Recent
-from allsource.storage.model.scavenge import progress_of
 from allsource.storage.model.timer_rules.timed_append import DueStream
 from allsource.storage.model.timer_state.timer_records import (
     COUNT_MARK,

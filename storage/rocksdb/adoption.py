@@ -18,10 +18,10 @@ from pathlib import Path
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.files.format import now_rfc3339, read_format, write_format
 from allsource.storage.model.errors import StorageFault
-from allsource.storage.model.forced import start_history
 from allsource.storage.model.history import history_id
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.partition import PARTITION_COUNT
+from allsource.storage.model.recovery.forced import start_history
 from allsource.storage.rocksdb.storage import RocksStorage
 
 

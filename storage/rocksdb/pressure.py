@@ -15,8 +15,8 @@ from time import monotonic
 from typing import NamedTuple
 
 from allsource.storage.interface import Refusal
+from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.errors import DiskFull, Overloaded
-from allsource.storage.model.priority import Priority
 from allsource.storage.rocksdb.database import Database
 from allsource.storage.rocksdb.keys import COLUMN_FAMILIES
 from allsource.storage.rocksdb.options import MEMTABLES_MAX

@@ -1,11 +1,11 @@
 """Builds the data directories of a new cluster from an old cluster's checkpoints, or from a backup.
 
 Committed entries are identical in every checkpoint that has them. Each log is copied up to the restore
-point (`model.restore_point`). Every record is verified first, and a corrupt one is taken from another
-checkpoint. The indexes are rebuilt. The log then gets its new voters (`model.forced`), and keeps its old
-configuration entries. The old cluster map is not copied: the control partition stays empty, and the new
-cluster bootstraps from its config file. Last come the restore's own events, which suspend the retention
-policies and record what is missing (`model.restore_deletions`).
+point (`model.recovery.restore_point`). Every record is verified first, and a corrupt one is taken from
+another checkpoint. The indexes are rebuilt. The log then gets its new voters (`model.recovery.forced`), and
+keeps its old configuration entries. The old cluster map is not copied: the control partition stays empty,
+and the new cluster bootstraps from its config file. Last come the restore's own events, which suspend the
+retention policies and record what is missing (`model.recovery.restore_deletions`).
 
 No node may start until every directory is complete. `storage.files.directory` enforces that.
 
@@ -30,7 +30,13 @@ from typing import NamedTuple
 from allsource.storage.files.checkpoint import read_cut
 from allsource.storage.files.directory import check_empty, claim_existing, claim_to_restore, restored
 from allsource.storage.files.format import Format, read_format
-from allsource.storage.model.decision import size_in_record
+from allsource.storage.model.appends.decision import size_in_record
+from allsource.storage.model.deletion.retention import (
+    POLICIES_SET,
+    SUSPENDED,
+    StoredPolicies,
+    policy_chunks,
+)
 from allsource.storage.model.entry import (
     EVENTS,
     Append,
@@ -43,12 +49,12 @@ from allsource.storage.model.entry import (
     make_gap,
 )
 from allsource.storage.model.errors import Corrupt, InvalidRequest
-from allsource.storage.model.forced import RESTORED, forced
 from allsource.storage.model.history import CONTINUED, history_id
 from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import PartitionState, PartitionWrite
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
-from allsource.storage.model.restore_point import (
+from allsource.storage.model.recovery.forced import RESTORED, forced
+from allsource.storage.model.recovery.restore_point import (
     GroupRewind,
     LogSummary,
     RestoredTimers,
@@ -57,7 +63,6 @@ from allsource.storage.model.restore_point import (
     choose_restore_point,
     moving_marks,
 )
-from allsource.storage.model.retention import POLICIES_SET, SUSPENDED, StoredPolicies, policy_chunks
 from allsource.storage.model.timers import TIMER_BYTES_MAX
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.rocksdb.storage import RocksStorage

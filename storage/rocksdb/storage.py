@@ -58,8 +58,8 @@ from allsource.storage.model.log import (
 )
 from allsource.storage.model.lookups import until_bytes
 from allsource.storage.model.recent import Recent
+from allsource.storage.model.recovery.verification import audit
 from allsource.storage.model.timer_state.timer_records import STREAM_MARKS
-from allsource.storage.model.verification import audit
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.batch import CACHED_HEADS, BatchBuilder, HeadCache, Tail, dropping
 from allsource.storage.rocksdb.checkpoint import take_checkpoint

@@ -2,10 +2,10 @@
 
 Modules
     subscription     `Subscription`, which programs iterate over, and the long-polling `Feed` that it reads
-    ordered          ordered subscriptions and scans, which run the merge of `storage.model.ordering`
+    ordered          ordered subscriptions and scans, which run the merge of `storage.model.reads.ordering`
     losses           tells a loss of events from a removal of snapshots
     repository_feed  the `Feed` of a repository; the cluster client has its own
     searches         `find`, a tag's query and erasure by label, over any source of pages
 
-Selections, cursors and spans are in `storage.model.subscriptions`.
+Selections, cursors and spans are in `storage.model.reads.subscriptions`.
 """

@@ -14,8 +14,8 @@ from typing import NamedTuple, TypeAlias
 from allsource.storage.model.errors import AccessDenied, HistoryChanged, NotFound
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history
-from allsource.storage.model.notices import loss_in
-from allsource.storage.model.prefixes import Prefix
+from allsource.storage.model.reads.notices import loss_in
+from allsource.storage.model.stream_names.prefixes import Prefix
 
 ReadRecords: TypeAlias = Callable[[int, int, int], Awaitable[tuple[list[Event], int]]]
 """`Feed.deletion_records` of one partition: takes the version, the limit and the history."""

@@ -15,8 +15,8 @@ from typing import Any, TypeAlias
 
 from allsource.storage.model.errors import HistoryChanged, InvalidRequest, Unavailable
 from allsource.storage.model.events import Event
-from allsource.storage.model.ordering import Fetch, OrderedMerge
-from allsource.storage.model.subscriptions import Delivery, EventSource, Selection, Span
+from allsource.storage.model.reads.ordering import Fetch, OrderedMerge
+from allsource.storage.model.reads.subscriptions import Delivery, EventSource, Selection, Span
 from allsource.storage.subscriptions.subscription import Feed, Subscription
 
 LATE_S = 1.0

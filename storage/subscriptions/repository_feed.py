@@ -18,7 +18,7 @@ from allsource.storage.model.errors import HistoryChanged, NotFound, Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.partition import deletions_stream
-from allsource.storage.model.subscriptions import EventSource, Selection, Span
+from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
 
 WAIT_S = 30.0
 """The long-poll timeout, after which the feed returns an empty span."""

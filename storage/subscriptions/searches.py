@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from allsource.storage.concurrency.tasks import for_each
-from allsource.storage.model.append import AppendRequest
-from allsource.storage.model.append_fields import UNDATED_US
-from allsource.storage.model.deletions import (
+from allsource.storage.model.appends.append import AppendRequest
+from allsource.storage.model.appends.append_fields import UNDATED_US
+from allsource.storage.model.deletion.deletions import (
     LABEL_ERASURE_MARK,
     Deletion,
     Ranges,
@@ -42,10 +42,17 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event
 from allsource.storage.model.expected import NEVER_MET
-from allsource.storage.model.finding import FindEvents, Found, MergedFind, Search, TagEventList, seen_up_to
-from allsource.storage.model.pages import ReadTag
 from allsource.storage.model.partition import partition_of_tag
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.reads.finding import (
+    FindEvents,
+    Found,
+    MergedFind,
+    Search,
+    TagEventList,
+    seen_up_to,
+)
+from allsource.storage.model.reads.pages import ReadTag
 from allsource.storage.model.timers import PendingTimer
 
 PAGE_EVENTS = 1000

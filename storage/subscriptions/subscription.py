@@ -48,11 +48,10 @@ from allsource.storage.model.history import (
     founding_of,
     lineage_in,
 )
-from allsource.storage.model.notices import only_notices, without_records
 from allsource.storage.model.partition import SYSTEM_PREFIX
-from allsource.storage.model.prefixes import each_prefix
 from allsource.storage.model.printable import pluralize
-from allsource.storage.model.subscriptions import (
+from allsource.storage.model.reads.notices import only_notices, without_records
+from allsource.storage.model.reads.subscriptions import (
     Cursor,
     Delivery,
     EventSource,
@@ -64,6 +63,7 @@ from allsource.storage.model.subscriptions import (
     write_cursor,
     write_cursors,
 )
+from allsource.storage.model.stream_names.prefixes import each_prefix
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.subscriptions.losses import Losses
 

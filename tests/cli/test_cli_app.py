@@ -9,7 +9,7 @@ import click
 import pytest
 
 from allsource.cli import app, main
-from allsource.cli.basic import events_of_lines
+from allsource.cli.events.basic import events_of_lines
 from allsource.cli.targets import DEFAULT_CONFIG, find_target
 from allsource.config.load import load_settings
 from allsource.storage.model.errors import InvalidRequest, NoMajority

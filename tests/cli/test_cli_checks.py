@@ -18,7 +18,7 @@ from allsource.cli.drill.history import (
     Written,
     longest_outage,
 )
-from allsource.storage.model.deletions import DeletionState, truncation
+from allsource.storage.model.deletion.deletions import DeletionState, truncation
 from allsource.storage.model.events import JSON, Event
 
 PARTITION = 3

@@ -11,7 +11,7 @@ from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.grants import Grant
 from allsource.node.admission.users import User
-from allsource.storage.model.append import append_part
+from allsource.storage.model.appends.append import append_part
 from allsource.testing.node import MemoryNode
 from tests.support.imports import Commands, cli, event, joining, lines
 

@@ -9,11 +9,11 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from allsource.cli import node as node_module
 from allsource.cli.control.adopted import AdoptedNode
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
 from allsource.cli.control.scratch import copy_config
+from allsource.cli.nodes import node as node_module
 from allsource.config.listening import reachable_nodes
 from allsource.config.load import load_settings
 from allsource.node import daemon

@@ -18,7 +18,6 @@ import click
 import pytest
 import structlog
 
-from allsource.cli import status as ask
 from allsource.cli.app import run
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.members import command as members_command
@@ -32,6 +31,7 @@ from allsource.cli.members.report import (
     status_json,
     waiting_moves,
 )
+from allsource.cli.nodes import status as ask
 from allsource.cli.targets import DEFAULT_CONFIG
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState

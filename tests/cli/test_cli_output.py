@@ -15,6 +15,7 @@ from rich.console import Console
 
 from allsource.cli import output
 from allsource.cli.control.status import owner_map
+from allsource.cli.event_text.show import event_json, event_line, partition_line, tag_line
 from allsource.cli.numbers import percentile, ranges, show_ms, show_rate
 from allsource.cli.output import (
     echo_json,
@@ -26,7 +27,6 @@ from allsource.cli.output import (
     say,
     to_type,
 )
-from allsource.cli.show import event_json, event_line, partition_line, tag_line
 from allsource.storage.model.events import BINARY, JSON, Event
 
 

@@ -10,13 +10,13 @@ import pytest
 import structlog
 import yaml
 
-from allsource.cli.configure import _warnings
 from allsource.cli.control.cluster import write_config
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.launch.supervisor import Child
 from allsource.cli.launch.watch import Unlaunched
-from allsource.cli.member_views import ask_members
-from allsource.cli.status import RECENT_S, NodeSecurity, next_steps
+from allsource.cli.nodes.configure import _warnings
+from allsource.cli.nodes.member_views import ask_members
+from allsource.cli.nodes.status import RECENT_S, NodeSecurity, next_steps
 from allsource.cli.web import PLAIN, trust_of, web_of
 from allsource.config.load import ConfigFault, load_settings
 from allsource.node.daemon import start_node

@@ -22,7 +22,7 @@ from allsource.client import (
 )
 from allsource.cluster.protocol.requests import DescribeCluster, ReadStream
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.subscriptions import EventSource, write_cursor
+from allsource.storage.model.reads.subscriptions import EventSource, write_cursor
 from tests.client.fake_node import SECRET, FakeCluster
 from tests.toy_service import ToyService
 from tests.waiting import until

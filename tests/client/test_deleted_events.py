@@ -10,7 +10,7 @@ from allsource import Client, EventsDeleted, InvalidRequest, NewEvent, Notice, S
 from allsource.client.paging import Deadline
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import Event
-from allsource.storage.model.subscriptions import EventSource, Selection, Span
+from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.nodes import until_caught_up

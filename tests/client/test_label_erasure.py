@@ -7,7 +7,7 @@ import pytest
 
 from allsource import open_repository
 from allsource.client import Client, MarkRefused, OutcomeUnknown, Unavailable
-from allsource.storage.model.deletions import LABEL_ERASURE_MARK
+from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.storage.subscriptions.searches import record_erasure
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users

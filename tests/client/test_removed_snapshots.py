@@ -9,7 +9,7 @@ import pytest
 
 from allsource import Client, EventsDeleted, NewEvent, SqliteTable, Unavailable
 from allsource.client.feed import ClientFeed
-from allsource.storage.model.snapshots import SNAPSHOT, stream_of_snapshots
+from allsource.storage.model.stream_names.snapshots import SNAPSHOT, stream_of_snapshots
 from tests.node.users import grant, token_of
 from tests.support.followers import messages
 from tests.support.nodes import until_caught_up

@@ -45,7 +45,7 @@ from allsource.storage.model.chunks import (
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.packing import pack
-from allsource.storage.model.pages import PackedStreamPage
+from allsource.storage.model.reads.pages import PackedStreamPage
 from allsource.storage.reading.runs import PAGE_BYTES_MAX
 from tests.cluster.protocol.wire_samples import zstd_that_claims
 from tests.memory import at_most

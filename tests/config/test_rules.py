@@ -7,9 +7,9 @@ import pytest
 from allsource.config.listening import exposure_of
 from allsource.config.rules import ENTRY_HEADROOM_BYTES, EVENT_OVERHEAD_BYTES
 from allsource.node.requests.write.pending import GROUP_APPENDS_MAX, GROUP_BYTES_MAX
-from allsource.storage.model.append import MARKS_MAX, STREAMS_MAX
+from allsource.storage.model.appends.append import MARKS_MAX, STREAMS_MAX
+from allsource.storage.model.appends.decision import size_in_record
 from allsource.storage.model.chunks import pack_events
-from allsource.storage.model.decision import size_in_record
 from allsource.storage.model.entry import EVENTS, Entry, Mark, NewAppend, make_entry
 from tests.config.conftest import REACHABLE, Faults, Load
 from tests.foreign import foreign_event

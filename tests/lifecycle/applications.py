@@ -11,7 +11,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from allsource.client import BINARY, JSON, Backoff, Client, Consumer, Context, Event, SqliteTable
-from allsource.storage.model.snapshots import SNAPSHOT
+from allsource.storage.model.stream_names.snapshots import SNAPSHOT
 from allsource.typed import EventTypes
 from tests.lifecycle.model import Filter, key_of
 from tests.support.http_workers import HttpWorker

@@ -29,7 +29,7 @@ from allsource.node import assembly, daemon
 SHORT_TIMERS = {
     "cli.backup.copying.PAUSE_S": 0.02,
     "cli.members.command.POLL_INTERVAL_S": 0.02,
-    "cli.scavenge.POLL_S": 0.02,
+    "cli.deletion.scavenge.POLL_S": 0.02,
     "client.consuming.consumer.BEAT_S": 0.04,
     "client.consuming.outages.PROBE_EVERY_S": 0.5,
     "client.consuming.partition_worker.MARK_EVERY_S": 0.01,

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from allsource.client import Event, RetentionPolicy
-from allsource.storage.model.snapshots import SNAPSHOT
+from allsource.storage.model.stream_names.snapshots import SNAPSHOT
 
 DATA_BYTES = 400
 OVERHEAD_BYTES_MAX = 60

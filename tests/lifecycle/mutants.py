@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 from unittest.mock import AsyncMock, patch
 
-from allsource.storage.model.retention import StoredPolicies
+from allsource.storage.model.deletion.retention import StoredPolicies
 
 _read_policies = StoredPolicies.of
 
@@ -26,7 +26,7 @@ class Mutant(NamedTuple):
 
 MUTANTS = {
     "every-filter-gets-partitions": Mutant(
-        "storage.model.group_filter.GroupFilter.covers",
+        "storage.model.stream_names.group_filter.GroupFilter.covers",
         lambda self, other: True,
         "start_member('mailer', 'payments'); widen_filter('mailer')",
         "mailer has not handled",
@@ -54,7 +54,7 @@ MUTANTS = {
         "ledger has not handled log-1 version 1",
     ),
     "restore-leaves-policies-in-force": Mutant(
-        "storage.model.retention.StoredPolicies.of",
+        "storage.model.deletion.retention.StoredPolicies.of",
         lambda event: _read_policies(event)._replace(suspended=False),
         "append('log-1', 1); set_policy('log-', 'age', False); backup(False); pass_time(); pass_time();"
         " restore(0, 0, False); scavenge()",
@@ -74,14 +74,14 @@ MUTANTS = {
         "the preview shows",
     ),
     "retry-of-an-erased-event-conflicts": Mutant(
-        "storage.model.append_results._is_stored_as",
+        "storage.model.appends.append_results._is_stored_as",
         lambda stream, event, stored, compares_data: event == stored,
         "append('log-1', 2); erase('log-1', 0); scavenge(); backup(False); restore(0, 0, False);"
         " retry_append(0, False)",
         "a true retry of log-1 version 1 is a conflict",
     ),
     "scavenge-keeps-erased-labels": Mutant(
-        "storage.model.deletions.DeletionState.blanks_all",
+        "storage.model.deletion.deletions.DeletionState.blanks_all",
         lambda self, first, last: False,
         "append('log-1', 1); append('log-2', 1); erase('log-1', 0); erase('log-2', 0); scavenge()",
         "was removed, and is still in",
@@ -161,7 +161,7 @@ MUTANTS = {
         "leaves the snapshots",
     ),
     "removed-snapshot-stops-a-group": Mutant(
-        "storage.model.notices.is_snapshot_stream",
+        "storage.model.reads.notices.is_snapshot_stream",
         lambda stream: False,
         "load_states('log-1', 2); remove_snapshots(0, 'discard'); start_member('mailer', 'all')",
         "is stopped by a removed snapshot",

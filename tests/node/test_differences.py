@@ -8,7 +8,7 @@ import pytest
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.members.progress import ChangeProgress
 from allsource.cli.members.report import Degraded, check_health
-from allsource.cli.status import _show_status
+from allsource.cli.nodes.status import _show_status
 from allsource.cluster.consensus.messages import Append
 from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.config.compared import CHARACTERS_MAX, compared_settings

@@ -18,11 +18,11 @@ from allsource.cluster.shell.replica import DISK_FULL_RETRY_US
 from allsource.node.replica import monitors as watch
 from allsource.node.replica.exit import EXIT_STORAGE
 from allsource.storage.interface import Refusal
+from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import DiskFull, DiskRanFull, OutcomeUnknown, Overloaded
-from allsource.storage.model.groups import mark_of_group, parked_stream, stream_of_group
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.priority import Priority
+from allsource.storage.model.stream_names.groups import mark_of_group, parked_stream, stream_of_group
 from tests.node.appends import append, events, marks_alone
 from tests.node.members import Cluster, clock, streams_in, until
 

@@ -25,7 +25,7 @@ from allsource.node.consumer_groups import coordinator
 from allsource.node.replica import assembly
 from allsource.storage.model.history import ORIGIN
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.subscriptions import Selection, read_cursor, write_cursor
+from allsource.storage.model.reads.subscriptions import Selection, read_cursor, write_cursor
 from allsource.storage.repository import RocksDBEventStreamRepository
 from tests.support.consumers import Running
 from tests.support.nodes import Nodes

@@ -21,7 +21,9 @@ from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import NewEvent
-from allsource.storage.model.groups import (
+from allsource.storage.model.log import PartitionState
+from allsource.storage.model.partition import partition_of
+from allsource.storage.model.stream_names.groups import (
     CREATED,
     DELETED,
     FAILED,
@@ -31,8 +33,6 @@ from allsource.storage.model.groups import (
     retries_stream,
     stream_of_group,
 )
-from allsource.storage.model.log import PartitionState
-from allsource.storage.model.partition import partition_of
 from tests.node.appends import append, events, marks_alone
 from tests.node.members import DEADLINE_S, Cluster, Link, streams_in, until
 from tests.node.observe.exposition import sampled

@@ -16,7 +16,7 @@ from eventsourcing.utils import Environment
 
 from allsource.eventsourcing import AllsourceFactory
 from allsource.eventsourcing.library import HAS_METADATA
-from allsource.storage.model.append import STREAMS_MAX
+from allsource.storage.model.appends.append import STREAMS_MAX
 from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX
 from tests.examples import fenced, page, replaced
 from tests.pyeventsourcing.events import stored

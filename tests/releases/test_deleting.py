@@ -8,10 +8,10 @@ import pytest
 
 from allsource.cli.app import run
 from allsource.client import NewEvent
+from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.events import JSON
 from allsource.storage.model.partition import is_system_stream
-from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.repository import open_repository
 from tests.releases.builds import FORMAT_2, FORMAT_4, RELEASES, build_of
 from tests.releases.stores import Recorded, acknowledged, contents, unpack

@@ -10,7 +10,7 @@ import warnings
 import msgspec
 import pytest
 
-from allsource.cli.groups import states_of_groups
+from allsource.cli.consumers.groups import states_of_groups
 from allsource.client import BlockingClient, InvalidRequest, NewEvent, NotFound, WrongExpectedVersion
 from allsource.cluster.membership.registry import Node, NodeRegistry, Readiness
 from allsource.cluster.membership.router import Forward, RequestRouter

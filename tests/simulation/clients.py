@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from allsource.storage.model.deletions import Deletion
+from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.expected import ANY, EXISTS, NO_STREAM
 from allsource.storage.model.partition import deletions_stream, tag_of

@@ -9,10 +9,10 @@ from unittest import mock
 
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.log import RaftLog
-from allsource.storage.model.deletions import INTACT, DeletionState, DeletionViews
+from allsource.storage.model.cleanup.scavenge import Scavenge
+from allsource.storage.model.deletion.deletions import INTACT, DeletionState, DeletionViews
 from allsource.storage.model.entry import EVENTS, GAP, Entry, Part, is_filler, make_gap
 from allsource.storage.model.log import PartitionWrite
-from allsource.storage.model.scavenge import Scavenge
 from allsource.storage.reading import reader
 from allsource.storage.reading.log_view import LogView
 from allsource.storage.reading.runs import PageBuilder

@@ -2,8 +2,8 @@
 
 Both run while all nodes are stopped, so each life is a separate `Simulation`. The earlier one is stopped in
 the middle of its faults. The next one starts with the disks and the map that the commands would leave, as
-computed by the commands' own functions (`membership.recovery`, `model.forced`). Replicas are chosen as the
-manual tells an operator to choose them.
+computed by the commands' own functions (`membership.recovery`, `model.recovery.forced`). Replicas are
+chosen as the manual tells an operator to choose them.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from allsource.cluster.membership import recovery
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.replica_names import generation_of, node_of
 from allsource.storage.model.entry import Configuration, Entry
-from allsource.storage.model.forced import forced
 from allsource.storage.model.log import HardState
+from allsource.storage.model.recovery.forced import forced
 from tests.simulation.disk import Replica
 from tests.simulation.history import OPEN, UNKNOWN
 from tests.simulation.hosting import Hosting

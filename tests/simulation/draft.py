@@ -2,7 +2,7 @@
 
 All appends that a partition receives in one loop iteration become one entry. Each is decided separately,
 after the earlier ones, and has its own place in the entry. A rejected append does not affect the others.
-This is an independent, brute-force implementation of `storage.model.decision.decide` and of
+This is an independent, brute-force implementation of `storage.model.appends.decision.decide` and of
 `node.requests`.
 """
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from allsource.storage.model.deletions import Deletion
+from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.expected import ANY
-from allsource.storage.model.subscriptions import EventSource, Selection
+from allsource.storage.model.reads.subscriptions import EventSource, Selection
 
 OPEN = -1
 """The operation had not returned when the run ended."""

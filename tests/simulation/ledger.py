@@ -1,7 +1,7 @@
 """A model of deletion: what the commands in a committed log have removed, and what may be missing from it.
 
 It interprets the commands itself and only compares the states that the leader recorded, so it is
-independent of `storage.model.deletions` and `storage.model.scavenge`.
+independent of `storage.model.deletion.deletions` and `storage.model.cleanup.scavenge`.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ from allsource.node.requests.routing.forwarding import Forwarding
 from allsource.node.requests.routing.wait_queue import WaitQueue
 from allsource.node.requests.service import Service as NodeService
 from allsource.node.requests.write.batcher import Batcher
-from allsource.storage.model.append import deletion_request
+from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.errors import (
     AllsourceError,
     EventIdConflict,

@@ -14,10 +14,10 @@ from allsource.node.requests.context import RequestContext
 from allsource.node.requests.read.reads import Barrier, Reads
 from allsource.node.requests.write.batcher import Batcher, _Rejection
 from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder
-from allsource.storage.model import decision
-from allsource.storage.model.append import AppendRequest
-from allsource.storage.model.append_results import result_of, result_of_retry
-from allsource.storage.model.decision import DuplicateIds
+from allsource.storage.model.appends import decision
+from allsource.storage.model.appends.append import AppendRequest
+from allsource.storage.model.appends.append_results import result_of, result_of_retry
+from allsource.storage.model.appends.decision import DuplicateIds
 from allsource.storage.model.entry import StoredAppend
 from allsource.storage.model.errors import (
     AllsourceError,

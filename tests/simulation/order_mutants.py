@@ -6,7 +6,7 @@ from operator import ge
 from unittest.mock import patch
 
 import allsource.client.writes as client_writes
-import allsource.storage.model.ordering as ordering_module
+import allsource.storage.model.reads.ordering as ordering_module
 import tests.simulation.calls as calls_module
 from allsource.storage.model.answers import AppendResult
 

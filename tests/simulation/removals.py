@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from allsource.storage.model.deletions import Deletion
+from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.errors import NotFound, StreamDeleted
 from tests.simulation.evidence import Evidence, name_of
 from tests.simulation.history import (

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from random import Random
 from typing import TYPE_CHECKING
 
-from allsource.storage.model.scavenge import Scavenge
+from allsource.storage.model.cleanup.scavenge import Scavenge
 from tests.simulation.disk import Replica
 from tests.simulation.invariants import Violation
 from tests.simulation.ledger import data_in

@@ -16,7 +16,7 @@ from unittest import mock
 
 import allsource.cluster.consensus.log as log_module
 import allsource.node.requests.write.pending as lanes_module
-import allsource.storage.model.scavenge as scavenge_module
+import allsource.storage.model.cleanup.scavenge as scavenge_module
 from allsource.cluster.consensus.leadership import STUCK_SUSPICIONS_MAX
 from allsource.cluster.membership.placement import owners, replica_sets
 from allsource.storage.model.entry import GAP

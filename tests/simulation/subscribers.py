@@ -20,7 +20,7 @@ from allsource.cluster.protocol.requests import Result
 from allsource.cluster.protocol.subscriptions import read_of, span_of
 from allsource.node.requests.read.long_polls import CUT_OFF_US, PASSED_OVER_US, TICK_US
 from allsource.storage.model.errors import AllsourceError, Corrupt, NotOwner, StreamDeleted, Unavailable
-from allsource.storage.model.subscriptions import EventSource, Selection
+from allsource.storage.model.reads.subscriptions import EventSource, Selection
 from tests.simulation.history import Followed, History, Skipped
 from tests.simulation.invariants import CommittedLog, Violation
 from tests.simulation.node_code import handler_of

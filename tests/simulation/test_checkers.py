@@ -9,7 +9,7 @@ import pytest
 from msgspec import structs
 
 from allsource.storage.model.entry import EVENTS, NOOP, Append, Entry, Mark, NewAppend, make_entry
-from allsource.storage.model.subscriptions import EventSource, Selection
+from allsource.storage.model.reads.subscriptions import EventSource, Selection
 from tests.simulation.checkers import judge
 from tests.simulation.disk import chunks_of
 from tests.simulation.evidence import Evidence

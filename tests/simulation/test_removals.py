@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from allsource.storage.model.append import deletion_request
+from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
-from allsource.storage.model.deletions import Deletion, DeletionState, mark_name
+from allsource.storage.model.deletion.deletions import Deletion, DeletionState, mark_name
 from allsource.storage.model.entry import EVENTS, Mark, make_entry, make_gap
 from allsource.storage.model.events import JSON
 from allsource.storage.model.expected import ANY
-from allsource.storage.model.subscriptions import EventSource, Selection
+from allsource.storage.model.reads.subscriptions import EventSource, Selection
 from tests.simulation.checkers import judge
 from tests.simulation.disk import chunks_of
 from tests.simulation.evidence import Evidence

@@ -28,7 +28,7 @@ from allsource.cluster.protocol.frames import ProtocolError, encode_frame
 from allsource.cluster.protocol.session import ClientSession
 from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings, Settings
-from allsource.storage.model.pages import ReadPartition
+from allsource.storage.model.reads.pages import ReadPartition
 
 MIB = 1 << 20
 JSON = "application/json"

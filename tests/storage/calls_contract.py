@@ -17,6 +17,7 @@ from uuid import uuid4
 
 import pytest
 
+from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.errors import (
     EventsDeleted,
     HistoryChanged,
@@ -31,7 +32,6 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.retention import RetentionPolicy
 from tests.storage.ordering_contract import OrderingContract
 from tests.storage.repository_backend import new
 from tests.storage.timer_contract import TimerContract

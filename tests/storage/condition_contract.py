@@ -1,4 +1,4 @@
-"""The part of the repository contract that covers conditions and checks (`storage.model.conditions`)."""
+"""The part of the repository contract that covers conditions and checks (`model.appends.conditions`)."""
 
 from __future__ import annotations
 

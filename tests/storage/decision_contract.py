@@ -1,4 +1,4 @@
-"""The part of the repository contract that covers the append decision (`storage.model.decision`).
+"""The part of the repository contract that covers the append decision (`storage.model.appends.decision`).
 
 `steps` generates valid and invalid appends that reach every branch. `expected_outcome` computes the
 expected outcome with the pure decision over a log of dictionaries. Every repository is compared with it
@@ -16,7 +16,7 @@ import pytest
 
 from allsource.config.schema import Limits
 from allsource.storage.model.answers import AppendedStream, AppendResult, StreamAppend
-from allsource.storage.model.append import STREAMS_MAX, AppendRequest, partition_of_append
+from allsource.storage.model.appends.append import STREAMS_MAX, AppendRequest, partition_of_append
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AllsourceError,

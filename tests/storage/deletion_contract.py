@@ -16,6 +16,7 @@ import pytest
 
 from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.answers import Removals, StreamAppend, removals_of
+from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     EventIdConflict,
@@ -27,10 +28,9 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import BINARY, Event, NewEvent
-from allsource.storage.model.notices import Notice
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.retention import RetentionPolicy
-from allsource.storage.model.snapshots import stream_of_snapshots
+from allsource.storage.model.reads.notices import Notice
+from allsource.storage.model.stream_names.snapshots import stream_of_snapshots
 from allsource.storage.repository import EventStreamRepository
 from allsource.storage.subscriptions.subscription import Subscription
 from tests.storage.following_contract import PATIENCE_S, numbers, payloads, take

@@ -12,7 +12,7 @@ import pytest
 
 from allsource.storage.model.errors import EventsDeleted, InvalidRequest
 from allsource.storage.model.events import Event, NewEvent
-from allsource.storage.model.notices import Notice
+from allsource.storage.model.reads.notices import Notice
 
 
 async def write_chain(api: Any, prefix: str, numbers: range) -> None:

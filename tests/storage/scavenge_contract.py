@@ -8,22 +8,28 @@ import pytest
 
 from allsource.config.schema import Limits
 from allsource.storage.interface import INDEX_MAX
-from allsource.storage.model import deletions, scavenge
-from allsource.storage.model.append import (
+from allsource.storage.model.appends.append import (
     AppendRequest,
     append_part,
     check_append,
     deletion_request,
     partition_of_append,
 )
-from allsource.storage.model.append_results import result_of_retry
+from allsource.storage.model.appends.append_results import result_of_retry
+from allsource.storage.model.appends.decision import (
+    DuplicateIds,
+    ExpectationFailed,
+    decide,
+    skipped_versions,
+)
 from allsource.storage.model.chunks import unpack_chunks
-from allsource.storage.model.decision import DuplicateIds, ExpectationFailed, decide, skipped_versions
+from allsource.storage.model.cleanup import scavenge
+from allsource.storage.model.cleanup.scavenge import Scavenge, ScavengeProgress, progress_of
+from allsource.storage.model.deletion import deletions
 from allsource.storage.model.entry import EVENTS, GAP, NOOP, Mark, NewAppend, decode_entry, make_entry
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.partition import SYSTEM_PREFIX, partition_of, tag_of
-from allsource.storage.model.scavenge import Scavenge, ScavengeProgress, progress_of
 from allsource.storage.reading.log_view import LogView
 from tests.storage.contract import LABELS, PARTITIONS, P
 from tests.storage.timer_log_contract import TimerLogContract

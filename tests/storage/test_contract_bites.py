@@ -18,9 +18,9 @@ from allsource.storage.embedded import log_repository
 from allsource.storage.embedded.log_repository import LogRepository
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.answers import AppendResult, StreamAppend
-from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.appends.append import AppendRequest
+from allsource.storage.model.appends.decision import DecisionLog, DuplicateIds, ExpectationFailed, decide
 from allsource.storage.model.chunks import CheckedEvents
-from allsource.storage.model.decision import DecisionLog, DuplicateIds, ExpectationFailed, decide
 from allsource.storage.model.entry import Append, Entry, NewAppend, Part, Place
 from allsource.storage.model.errors import AllsourceError, WrongExpectedVersion
 from allsource.storage.model.expected import ANY, is_met, show_expected

@@ -10,16 +10,21 @@ import pytest
 from allsource.config.schema import Limits
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model import deletions
-from allsource.storage.model.append import AppendRequest, append_part, check_append, deletion_request
-from allsource.storage.model.conditions import Unfinished
-from allsource.storage.model.decision import DuplicateIds, decide
+from allsource.storage.model.appends.append import (
+    AppendRequest,
+    append_part,
+    check_append,
+    deletion_request,
+)
+from allsource.storage.model.appends.conditions import Unfinished
+from allsource.storage.model.appends.decision import DuplicateIds, decide
+from allsource.storage.model.cleanup.scavenge import Scavenge
+from allsource.storage.model.deletion import deletions
 from allsource.storage.model.entry import EVENTS, Append, Mark, NewAppend, make_entry
 from allsource.storage.model.errors import Overloaded
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.partition import TIMER_MARKS, partition_of
-from allsource.storage.model.scavenge import Scavenge
 from allsource.storage.model.timer_rules.timed_append import with_timers
 from allsource.storage.model.timer_state import timer_scan
 from allsource.storage.model.timer_state.timer_records import stream_mark, timers_in

@@ -13,7 +13,7 @@ from allsource.cli.targets import find_target
 from allsource.client import NewEvent
 from allsource.config.load import load_settings
 from allsource.storage.files.directory import claim_existing
-from allsource.storage.model.scavenge import Scavenge
+from allsource.storage.model.cleanup.scavenge import Scavenge
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.support.trading import PARTITIONS, config, running
 

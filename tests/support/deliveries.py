@@ -7,7 +7,7 @@ from uuid import UUID, uuid4, uuid5
 
 from allsource.storage.appending.causes import HandlerCall
 from allsource.storage.appending.outputs import batch_handler
-from allsource.storage.model.append import AppendRequest, append_part
+from allsource.storage.model.appends.append import AppendRequest, append_part
 from allsource.storage.model.errors import InvalidRequest, TimerFired
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.timers import Firing, Timer

@@ -15,7 +15,11 @@ import pydantic
 import pytest
 
 from allsource import NewEvent, RetentionPolicy, WrongExpectedVersion, open_repository
-from allsource.storage.model.snapshots import is_snapshot_stream, scoped_snapshot_stream, snapshot_stream
+from allsource.storage.model.stream_names.snapshots import (
+    is_snapshot_stream,
+    scoped_snapshot_stream,
+    snapshot_stream,
+)
 from allsource.typed import Aggregate, Typed
 from tests.support.snapshots import Sum, counting
 from tests.typed.orders import OrderPaid, order_types

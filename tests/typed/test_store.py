@@ -15,7 +15,7 @@ from allsource.client import (
     WrongExpectedVersion,
 )
 from allsource.repository import BlockingRepository
-from allsource.storage.model.pages import TYPES_MAX
+from allsource.storage.model.reads.pages import TYPES_MAX
 from allsource.typed import Typed, UnreadableEvent, bases
 from allsource.typed.bases import Base
 from tests.typed.orders import OrderEvent, OrderPaid, OrderPlaced, order_types

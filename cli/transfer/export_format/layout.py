@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import re
 
-from allsource.cli.event_fields import Fields, event_of, shown_json, string_in
+from allsource.cli.event_text.event_fields import Fields, event_of, shown_json, string_in
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import NewEvent
 

@@ -31,12 +31,12 @@ import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from allsource.cli.schema_versions import version_in
+from allsource.cli.event_text.schema_versions import version_in
 from allsource.cli.transfer.export_format.lines import Header, uuid_texts
 from allsource.client import Event, InvalidRequest, StoredBatch
 from allsource.storage.files.durable import fsync, fsync_directory
 from allsource.storage.kernels import all_json
-from allsource.storage.model.deletions import DeletionState
+from allsource.storage.model.deletion.deletions import DeletionState
 from allsource.storage.model.events import JSON
 from allsource.storage.model.json_text import is_json
 from allsource.storage.model.partition import tag_of

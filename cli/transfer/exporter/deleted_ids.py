@@ -18,8 +18,8 @@ from allsource.cluster.protocol.requests import DeletedPage, ReadDeleted
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.errors import UpgradeRequired
 from allsource.storage.model.partition import KEPT_IDS_MARK
-from allsource.storage.model.prefixes import prefix_fields
-from allsource.storage.model.subscriptions import Cursor, EventSource, Selection
+from allsource.storage.model.reads.subscriptions import Cursor, EventSource, Selection
+from allsource.storage.model.stream_names.prefixes import prefix_fields
 
 _LEFT_OUT = (
     "allsource: the ids of deleted events are left out, because a node runs a release before 0.5. After an"

@@ -55,12 +55,12 @@ from allsource.cli.transfer.stream_state.timers import (
 )
 from allsource.client import Client, Event, StoredBatch, Subscription
 from allsource.node.admission.redaction import HIDDEN_STREAM
-from allsource.storage.model.deletions import DeletionState
+from allsource.storage.model.deletion.deletions import DeletionState
 from allsource.storage.model.errors import AccessDenied, HistoryChanged, InvalidRequest
-from allsource.storage.model.groups import is_group_event
 from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted
 from allsource.storage.model.printable import pluralize
-from allsource.storage.model.subscriptions import Selection, selection_of
+from allsource.storage.model.reads.subscriptions import Selection, selection_of
+from allsource.storage.model.stream_names.groups import is_group_event
 from allsource.storage.platform import IS_POSIX
 from allsource.storage.subscriptions.subscription import Start
 

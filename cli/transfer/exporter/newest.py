@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from allsource.cli.transfer.exporter.selection import EndPositions
 from allsource.client import Client, Event, PartitionEvents, StreamEvents, TagEvents
-from allsource.storage.model.subscriptions import EventSource, Selection, write_cursor
+from allsource.storage.model.reads.subscriptions import EventSource, Selection, write_cursor
 
 _LOOKED_AT = 1000
 """The page size for a stream with a type filter, which the client applies."""

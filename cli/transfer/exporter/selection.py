@@ -11,7 +11,7 @@ import click
 from allsource.client import Client, Subscription
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.history import pairs_of
-from allsource.storage.model.subscriptions import (
+from allsource.storage.model.reads.subscriptions import (
     Cursor,
     EventSource,
     Selection,

@@ -13,7 +13,7 @@ import sqlite3
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 
-from allsource.cli.records import Place
+from allsource.cli.event_text.records import Place
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.importer.reused_ids import ReusedIds
 from allsource.cli.transfer.importer.storing import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, weight_of

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import IO, Any
 
-from allsource.cli.records import Place, Record
+from allsource.cli.event_text.records import Place, Record
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.packing import new_tuple

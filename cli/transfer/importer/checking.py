@@ -14,8 +14,8 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from allsource.cli.event_fields import Fields, fields_of
-from allsource.cli.records import Place, Record
+from allsource.cli.event_text.event_fields import Fields, fields_of
+from allsource.cli.event_text.records import Place, Record
 from allsource.cli.transfer.destination import CALL_S, Destination, at_line
 from allsource.cli.transfer.export_format.completeness import Completeness
 from allsource.cli.transfer.export_format.lines import Stored, header_in, section_end_in

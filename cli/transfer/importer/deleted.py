@@ -18,8 +18,8 @@ from itertools import compress
 from operator import not_
 from typing import NamedTuple
 
+from allsource.cli.event_text.records import Place
 from allsource.cli.output import note
-from allsource.cli.records import Place
 from allsource.cli.transfer.destination import Destination, Head, StoredPart, StreamMismatch, at_line
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.inputs.events import content_digest, is_derived
@@ -30,9 +30,9 @@ from allsource.cli.transfer.stream_state.erasures import Erasures
 from allsource.cli.transfer.stream_state.later_lines import LaterLines
 from allsource.client import AccessDenied, Event, NewEvent
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.deletions import INTACT, DeletionState
+from allsource.storage.model.deletion.deletions import INTACT, DeletionState
 from allsource.storage.model.recent import Recent
-from allsource.storage.model.snapshots import is_snapshot_stream
+from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
 IDS_MAX = 1_000_000
 """About how many ids of stored events are cached. An evicted stream is read again."""

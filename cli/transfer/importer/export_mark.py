@@ -10,7 +10,7 @@ from typing import NamedTuple
 from allsource.client import Client, Mark, MarkRefused
 from allsource.storage.model.history import continuations_of
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.subscriptions import EventSource
+from allsource.storage.model.reads.subscriptions import EventSource
 
 _SIZES = 1 << 44
 

@@ -31,9 +31,9 @@ from io import BufferedReader
 from itertools import chain
 from typing import NotRequired, TypedDict, Unpack
 
-from allsource.cli.event_fields import Fields, fields_of
+from allsource.cli.event_text.event_fields import Fields, fields_of
+from allsource.cli.event_text.records import Record, RecordTooLarge, Splitter, text_bytes_max
 from allsource.cli.output import note, say
-from allsource.cli.records import Record, RecordTooLarge, Splitter, text_bytes_max
 from allsource.cli.targets import Target
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.export_format.completeness import Completeness, LinesMissing
@@ -71,7 +71,7 @@ from allsource.cli.transfer.stream_state.later_lines import LaterLines
 from allsource.cli.transfer.stream_state.timers import InputTimers
 from allsource.client import Client, InvalidRequest
 from allsource.client.client import limits_of
-from allsource.storage.model.deletions import INTACT
+from allsource.storage.model.deletion.deletions import INTACT
 from allsource.storage.model.partition import is_reserved
 from allsource.storage.model.printable import pluralize
 

@@ -14,7 +14,7 @@ from allsource.cli.transfer.importer.export_mark import ExportMark, Section
 from allsource.cli.transfer.importer.storing import Storing
 from allsource.cli.transfer.stream_state.deletions import DeletedLine, InputStreams, Removal
 from allsource.cli.transfer.stream_state.timers import InputTimers
-from allsource.storage.model.deletions import DeletionState
+from allsource.storage.model.deletion.deletions import DeletionState
 
 
 @dataclass

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain, islice
 
-from allsource.cli.records import Record, Splitter
+from allsource.cli.event_text.records import Record, Splitter
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.importer.checking import InputCheck
 from allsource.cli.transfer.inputs.source import ReadAhead

@@ -10,7 +10,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable
 
-from allsource.cli.records import Place
+from allsource.cli.event_text.records import Place
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.temporary import explaining_disk_errors
 from allsource.storage.model.partition import partition_of

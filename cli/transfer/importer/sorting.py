@@ -9,8 +9,8 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable, Iterator
 
-from allsource.cli.event_fields import Fields, fields_of
-from allsource.cli.records import Place, Record
+from allsource.cli.event_text.event_fields import Fields, fields_of
+from allsource.cli.event_text.records import Place, Record
 from allsource.cli.transfer.export_format.completeness import Completeness
 from allsource.cli.transfer.export_format.lines import SectionEnd, header_in, other_bytes, section_end_in
 from allsource.cli.transfer.inputs.events import EventReader

@@ -8,7 +8,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import NamedTuple
 
-from allsource.cli.records import Place
+from allsource.cli.event_text.records import Place
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.inputs.events import is_derived

@@ -35,9 +35,9 @@ from itertools import groupby, islice, pairwise
 from operator import attrgetter
 from typing import Literal, NamedTuple
 
+from allsource.cli.event_text.records import Place
+from allsource.cli.event_text.schema_versions import version_in
 from allsource.cli.output import note
-from allsource.cli.records import Place
-from allsource.cli.schema_versions import version_in
 from allsource.cli.transfer.destination import CALL_S, Destination, StreamMismatch, at_line
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.importer.checking import CLOCK_TOLERANCE_US, time_decreases
@@ -57,7 +57,7 @@ from allsource.client import (
     StreamDeleted,
     WrongExpectedVersion,
 )
-from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.errors import Rejected
 from allsource.storage.model.events import BINARY, Events
 from allsource.storage.model.expected import Expectation

@@ -19,15 +19,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from allsource.cli.event_fields import (
+from allsource.cli.event_text.event_fields import (
     Fields,
     check_keys,
     id_in,
     shown_json,
     string_in,
 )
-from allsource.cli.records import Place, Record
-from allsource.cli.schema_versions import KEY as SCHEMA_VERSION
+from allsource.cli.event_text.records import Place, Record
+from allsource.cli.event_text.schema_versions import KEY as SCHEMA_VERSION
 from allsource.cli.transfer.export_format.layout import laid_out_event
 from allsource.cli.transfer.export_format.lines import (
     Stored,

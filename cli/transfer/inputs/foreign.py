@@ -12,8 +12,8 @@ from decimal import Decimal, InvalidOperation
 from functools import lru_cache
 from itertools import accumulate, pairwise, product
 
-from allsource.cli.event_fields import EVENT_KEYS, Fields, id_in, shown_json, string_in
-from allsource.cli.records import Record
+from allsource.cli.event_text.event_fields import EVENT_KEYS, Fields, id_in, shown_json, string_in
+from allsource.cli.event_text.records import Record
 from allsource.cli.transfer.export_format.layout import LAYOUT_KEYS
 from allsource.node.http import rawjson
 from allsource.storage.model.errors import InvalidRequest

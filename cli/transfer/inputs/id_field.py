@@ -13,7 +13,7 @@ from functools import lru_cache
 from hashlib import blake2b
 from itertools import islice
 
-from allsource.cli.event_fields import Fields, shown_json
+from allsource.cli.event_text.event_fields import Fields, shown_json
 from allsource.cli.transfer.inputs.foreign import ROUNDED, scalars, text_of_value, value_at
 from allsource.storage.model.errors import InvalidRequest
 

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import click
 
-from allsource.cli.records import RecordTooLarge
-from allsource.cli.schema_versions import given_version
+from allsource.cli.event_text.records import RecordTooLarge
+from allsource.cli.event_text.schema_versions import given_version
 from allsource.cli.transfer.inputs.csv_rows import as_json
 from allsource.cli.transfer.inputs.events import EventReader
 from allsource.cli.transfer.inputs.foreign import FieldNames

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from allsource.cli.event_fields import Fields
-from allsource.cli.records import Place
-from allsource.cli.schema_versions import KEY, given_version, with_version
+from allsource.cli.event_text.event_fields import Fields
+from allsource.cli.event_text.records import Place
+from allsource.cli.event_text.schema_versions import KEY, given_version, with_version
 from allsource.cli.transfer.inputs.foreign import value_at
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import NewEvent

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import weakref
 
-from allsource.cli.records import Place
+from allsource.cli.event_text.records import Place
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.temporary import explaining_disk_errors
 from allsource.storage.model.errors import InvalidRequest

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, islice
 
-from allsource.cli.event_fields import Fields, fields_of, string_in
-from allsource.cli.records import Record, Splitter
+from allsource.cli.event_text.event_fields import Fields, fields_of, string_in
+from allsource.cli.event_text.records import Record, Splitter
 from allsource.cli.transfer.inputs.foreign import (
     CLOCK,
     KEYS,

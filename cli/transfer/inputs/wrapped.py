@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
 
-from allsource.cli.event_fields import Fields
-from allsource.cli.records import DEPTH_MAX, GAP, UNTIL_BRACKET, end_of
+from allsource.cli.event_text.event_fields import Fields
+from allsource.cli.event_text.records import DEPTH_MAX, GAP, UNTIL_BRACKET, end_of
 from allsource.node.http import rawjson
 from allsource.storage.model.errors import InvalidRequest
 

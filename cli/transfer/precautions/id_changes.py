@@ -16,8 +16,8 @@ from collections.abc import Iterable, Set
 from contextlib import aclosing, suppress
 from functools import partial
 
-from allsource.cli.event_fields import Fields, id_in
-from allsource.cli.records import Place
+from allsource.cli.event_text.event_fields import Fields, id_in
+from allsource.cli.event_text.records import Place
 from allsource.cli.transfer.destination import Destination, at_line
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.inputs.events import NO_ID, comparable, is_derived

@@ -18,8 +18,8 @@ from contextlib import aclosing, suppress
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
-from allsource.cli.event_fields import Fields, id_in
-from allsource.cli.records import Place, Record
+from allsource.cli.event_text.event_fields import Fields, id_in
+from allsource.cli.event_text.records import Place, Record
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.export_format.layout import laid_out_event
 from allsource.cli.transfer.export_format.lines import Stored

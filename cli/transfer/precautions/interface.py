@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-from allsource.cli.event_fields import Fields
-from allsource.cli.records import Record
+from allsource.cli.event_text.event_fields import Fields
+from allsource.cli.event_text.records import Record
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.inputs.events import EventReader

@@ -15,9 +15,9 @@ from functools import cached_property
 from itertools import chain, product, starmap
 from typing import NamedTuple, TypeVar
 
-from allsource.cli.event_fields import Fields, id_in
-from allsource.cli.records import Record
-from allsource.cli.schema_versions import before_version, version_in
+from allsource.cli.event_text.event_fields import Fields, id_in
+from allsource.cli.event_text.records import Record
+from allsource.cli.event_text.schema_versions import before_version, version_in
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.inputs.events import (
     NO_ID,

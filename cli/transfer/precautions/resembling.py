@@ -16,8 +16,8 @@ from functools import partial
 from itertools import filterfalse
 from typing import IO, NamedTuple
 
-from allsource.cli.event_fields import Fields, fields_of
-from allsource.cli.records import Place, Record
+from allsource.cli.event_text.event_fields import Fields, fields_of
+from allsource.cli.event_text.records import Place, Record
 from allsource.cli.transfer.destination import Destination, Head, at_line
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.inputs.events import NO_ID, Derivation, EventReader, is_derived

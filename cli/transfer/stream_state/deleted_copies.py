@@ -18,8 +18,8 @@ from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
 from allsource.client import Event
-from allsource.storage.model.deleted_parts import DeletedPart
-from allsource.storage.model.deletions import DeletionState
+from allsource.storage.model.deletion.deleted_parts import DeletedPart
+from allsource.storage.model.deletion.deletions import DeletionState
 
 COPY_KEY_BYTES = 10
 """The length of a `copy_key`."""

@@ -29,19 +29,26 @@ from hashlib import blake2b
 from itertools import chain
 from typing import Literal, NamedTuple
 
+from allsource.cli.event_text.records import Place
 from allsource.cli.output import note, to_type
-from allsource.cli.records import Place
 from allsource.cli.transfer.destination import Destination, Head, StreamMismatch, at_line
 from allsource.cli.transfer.export_format.lines import Stored
 from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES, DeletedCopies
 from allsource.cli.transfer.stream_state.old_copies import possible_copies
 from allsource.client import AccessDenied, Event, InvalidRequest, Mark, NewEvent, WrongExpectedVersion
-from allsource.storage.model.deleted_parts import PARTS_MAX, DeletedPart, Remembered
-from allsource.storage.model.deletions import INTACT, Deletion, DeletionState, Ranges, erasures, merged
+from allsource.storage.model.deletion.deleted_parts import PARTS_MAX, DeletedPart, Remembered
+from allsource.storage.model.deletion.deletions import (
+    INTACT,
+    Deletion,
+    DeletionState,
+    Ranges,
+    erasures,
+    merged,
+)
 from allsource.storage.model.errors import TimerFired, UpgradeRequired
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
-from allsource.storage.model.snapshots import is_snapshot_stream
+from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
 _EVENT = struct.Struct(">Q16s")
 """A version and an event id."""

@@ -17,8 +17,8 @@ from allsource.cli.transfer.export_format.lines import Barrier, Header, founding
 from allsource.client import Mark
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import ReadTimers
-from allsource.storage.model.append import deletion_request
-from allsource.storage.model.deletions import timer_barrier
+from allsource.storage.model.appends.append import deletion_request
+from allsource.storage.model.deletion.deletions import timer_barrier
 from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound, UpgradeRequired
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.timer_state.timer_records import key_of

@@ -10,7 +10,7 @@ from contextlib import suppress
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.stream_state.deletions import stream_mark
 from allsource.client import AccessDenied
-from allsource.storage.model.deletions import LABEL_ERASURE_MARK
+from allsource.storage.model.deletion.deletions import LABEL_ERASURE_MARK
 from allsource.storage.model.partition import partition_of
 
 

@@ -11,12 +11,12 @@ from bisect import bisect_right, insort
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
-from allsource.cli.records import Place, Record
+from allsource.cli.event_text.records import Place, Record
 from allsource.cli.transfer.export_format.lines import Stored, deletion_in_line, event_key_in, header_in
 from allsource.cli.transfer.stream_state.deleted_copies import COPY_KEY_BYTES
 from allsource.cli.transfer.stream_state.deletions import Removal, copy_key
 from allsource.cli.transfer.stream_state.timers import timer_in
-from allsource.storage.model.deletions import INTACT, DeletionState
+from allsource.storage.model.deletion.deletions import INTACT, DeletionState
 from allsource.storage.model.errors import InvalidRequest
 
 _KEY_WITHIN = 128

@@ -23,7 +23,7 @@ from allsource.cli.transfer.export_format.lines import ExportedReach
 from allsource.client import AccessDenied, Client, Event
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.partition import SYSTEM_PREFIX
-from allsource.storage.model.subscriptions import Selection
+from allsource.storage.model.reads.subscriptions import Selection
 from allsource.storage.model.timer_state.timer_causes import (
     ALL_PARTITIONS,
     Reach,

@@ -29,9 +29,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from allsource.cli.event_fields import EVENT_KEYS, check_keys, fields_of, id_in
+from allsource.cli.event_text.event_fields import EVENT_KEYS, check_keys, fields_of, id_in
+from allsource.cli.event_text.records import Place, Record
 from allsource.cli.output import note
-from allsource.cli.records import Place, Record
 from allsource.cli.transfer.destination import CALL_S, Destination, at_line
 from allsource.cli.transfer.export_format.completeness import LinesMissing
 from allsource.cli.transfer.export_format.layout import LAYOUT_KEYS, laid_out_event
@@ -70,7 +70,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.labels import labels_of
 from allsource.storage.model.partition import check_name, check_stream_id, tag_of
 from allsource.storage.model.printable import pluralize
-from allsource.storage.model.subscriptions import Cursor, EventSource, Selection
+from allsource.storage.model.reads.subscriptions import Cursor, EventSource, Selection
 from allsource.storage.model.timer_rules.timer_imports import OLDER_EXPORT
 from allsource.storage.model.timer_state.timer_records import REQUESTS_MAX, key_of, may_be_timer_id
 from allsource.storage.model.timers import (

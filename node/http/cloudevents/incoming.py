@@ -41,7 +41,7 @@ from allsource.node.http.cloudevents.attributes import (
     value_of,
 )
 from allsource.node.http.json_bodies import base64_content, json_content
-from allsource.storage.model.append import AppendPart
+from allsource.storage.model.appends.append import AppendPart
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.errors import InvalidRequest

@@ -21,9 +21,9 @@ from allsource.client.consuming.options import BatchContext, Context, ReplayCont
 from allsource.client.consuming.prefetch import size_of
 from allsource.client.consuming.retry import RetryAbandoned
 from allsource.node.http.errors import BatchLost
+from allsource.storage.model.deletion.stored_errors import WHOLE_BATCH
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
-from allsource.storage.model.stored_errors import WHOLE_BATCH
 
 Outcome: TypeAlias = Literal["ack", "retry", "park"]
 

@@ -18,8 +18,14 @@ from allsource.storage.groups.group_control import GroupControl
 from allsource.storage.groups.group_records import DiscardedEvent, discarded_event, newest_type
 from allsource.storage.model.errors import EventIdConflict, WrongExpectedVersion
 from allsource.storage.model.events import NewEvent
-from allsource.storage.model.groups import PAUSED, REPLAYED, RESUMED, group_exists, stream_of_group
 from allsource.storage.model.partition import SYSTEM_PREFIX, partition_of
+from allsource.storage.model.stream_names.groups import (
+    PAUSED,
+    REPLAYED,
+    RESUMED,
+    group_exists,
+    stream_of_group,
+)
 
 
 class KeyedControl(GroupControl):

@@ -13,9 +13,9 @@ from allsource.cluster.protocol.requests import ClusterView, DescribeCluster
 from allsource.node.http.identity import Identity
 from allsource.node.http.receipts import ReceiptSlot, receipt_key
 from allsource.node.requests.internal import SubmitSystem, call
-from allsource.storage.model.groups import stream_of_group
+from allsource.storage.model.appends.receipts import Outcome, Receipt
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.receipts import Outcome, Receipt
+from allsource.storage.model.stream_names.groups import stream_of_group
 
 _RANDOM_DIGITS = 8
 

@@ -28,7 +28,7 @@ from allsource.client.consuming.prefetch import size_of
 from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
-from allsource.storage.model.subscriptions import EventSource, Selection, Span
+from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
 
 _T = TypeVar("_T")
 

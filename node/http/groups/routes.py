@@ -67,7 +67,8 @@ from allsource.storage.model.errors import (
     StreamDeleted,
 )
 from allsource.storage.model.expected import ANY
-from allsource.storage.model.groups import (
+from allsource.storage.model.partition import check_stream_id
+from allsource.storage.model.stream_names.groups import (
     NAME_BYTES_MAX,
     check_group,
     group_exists,
@@ -75,7 +76,6 @@ from allsource.storage.model.groups import (
     mark_of_group,
     stream_of_group,
 )
-from allsource.storage.model.partition import check_stream_id
 from allsource.storage.model.times import as_microseconds, rfc3339
 
 GROUPS_MAX = 100

@@ -10,8 +10,8 @@ from msgspec import UNSET, Meta, UnsetType
 from allsource.node.http import schemas
 from allsource.node.http.shapes import StoredEvent
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.pages import TYPES_MAX
-from allsource.storage.model.prefixes import PREFIXES_MAX
+from allsource.storage.model.reads.pages import TYPES_MAX
+from allsource.storage.model.stream_names.prefixes import PREFIXES_MAX
 
 _Count = Annotated[int, Meta(ge=0)]
 _Time = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]

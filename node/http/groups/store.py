@@ -36,15 +36,15 @@ from allsource.node.http.groups.memory import MemberFeed
 from allsource.node.http.submission import size_of
 from allsource.node.requests.context import RequestSource
 from allsource.node.requests.internal import TIMEOUT_MS, PendingResult
-from allsource.storage.model.append import append_part
+from allsource.storage.model.appends.append import append_part
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.clock import with_after
 from allsource.storage.model.errors import Overloaded, TimestampAhead
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
-from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.queries import append_of, marks_alone
-from allsource.storage.model.subscriptions import EventSource, Selection
+from allsource.storage.model.reads.subscriptions import EventSource, Selection
+from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.subscriptions.subscription import Subscription
 
 PAGE_EVENTS = 200

@@ -61,7 +61,7 @@ from allsource.storage.model.errors import (
     Overloaded,
     ShuttingDown,
 )
-from allsource.storage.model.subscriptions import EventSource, selection_of
+from allsource.storage.model.reads.subscriptions import EventSource, selection_of
 
 MEMBERS_MAX = 128
 """The most members that one node runs."""

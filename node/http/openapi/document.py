@@ -36,7 +36,7 @@ from allsource.node.http.negotiation import NotAcceptable
 from allsource.node.http.operations import WITH_BODY, Errors, Operation, Parameter, Returns
 from allsource.node.http.schemas import COUNT, EXPECTED, OWN_NAME, Schema, does_something, either, in_base64
 from allsource.node.http.shapes import Error
-from allsource.storage.model.append import MARKS_MAX
+from allsource.storage.model.appends.append import MARKS_MAX
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,

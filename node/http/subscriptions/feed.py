@@ -30,8 +30,8 @@ from allsource.node.requests.context import RequestSource
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import AllsourceError, NotFound, ShuttingDown
 from allsource.storage.model.events import Event
-from allsource.storage.model.notices import is_record
-from allsource.storage.model.subscriptions import EventSource, Selection, Span
+from allsource.storage.model.reads.notices import is_record
+from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
 
 WAIT_MS = 30_000
 """The timeout of each read for events."""

@@ -29,7 +29,7 @@ from allsource.node.http.subscriptions.transports import (
 )
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded
 from allsource.storage.model.events import Event
-from allsource.storage.model.subscriptions import Delivery, Selection, selection_of, size_of
+from allsource.storage.model.reads.subscriptions import Delivery, Selection, selection_of, size_of
 from allsource.storage.model.times import TIME_FORMS, read_time
 from allsource.storage.subscriptions.ordered import subscription_of
 from allsource.storage.subscriptions.subscription import Start, Subscription

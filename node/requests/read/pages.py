@@ -38,7 +38,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.config.schema import Limits
 from allsource.storage.interface import Storage
-from allsource.storage.model.group_filter import GroupFilter
+from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.timer_state.timer_causes import exported
 from allsource.storage.model.timer_state.timer_records import ended_in, may_have_forgotten, remembers_timers
 from allsource.storage.model.timers import Edition

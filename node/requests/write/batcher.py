@@ -33,18 +33,23 @@ from allsource.node.requests.write.pending import PendingAppends, Proposed, Resp
 from allsource.node.requests.write.preparation import Preparation
 from allsource.node.requests.write.tag_quota import LIMIT, charge_quota
 from allsource.storage.interface import Refusal, Storage
-from allsource.storage.model.append import check_append, check_append_in_steps, may_change_timers, size_of
-from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.chunks import CheckedEvents
-from allsource.storage.model.clock import AHEAD_MAX_US, too_far_ahead
-from allsource.storage.model.conditions import Unfinished
-from allsource.storage.model.decision import (
+from allsource.storage.model.appends.append import (
+    check_append,
+    check_append_in_steps,
+    may_change_timers,
+    size_of,
+)
+from allsource.storage.model.appends.conditions import Unfinished
+from allsource.storage.model.appends.decision import (
     DuplicateIds,
     ExpectationFailed,
     decide,
     size_in_record,
     skipped_versions,
 )
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.chunks import CheckedEvents
+from allsource.storage.model.clock import AHEAD_MAX_US, too_far_ahead
 from allsource.storage.model.entry import NewAppend, archives
 from allsource.storage.model.errors import (
     AccessDenied,

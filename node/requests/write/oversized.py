@@ -13,9 +13,9 @@ import zstandard
 
 from allsource.config.schema import Limits
 from allsource.storage.kernels.twins import ID_BYTES
-from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.chunks import ZSTD, Chunk
-from allsource.storage.model.deleted_parts import PART_EVENTS_MAX
+from allsource.storage.model.deletion.deleted_parts import PART_EVENTS_MAX
 from allsource.storage.model.partition import AUDIT_STREAM, CONTROL_STREAM, DELETIONS, GROUPS, POLICY_STREAM
 
 HIGHEST_LIMITS: Final = Limits(

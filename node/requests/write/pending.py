@@ -18,8 +18,8 @@ from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import Consensus, RequestContext
 from allsource.node.requests.queue import LockFreeEventQueue, ServiceRate
 from allsource.storage.model.answers import AppendResult
-from allsource.storage.model.append_results import result_of, result_of_retry
-from allsource.storage.model.decision import DuplicateIds
+from allsource.storage.model.appends.append_results import result_of, result_of_retry
+from allsource.storage.model.appends.decision import DuplicateIds
 from allsource.storage.model.entry import Entry, NewAppend, Place, StoredAppend
 from allsource.storage.model.errors import AllsourceError, Corrupt
 from allsource.storage.model.history import ORIGIN, current_history, history_at, stamped

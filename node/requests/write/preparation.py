@@ -16,10 +16,10 @@ from typing import Any
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.requests.context import ReplicaState, RequestContext
 from allsource.node.requests.write.pending import PendingAppends
-from allsource.storage.model.append import may_change_timers
+from allsource.storage.model.appends.append import may_change_timers
+from allsource.storage.model.appends.decision import decide, skipped_versions
 from allsource.storage.model.chunks import CheckedEvents
-from allsource.storage.model.decision import decide, skipped_versions
-from allsource.storage.model.deletions import DeletionState
+from allsource.storage.model.deletion.deletions import DeletionState
 from allsource.storage.model.entry import NewAppend, Place
 from allsource.storage.model.errors import Corrupt, Unavailable
 from allsource.storage.model.timer_rules.timed_append import Decision, Draft, dated, drafting

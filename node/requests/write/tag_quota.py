@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from hashlib import blake2b
 
-from allsource.storage.model.append import AppendRequest
-from allsource.storage.model.decision import DecisionLog
+from allsource.storage.model.appends.append import AppendRequest
+from allsource.storage.model.appends.decision import DecisionLog
 from allsource.storage.model.entry import Append, Mark, NewAppend, append_with
 from allsource.storage.model.errors import AccessDenied
 from allsource.storage.model.part_labels import label_bytes

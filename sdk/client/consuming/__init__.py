@@ -28,6 +28,7 @@ group             inspects and changes a group from outside
 options, store, retry
                   settings, the client interface, and retries of cluster calls
 
-A group's position is a mark in each partition (`storage.model.groups`). Only the member that claimed the
-partition last can move that mark, so two members that both believe they hold it cannot both advance.
+A group's position is a mark in each partition (`storage.model.stream_names.groups`). Only the member that
+claimed the partition last can move that mark, so two members that both believe they hold it cannot both
+advance.
 """

@@ -31,11 +31,11 @@ from allsource.client.consuming.shared_state import SharedState, named
 from allsource.client.consuming.stopping import Stopping
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.errors import HandlerFailed, Park, PartitionLost, RetryAfter
+from allsource.storage.model.deletion.stored_errors import CRASHED, HELD_UP, REMOVED
 from allsource.storage.model.errors import AccessDenied, EventsDeleted
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.printable import pluralize
-from allsource.storage.model.stored_errors import CRASHED, HELD_UP, REMOVED
 
 AHEAD = 8
 """For each unit of `concurrency`, this many events may be queued, also after one that is slow."""
@@ -584,7 +584,7 @@ def without_data(text: str, *events: Event) -> str:
 
     Errors often quote their event, and users who may not read it can see them. Quotations are found by
     comparing text, so short values and values that the handler has transformed stay until the event is
-    removed (`storage.model.stored_errors`).
+    removed (`storage.model.deletion.stored_errors`).
     """
     text = text[: ERROR_CHARACTERS_MAX + QUOTED_MIN]
     pieces = set(_pieces_of(text))

@@ -17,7 +17,7 @@ from allsource.storage.model.events import Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.queries import MarksIn
-from allsource.storage.model.subscriptions import EventSource
+from allsource.storage.model.reads.subscriptions import EventSource
 
 _Marks = Iterable[tuple[str, int, int]]
 

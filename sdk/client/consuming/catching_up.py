@@ -25,9 +25,9 @@ from allsource.storage.groups.group_records import (
     read_definition,
 )
 from allsource.storage.model.backoff import backoff_s
-from allsource.storage.model.groups import PAUSED, group_exists, mark_of_group, parked_stream
 from allsource.storage.model.printable import pluralize
-from allsource.storage.model.subscriptions import EventSource
+from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.stream_names.groups import PAUSED, group_exists, mark_of_group, parked_stream
 
 _OBSTACLES = {
     "unavailable": "the cluster has not responded",

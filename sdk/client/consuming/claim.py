@@ -17,7 +17,8 @@ from typing import NamedTuple, Protocol
 from allsource.client.consuming.options import Table
 from allsource.cluster.protocol.requests import AppendResult, MarkState
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.groups import (
+from allsource.storage.model.history import Lineage, continuations_of, current_history
+from allsource.storage.model.stream_names.groups import (
     ATTEMPTS_BASE,
     attempted_position,
     attempts_mark,
@@ -33,8 +34,7 @@ from allsource.storage.model.groups import (
     skip_mark,
     table_mark,
 )
-from allsource.storage.model.history import Lineage, continuations_of, current_history
-from allsource.storage.model.prefixes import Prefix, prefix_fields
+from allsource.storage.model.stream_names.prefixes import Prefix, prefix_fields
 
 random = SystemRandom()
 """Not the global generator, which every worker of an application may seed alike."""

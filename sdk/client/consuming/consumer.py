@@ -35,7 +35,7 @@ from allsource.storage.appending.causes import HandlerCall
 from allsource.storage.appending.contexts import CONTEXT, only
 from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.groups.group_records import defining, read_definition
-from allsource.storage.model.append_context import NO_CONTEXT, caused_by
+from allsource.storage.model.appends.append_context import NO_CONTEXT, caused_by
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value, is_async
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -47,9 +47,9 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event
-from allsource.storage.model.group_filter import Activity, Definition, decide_filter
-from allsource.storage.model.groups import DELETED, PAUSED, stream_of_group
-from allsource.storage.model.subscriptions import EventSource
+from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.stream_names.group_filter import Activity, Definition, decide_filter
+from allsource.storage.model.stream_names.groups import DELETED, PAUSED, stream_of_group
 from allsource.storage.subscriptions.subscription import OnDeleted
 
 BEAT_S = 1.0
@@ -77,7 +77,7 @@ _H = TypeVar("_H", bound=Callable[..., Any])
 
 class FilterCheck:
     """Decides, at each heartbeat of one run, whether the member may hold partitions. It compares the
-    member's filter with the one that its group has stored (`storage.model.group_filter`).
+    member's filter with the one that its group has stored (`storage.model.stream_names.group_filter`).
 
     A group counts as vacant when it has had no holder for `vacant_s`. `fence` ends the claims of all other
     members, which may not have noticed a wider filter yet.

@@ -13,10 +13,10 @@ from allsource.client.consuming.log import LOG
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, error_metadata
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import HandlerFailed
+from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import Event, NewEvent
-from allsource.storage.model.groups import FAILED, failures_stream, mark_of_group
-from allsource.storage.model.stored_errors import REMOVED
+from allsource.storage.model.stream_names.groups import FAILED, failures_stream, mark_of_group
 
 RECORDING_S = 5.0
 """The timeout for recording a failure."""

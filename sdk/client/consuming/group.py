@@ -27,7 +27,8 @@ from allsource.storage.model.arguments import describe_value, seconds
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import HistoryChanged, InvalidRequest, MarkRefused
 from allsource.storage.model.events import NewEvent
-from allsource.storage.model.groups import (
+from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.stream_names.groups import (
     DELETED,
     attempts_mark,
     deleted_mark,
@@ -36,7 +37,6 @@ from allsource.storage.model.groups import (
     skip_mark,
     table_mark,
 )
-from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.subscriptions.subscription import Start, check_start, first_of
 
 

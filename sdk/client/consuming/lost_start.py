@@ -10,10 +10,10 @@ import asyncio
 
 from allsource.client.consuming.store import Access
 from allsource.storage.model.errors import NotFound
-from allsource.storage.model.groups import deleted_mark, mark_of_group, stream_of_group
 from allsource.storage.model.history import Lineage, continuations_of, current_history, end_of
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.subscriptions import EventSource
+from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.stream_names.groups import deleted_mark, mark_of_group, stream_of_group
 from allsource.storage.subscriptions.subscription import first_of
 
 

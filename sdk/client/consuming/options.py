@@ -10,10 +10,10 @@ from allsource.storage.model.arguments import describe_value, flag, seconds, who
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
-from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.groups import check_group, is_bookkeeping
-from allsource.storage.model.prefixes import prefix_fields
-from allsource.storage.model.subscriptions import Selection
+from allsource.storage.model.reads.subscriptions import Selection
+from allsource.storage.model.stream_names.group_filter import GroupFilter
+from allsource.storage.model.stream_names.groups import check_group, is_bookkeeping
+from allsource.storage.model.stream_names.prefixes import prefix_fields
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, check_on_deleted, check_start
 
 CONCURRENCY_MAX = 10_000

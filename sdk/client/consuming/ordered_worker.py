@@ -31,10 +31,10 @@ from allsource.client.errors import PartitionLost
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, EventsDeleted, MarkRefused
 from allsource.storage.model.events import Event
-from allsource.storage.model.groups import cut_mark, skip_mark
 from allsource.storage.model.history import current_history
 from allsource.storage.model.printable import pluralize
-from allsource.storage.model.subscriptions import Delivery, write_cursor
+from allsource.storage.model.reads.subscriptions import Delivery, write_cursor
+from allsource.storage.model.stream_names.groups import cut_mark, skip_mark
 from allsource.storage.subscriptions.ordered import OrderedSubscription
 
 CLAIMS_LATE_S = 3.0

@@ -42,6 +42,7 @@ from allsource.storage.groups.group_records import (
     discarded_event,
     links_that_count,
 )
+from allsource.storage.model.deletion.stored_errors import CRASHED, LOST, ErrorMetadata
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -52,7 +53,9 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event, Events, NewEvent
 from allsource.storage.model.expected import Expectation
-from allsource.storage.model.groups import (
+from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.reads.pages import ReadPartition
+from allsource.storage.model.stream_names.groups import (
     DELETED,
     DISCARDS_BASE,
     PARKED,
@@ -60,10 +63,7 @@ from allsource.storage.model.groups import (
     REPLAY_BEGUN,
     REPLAYED,
 )
-from allsource.storage.model.pages import ReadPartition
-from allsource.storage.model.partition import DELETIONS
-from allsource.storage.model.prefixes import Prefix
-from allsource.storage.model.stored_errors import CRASHED, LOST, ErrorMetadata
+from allsource.storage.model.stream_names.prefixes import Prefix
 from allsource.storage.subscriptions.subscription import OnDeleted
 
 ERROR_CHARACTERS_MAX = 1000
@@ -75,7 +75,7 @@ REWRITE_LINKS_MAX = 1000
 
 async def error_metadata(store: ConsumerStore, event: Event | None) -> Any:
     """The metadata that keeps a stored error about an event which the handler got erased, or None
-    (`storage.model.stored_errors`)."""
+    (`storage.model.deletion.stored_errors`)."""
     if event is not None and event.erased:
         with suppress(AccessDenied):
             page = await store.read_partition(

@@ -52,6 +52,7 @@ from allsource.client.consuming.stopping import Stopping
 from allsource.client.consuming.store import Access
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.groups.group_records import discarded_event, newest_deletion, read_definition
+from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -62,18 +63,17 @@ from allsource.storage.model.errors import (
     Unavailable,
 )
 from allsource.storage.model.events import Event
-from allsource.storage.model.groups import (
+from allsource.storage.model.history import Lineage, current_history
+from allsource.storage.model.partition import partition_of
+from allsource.storage.model.printable import pluralize
+from allsource.storage.model.reads.notices import Notice
+from allsource.storage.model.reads.subscriptions import EventSource, write_cursor
+from allsource.storage.model.stream_names.groups import (
     REPLAY_ASKED,
     mark_of_group,
     parked_stream,
     stream_of_group,
 )
-from allsource.storage.model.history import Lineage, current_history
-from allsource.storage.model.notices import Notice
-from allsource.storage.model.partition import partition_of
-from allsource.storage.model.printable import pluralize
-from allsource.storage.model.stored_errors import REMOVED
-from allsource.storage.model.subscriptions import EventSource, write_cursor
 from allsource.storage.subscriptions.subscription import Subscription, first_of
 
 MARK_EVERY_S = 0.25

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage
-from allsource.storage.model.subscriptions import EventSource, Selection, Span
+from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
 from allsource.storage.subscriptions.subscription import PAGE_EVENTS, Feed
 
 PREFETCH_BYTES = 64 << 20

@@ -28,7 +28,7 @@ from allsource.storage.groups.group_records import RetryRecord, newest_retry
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, MarkRefused, Unavailable
 from allsource.storage.model.events import Event, NewEvent
-from allsource.storage.model.groups import FAILED, retries_mark, retries_stream, skip_mark
+from allsource.storage.model.stream_names.groups import FAILED, retries_mark, retries_stream, skip_mark
 
 QUIET_S = 1.0
 """A call that succeeds within this time after its first failure is not recorded. It is also the shortest

@@ -12,7 +12,7 @@ from allsource.storage.groups.group_control import CountLag
 from allsource.storage.groups.group_records import GroupReader
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
-from allsource.storage.model.pages import ReadPartition
+from allsource.storage.model.reads.pages import ReadPartition
 from allsource.storage.subscriptions.subscription import Feed, Subscription
 
 

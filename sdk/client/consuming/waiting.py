@@ -23,8 +23,13 @@ from allsource.storage.groups.group_records import (
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import AccessDenied, NotFound
 from allsource.storage.model.events import Event
-from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.groups import deleted_mark, mark_of_group, parked_stream, skipped_marks
+from allsource.storage.model.stream_names.group_filter import GroupFilter
+from allsource.storage.model.stream_names.groups import (
+    deleted_mark,
+    mark_of_group,
+    parked_stream,
+    skipped_marks,
+)
 
 POLL_FIRST_S, POLL_MOST_S = 0.002, 0.05
 CHECK_EVERY = 10

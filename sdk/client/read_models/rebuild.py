@@ -24,9 +24,9 @@ from allsource.storage.groups.group_control import ABOVE_CLAIMS
 from allsource.storage.groups.group_records import read_definition
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import EventsDeleted, InvalidRequest, NotFound
-from allsource.storage.model.groups import mark_of_group
-from allsource.storage.model.notices import loss_in
 from allsource.storage.model.partition import SYSTEM_PREFIX, deletions_stream
+from allsource.storage.model.reads.notices import loss_in
+from allsource.storage.model.stream_names.groups import mark_of_group
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
 
 _POLL_S = 0.05

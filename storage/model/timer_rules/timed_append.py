@@ -19,11 +19,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from allsource.storage.model.append import AppendLimits, AppendPart, AppendRequest, deletion_in
+from allsource.storage.model.appends.append import AppendLimits, AppendPart, AppendRequest, deletion_in
+from allsource.storage.model.appends.conditions import Unfinished
+from allsource.storage.model.appends.decision import (
+    DecisionLog,
+    DuplicateIds,
+    ExpectationFailed,
+    deletion_record,
+)
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
-from allsource.storage.model.conditions import Unfinished
-from allsource.storage.model.decision import DecisionLog, DuplicateIds, ExpectationFailed, deletion_record
-from allsource.storage.model.deletions import INTACT, Deletion
+from allsource.storage.model.deletion.deletions import INTACT, Deletion
 from allsource.storage.model.entry import Append, NewAppend, Place
 from allsource.storage.model.errors import EventIdConflict, MarkRefused, NotFound, Rejected, StreamDeleted
 from allsource.storage.model.expected import ANY

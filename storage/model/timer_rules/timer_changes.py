@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.entry import Place
 from allsource.storage.model.errors import InvalidRequest, Rejected

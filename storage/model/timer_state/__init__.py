@@ -11,7 +11,7 @@ Modules
 The public types are in `model.timers`, and the decision on an append is in `model.timer_rules`.
 
 Constraints
-    Pure, like all of `model`. `model.decision` imports this package, so nothing here may import it.
+    Pure, like all of `model`. `model.appends.decision` imports this package, so nothing here may import it.
     "Timers in handlers" in docs/guarantees.md is the contract. What `timer_causes` and `timer_stamps` do
     for redelivered handlers beyond it is best effort, and gets no new rules.
 """

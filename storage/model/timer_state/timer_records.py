@@ -36,7 +36,7 @@ import msgspec
 from msgspec.structs import replace
 
 from allsource.storage.model.chunks import PackedEvent, unpack_chunks
-from allsource.storage.model.deletions import Deletion
+from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.entry import Append, Mark, NewAppend, Place, TimedAppend, TimerRecord
 from allsource.storage.model.errors import Corrupt, NotFound, Rejected, TimerFired, TooLarge
 from allsource.storage.model.events import NewEvent

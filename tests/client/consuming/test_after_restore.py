@@ -27,8 +27,9 @@ from allsource.client.consuming import consumer
 from allsource.config.load import load_settings
 from allsource.node.consumer_groups import coordinator
 from allsource.node.daemon import start_node
-from allsource.storage.model import restore_point, scavenge
-from allsource.storage.model.groups import claim_mark, mark_of_group
+from allsource.storage.model.cleanup import scavenge
+from allsource.storage.model.recovery import restore_point
+from allsource.storage.model.stream_names.groups import claim_mark, mark_of_group
 from tests.client.consuming.members import caught_up, running
 from tests.waiting import DEADLINE_S, until
 

@@ -15,7 +15,7 @@ from allsource.client import (
 )
 from allsource.client.consuming import consumer, partition_worker
 from allsource.node.consumer_groups import coordinator
-from allsource.storage.model.stored_errors import CRASHED
+from allsource.storage.model.deletion.stored_errors import CRASHED
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running, until_state
 from tests.node.users import grant, listed, token_of, write_users

@@ -35,8 +35,8 @@ from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.partition_worker import AHEAD, PartitionWorker
 from allsource.node.consumer_groups import coordinator
 from allsource.storage.groups.group_records import read_definition
-from allsource.storage.model.groups import PARKED, REPLAYED, parked_stream, stream_of_group
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.stream_names.groups import PARKED, REPLAYED, parked_stream, stream_of_group
 from allsource.testing.node import MemoryNode
 from tests.support.consumers import Running, until_parked
 from tests.support.nodes import Nodes, settings_in

@@ -9,10 +9,10 @@ import pytest
 from allsource import Backoff, EventsDeleted, HandlerFailed, NewEvent, Notice, SqliteTable
 from allsource.client.consuming.attempts import PLACEHOLDER, Attempts, without_data
 from allsource.client.consuming.partition_worker import PartitionWorker
+from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.events import BINARY, JSON, Event
-from allsource.storage.model.groups import failures_stream
 from allsource.storage.model.partition import deletions_stream
-from allsource.storage.model.stored_errors import REMOVED
+from allsource.storage.model.stream_names.groups import failures_stream
 from allsource.testing.node import MemoryNode
 from tests import waiting
 

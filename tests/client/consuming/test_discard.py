@@ -9,7 +9,7 @@ import pytest
 from allsource.client import Backoff, InvalidRequest, NewEvent, NotFound, SqliteTable
 from allsource.client.consuming import consumer, parking
 from allsource.storage.groups import group_control
-from allsource.storage.model.groups import mark_of_group
+from allsource.storage.model.stream_names.groups import mark_of_group
 from allsource.testing.node import MemoryNode
 from tests.support.consumers import Running, until_parked
 from tests.waiting import until

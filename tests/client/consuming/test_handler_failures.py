@@ -14,7 +14,7 @@ from allsource.client.consuming.database_errors import store_outage_in
 from allsource.client.errors import ClientClosed, WaitTimeout
 from allsource.node.consumer_groups import coordinator
 from allsource.storage.model import errors
-from allsource.storage.model.append_results import unknown_because
+from allsource.storage.model.appends.append_results import unknown_because
 from allsource.storage.model.errors import NoOwner, OutcomeUnknown, Unavailable
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running, until_state

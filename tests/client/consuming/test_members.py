@@ -28,9 +28,9 @@ from allsource.client.consuming.claim import Claim, claim
 from allsource.client.consuming.parking import Parking
 from allsource.cluster.protocol.requests import AppendResult, MemberShare
 from allsource.storage.groups.group_records import links_that_count
-from allsource.storage.model.groups import mark_of_group, parked_stream
-from allsource.storage.model.pages import TYPES_MAX
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.reads.pages import TYPES_MAX
+from allsource.storage.model.stream_names.groups import mark_of_group, parked_stream
 from allsource.testing.node import MemoryNode
 from tests.waiting import until
 

@@ -19,11 +19,11 @@ from allsource.client import (
 from allsource.client.consuming import consumer, ordered_worker, partition_worker
 from allsource.client.feed import ClientFeed
 from allsource.node.consumer_groups import coordinator
-from allsource.storage.model.append import MARKS_MAX
-from allsource.storage.model.groups import claim_mark, mark_of_group
-from allsource.storage.model.pages import ReadPartition
+from allsource.storage.model.appends.append import MARKS_MAX
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.subscriptions import EventSource
+from allsource.storage.model.reads.pages import ReadPartition
+from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.stream_names.groups import claim_mark, mark_of_group
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.support.consumers import Running

@@ -10,7 +10,7 @@ import pytest
 
 from allsource.client import Backoff, EventIdConflict, NewEvent, Timer, WrongExpectedVersion
 from allsource.storage.appending.outputs import batch_handler
-from allsource.storage.model.append import STREAMS_MAX
+from allsource.storage.model.appends.append import STREAMS_MAX
 from allsource.testing.node import MemoryNode
 from tests.support.consumers import Running
 from tests.waiting import until

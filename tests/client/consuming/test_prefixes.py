@@ -4,7 +4,7 @@ import pytest
 
 from allsource.client import GroupFilter, NewEvent, Notice
 from allsource.client.consuming import consumer
-from allsource.storage.model.groups import prefix_mark, scope_of
+from allsource.storage.model.stream_names.groups import prefix_mark, scope_of
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running
 

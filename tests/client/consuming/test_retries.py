@@ -20,7 +20,7 @@ from allsource.client import (
 )
 from allsource.client.consuming import consumer, retry_reports
 from allsource.node.consumer_groups import coordinator
-from allsource.storage.model.stored_errors import REMOVED
+from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running, until_state
 from tests.support.consumers import until_parked

@@ -12,8 +12,8 @@ from allsource.client.consuming import parking, retry_reports
 from allsource.client.consuming.attempts import PLACEHOLDER
 from allsource.node.retention import stored_errors
 from allsource.storage.groups import listing
-from allsource.storage.model.groups import retries_stream
-from allsource.storage.model.stored_errors import REMOVED
+from allsource.storage.model.deletion.stored_errors import REMOVED
+from allsource.storage.model.stream_names.groups import retries_stream
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.waiting import DEADLINE_S

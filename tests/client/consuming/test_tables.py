@@ -31,8 +31,8 @@ from allsource.client.consuming.release import Release
 from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.read_models.last_commit import LastCommit
 from allsource.client.read_models.retrying_table import RetryingTable
-from allsource.storage.model.groups import mark_of_group
 from allsource.storage.model.history import Fork
+from allsource.storage.model.stream_names.groups import mark_of_group
 from allsource.testing.node import MemoryNode
 from tests.storage.postgres_server import PostgresServer
 from tests.waiting import until

@@ -12,12 +12,12 @@ from allsource.cluster.protocol.kinds import Kind
 from allsource.cluster.protocol.message_codec import decode_messages, encode_message
 from allsource.cluster.protocol.payload import batch_prefix, unpack
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model.deletions import mark_name
+from allsource.storage.model.deletion.deletions import mark_name
 from allsource.storage.model.entry import GAP, Mark, NewAppend, make_gap
 from allsource.storage.model.entry import Append as StoredAppend
 from allsource.storage.model.errors import Corrupt
-from allsource.storage.model.forced import forced
 from allsource.storage.model.log import HardState, PartitionWrite
+from allsource.storage.model.recovery.forced import forced
 from tests.cluster.consensus.bench import Bench, entry
 from tests.storage.logs import part
 from tests.structs import replace

@@ -40,9 +40,10 @@ from allsource.cluster.protocol.requests import (
     TimersPage,
 )
 from allsource.storage.model.answers import Removals, StreamInfo
-from allsource.storage.model.append import StreamCheck, deletion_request, policy_request
+from allsource.storage.model.appends.append import StreamCheck, deletion_request, policy_request
+from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.chunks import Chunk
-from allsource.storage.model.deletions import Deletion
+from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -52,10 +53,9 @@ from allsource.storage.model.errors import (
     StreamDeleted,
     UpgradeRequired,
 )
-from allsource.storage.model.finding import FindEvents, FoundPage
 from allsource.storage.model.labels import Condition
 from allsource.storage.model.partition import partition_of, partition_of_tag
-from allsource.storage.model.stored_ids import IdsPage, LookupIds
+from allsource.storage.model.reads.finding import FindEvents, FoundPage
 from tests.cluster.protocol.wire_samples import CHUNKS, N2, REQUESTS, RESULTS, RUN, acceptor, dialler, pair
 
 PARTS = (AppendPart("s", -1, CHUNKS),)

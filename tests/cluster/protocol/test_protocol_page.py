@@ -27,7 +27,8 @@ from allsource.cluster.protocol.incarnations import PEER_ONLY_CODES
 from allsource.cluster.protocol.layout import Layout
 from allsource.cluster.sockets import connection
 from allsource.cluster.transport import server, server_connection
-from allsource.storage.model import append, chunks, partition
+from allsource.storage.model import chunks, partition
+from allsource.storage.model.appends import append
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "cluster" / "protocol" / "PROTOCOL.md").read_text()

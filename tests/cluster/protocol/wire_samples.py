@@ -68,8 +68,10 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.cluster.protocol.session import DiallerEvent
 from allsource.storage.model.answers import Removals, StreamInfo
+from allsource.storage.model.appends.receipts import ReceiptKey
+from allsource.storage.model.appends.stored_ids import FoundAppend, IdsPage, LookupIds
 from allsource.storage.model.chunks import ZSTD, Chunk, pack_events
-from allsource.storage.model.deleted_parts import DeletedPart, Remembered
+from allsource.storage.model.deletion.deleted_parts import DeletedPart, Remembered
 from allsource.storage.model.entry import CONFIG, EVENTS, NOOP, Configuration, Entry, Mark, make_entry
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -81,11 +83,9 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import NewEvent
-from allsource.storage.model.finding import FindEvents, FoundPage, Scope
 from allsource.storage.model.identity import Identity
 from allsource.storage.model.labels import Match
-from allsource.storage.model.receipts import ReceiptKey
-from allsource.storage.model.stored_ids import FoundAppend, IdsPage, LookupIds
+from allsource.storage.model.reads.finding import FindEvents, FoundPage, Scope
 from allsource.storage.model.timer_state.timer_records import StoredTimer
 from allsource.storage.model.timers import (
     CancelTimer,

@@ -32,14 +32,20 @@ from allsource.cluster.protocol.requests import (
     Request,
 )
 from allsource.node.http.groups.workers import member_name
-from allsource.storage.model.append import StreamCheck, deletion_request
+from allsource.storage.model.appends.append import StreamCheck, deletion_request
+from allsource.storage.model.appends.stored_ids import LookupIds
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import pack_events
-from allsource.storage.model.deletions import Deletion, deletion, erasure, timer_erasure, truncation
+from allsource.storage.model.deletion.deletions import (
+    Deletion,
+    deletion,
+    erasure,
+    timer_erasure,
+    truncation,
+)
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.labels import Condition
-from allsource.storage.model.stored_ids import LookupIds
 from allsource.storage.model.timers import CancelTimer, SetTimer
 from tests.node.users import grant
 

@@ -32,7 +32,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.config.schema import AuthSettings
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.users import User, UserLimits
-from allsource.storage.model.append import append_part
+from allsource.storage.model.appends.append import append_part
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, Overloaded
 from tests.node.users import grant, listed, token_of, write_users

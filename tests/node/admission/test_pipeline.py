@@ -15,9 +15,9 @@ from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.pipeline import Admission, UserAdmission
 from allsource.node.admission.users import User, UserLimits
 from allsource.node.http.callers import Unauthorized
-from allsource.storage.model.append import AppendPart, deletion_request
+from allsource.storage.model.appends.append import AppendPart, deletion_request
 from allsource.storage.model.chunks import pack_events
-from allsource.storage.model.deletions import truncation
+from allsource.storage.model.deletion.deletions import truncation
 from allsource.storage.model.errors import AccessDenied, AllsourceError, Overloaded
 from allsource.storage.model.events import NewEvent
 from tests.node.users import grant

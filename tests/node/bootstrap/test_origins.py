@@ -23,8 +23,8 @@ from allsource.node.bootstrap.origins import Origins
 from allsource.node.daemon import start_node
 from allsource.repository.cluster import ClusterRepository
 from allsource.storage.model.errors import ForeignDirectory, Unavailable
-from allsource.storage.model.forced import GENERATION_OFFSET, RESTORED
 from allsource.storage.model.identity import FOUNDING_ID
+from allsource.storage.model.recovery.forced import GENERATION_OFFSET, RESTORED
 from tests.releases.builds import RELEASES
 from tests.releases.stores import CLUSTERS, SETTINGS, unpack
 from tests.support.nodes import DEADLINE_S, Nodes, _quiet, settings_in  # noqa: F401

@@ -17,8 +17,8 @@ from allsource.node.bootstrap.origins import Origins
 from allsource.node.bootstrap.partial_founding import PartialFounding
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.forced import RESTORED
 from allsource.storage.model.identity import Identity
+from allsource.storage.model.recovery.forced import RESTORED
 from tests.node.maps import founded_by
 
 MEMBERS = ("n1", "n2", "n3")

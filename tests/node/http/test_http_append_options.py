@@ -14,7 +14,7 @@ from allsource.client import Condition, Match, NewEvent, StreamAppend, Timer
 from allsource.config.schema import Limits
 from allsource.node.http import json_bodies, msgpack_bodies
 from allsource.node.http.appends import request_of
-from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.labels import LABELS_MAX, MATCHES_MAX
 from allsource.storage.model.queries import append_request

@@ -16,7 +16,7 @@ from allsource.node.http import json_bodies, msgpack_bodies, rawjson
 from allsource.node.http.appends import AppendDraft, request_of
 from allsource.node.http.rawjson import SURROGATES_MAX
 from allsource.node.http.responses import event_json
-from allsource.storage.model.append import MARKS_MAX
+from allsource.storage.model.appends.append import MARKS_MAX
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.events import Event, NewEvent

@@ -15,7 +15,7 @@ import pytest
 from allsource.client import AccessDenied, Client, NewEvent, NotFound, WrongExpectedVersion
 from allsource.config.schema import AuthSettings, Limits
 from allsource.node.audit.trail import AT_ONCE
-from allsource.storage.model.deletions import TYPES, deletion
+from allsource.storage.model.deletion.deletions import TYPES, deletion
 from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.partition import deletions_stream, partition_of
 from tests.node.users import grant, listed, token_of, write_users

@@ -14,8 +14,8 @@ from allsource.node.consumer_groups import coordinator
 from allsource.node.http.groups import routes
 from allsource.node.http.groups.store import ServiceStore
 from allsource.storage.groups import parked_index as parked
-from allsource.storage.model import groups
 from allsource.storage.model.errors import NoOwner
+from allsource.storage.model.stream_names import groups
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.consumers import Running

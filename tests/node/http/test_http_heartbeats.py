@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 
 from allsource.node.http.subscriptions import heartbeat, subscribe
-from allsource.storage.model.subscriptions import Delivery
+from allsource.storage.model.reads.subscriptions import Delivery
 from allsource.storage.subscriptions.subscription import Subscription
 from allsource.testing.node import MemoryNode
 from tests.support.followers import PATIENCE_S, Follower, append

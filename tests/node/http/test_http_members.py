@@ -35,8 +35,8 @@ from allsource.node.http.groups import workers
 from allsource.node.http.groups.batches import Batches
 from allsource.node.http.groups.store import ServiceStore
 from allsource.node.http.subscriptions.feed import ServiceFeed
-from allsource.storage.model.groups import REPLAY_BEGUN, parked_stream
-from allsource.storage.model.subscriptions import EventSource
+from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.stream_names.groups import REPLAY_BEGUN, parked_stream
 from allsource.storage.subscriptions import ordered as ordered_reads
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import until_state

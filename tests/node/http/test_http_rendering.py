@@ -10,7 +10,7 @@ from allsource.node.http.responses import event_json, events_json
 from allsource.node.http.subscriptions.transports import ServerSentEvents, WebSocket
 from allsource.storage.model.events import BINARY, JSON, Event
 from allsource.storage.model.history import FOUNDED, Fork, Lineage
-from allsource.storage.model.subscriptions import EventSource, Selection, write_cursor, write_cursors
+from allsource.storage.model.reads.subscriptions import EventSource, Selection, write_cursor, write_cursors
 
 TEXTS = ["a", "Größe 😀", 'a"b\\c/', "\x00\x08\x0c\x1f\x7f\x85\u2028", "\r\n\t"]
 VALUES = [b"null", b"1e999", b' {"a" : 1,"a":2} ', b"[\r1]", b"[\n1]", '"é\\n"'.encode(), b"9" * 99]

@@ -31,13 +31,14 @@ from allsource.node.http.guards import preflight_response
 from allsource.node.http.identity import Identity
 from allsource.node.http.submission import ServiceRoutes
 from allsource.node.requests.service import Service
-from allsource.storage.model import deletions, groups
-from allsource.storage.model.append import AppendRequest, deletion_request
+from allsource.storage.model.appends.append import AppendRequest, deletion_request
+from allsource.storage.model.appends.priority import Priority, priority_of
+from allsource.storage.model.appends.receipts import Outcome, Receipt, ReceiptKey
+from allsource.storage.model.deletion import deletions
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import UpgradeRequired
 from allsource.storage.model.partition import RECEIPT_MARKS, partition_of
-from allsource.storage.model.priority import Priority, priority_of
-from allsource.storage.model.receipts import Outcome, Receipt, ReceiptKey
+from allsource.storage.model.stream_names import groups
 from allsource.testing.node import MemoryNode
 from tests.support import cluster_routes, http_app
 from tests.support.doubling_proxy import doubling_proxy

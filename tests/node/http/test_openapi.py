@@ -24,7 +24,7 @@ from allsource.node.http.queries import milliseconds
 from allsource.node.http.schemas import TIMEOUT
 from allsource.node.http.shapes import Removed
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.groups import CREATED, PARKED, parked_stream
+from allsource.storage.model.stream_names.groups import CREATED, PARKED, parked_stream
 from tests.support.http_app import closed, http_app
 from tests.support.nodes import Nodes, settings_in
 from tests.toy_service import ToyService

@@ -15,9 +15,9 @@ from structlog.testing import LogCapture
 
 from allsource.cli.certs.issue import Validity, create_authority
 from allsource.cli.control.status import ClusterStatus
-from allsource.cli.member_views import ask_members, with_warnings_of_members
 from allsource.cli.members import api, command
 from allsource.cli.members.report import problems
+from allsource.cli.nodes.member_views import ask_members, with_warnings_of_members
 from allsource.cli.web import web_of
 from allsource.cluster.transport.certificates import BadCertificates, read_contexts
 from allsource.config.schema import TlsSettings

@@ -8,7 +8,7 @@ import pytest
 import structlog
 from structlog.testing import LogCapture
 
-from allsource.cli.status import _status
+from allsource.cli.nodes.status import _status
 from allsource.cli.targets import _target_of
 from allsource.cluster.budgets.descriptors import Caps
 from allsource.node import assembly

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from allsource.cluster.protocol.requests import ReadMark, ReadStream
 from allsource.config.schema import ScavengeSettings
 from allsource.node.replica import scavenger
-from allsource.storage.model import deletions
-from allsource.storage.model import scavenge as model
-from allsource.storage.model.append import AppendRequest, append_part, deletion_request
+from allsource.storage.model.appends.append import AppendRequest, append_part, deletion_request
+from allsource.storage.model.cleanup import scavenge as model
+from allsource.storage.model.deletion import deletions
 from allsource.storage.model.entry import GAP, Mark
 from allsource.storage.model.errors import AllsourceError, Corrupt, DiskFull, Overloaded
 from allsource.storage.model.events import NewEvent

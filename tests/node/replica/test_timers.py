@@ -14,8 +14,8 @@ from allsource.cluster.protocol.requests import AppendRequest, AppendResult, Rea
 from allsource.storage.appending.causes import HandlerCall
 from allsource.storage.interface import Refusal
 from allsource.storage.model.answers import StreamAppend
+from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.errors import AccessDenied, DiskFull, InvalidRequest
-from allsource.storage.model.priority import Priority
 from allsource.storage.model.queries import append_request
 from allsource.storage.model.timer_state.timer_records import FROM_MARK
 from allsource.storage.model.timers import Firing

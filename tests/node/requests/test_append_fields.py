@@ -14,8 +14,13 @@ from allsource.cluster.protocol.protocol_2 import DiallerAdapter
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.users import User
 from allsource.node.requests.context import RequestContext
-from allsource.storage.model.append import AppendRequest, StreamCheck, append_part, may_change_timers
-from allsource.storage.model.append_fields import (
+from allsource.storage.model.appends.append import (
+    AppendRequest,
+    StreamCheck,
+    append_part,
+    may_change_timers,
+)
+from allsource.storage.model.appends.append_fields import (
     UNDATED_US,
     cost_of,
     held_bytes,
@@ -23,9 +28,9 @@ from allsource.storage.model.append_fields import (
     options_in,
     wire_bytes,
 )
-from allsource.storage.model.deleted_parts import DeletedPart, Remembered
+from allsource.storage.model.appends.receipts import ReceiptKey
+from allsource.storage.model.deletion.deleted_parts import DeletedPart, Remembered
 from allsource.storage.model.packing import pack
-from allsource.storage.model.receipts import ReceiptKey
 from allsource.storage.model.timers import Cause, FiredTimers, Firing, cancellations_of, timers_of
 from tests.node.users import grant
 

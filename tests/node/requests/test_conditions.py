@@ -10,9 +10,9 @@ import pytest
 from allsource.client.calls import Call, RetryAction, judge
 from allsource.node.observe import metrics as names
 from allsource.storage.model.answers import AppendResult, StreamAppend
-from allsource.storage.model.append import AppendRequest, deletion_request, partition_of_append
-from allsource.storage.model.append_results import settles
-from allsource.storage.model.deletions import deletion
+from allsource.storage.model.appends.append import AppendRequest, deletion_request, partition_of_append
+from allsource.storage.model.appends.append_results import settles
+from allsource.storage.model.deletion.deletions import deletion
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import ConditionFailed, InvalidRequest, Overloaded, WrongExpectedVersion
 from allsource.storage.model.events import NewEvent, new_event_id

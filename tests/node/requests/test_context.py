@@ -8,7 +8,7 @@ import pytest
 
 from allsource.cluster.protocol.requests import AppendedStream, AppendRequest, AppendResult, ReadStream
 from allsource.node.requests.context import REQUEST_OVERHEAD_BYTES, Deadlines, RequestContext
-from allsource.storage.model.append_fields import ITEM_BYTES
+from allsource.storage.model.appends.append_fields import ITEM_BYTES
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AllsourceError,

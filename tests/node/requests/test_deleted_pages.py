@@ -12,8 +12,8 @@ from allsource.cluster.protocol.requests import (
     read_from,
 )
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model import deletions
 from allsource.storage.model.chunks import unpack_chunk
+from allsource.storage.model.deletion import deletions
 from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.partition import SYSTEM_PREFIX, tag_of

@@ -4,9 +4,9 @@ import pytest
 
 from allsource.cluster.protocol.subscriptions import read_of, span_of
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model.notices import Notice, is_record
 from allsource.storage.model.partition import tag_of
-from allsource.storage.model.subscriptions import EventSource, Selection
+from allsource.storage.model.reads.notices import Notice, is_record
+from allsource.storage.model.reads.subscriptions import EventSource, Selection
 from tests.storage.contract import PARTITIONS, P
 from tests.storage.scavenge_contract import ALWAYS, STREAMS, TAG, Writer
 from tests.support.pages import pages_of

@@ -8,8 +8,8 @@ import pytest
 
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
-from allsource.storage.model.append import check_append
-from allsource.storage.model.decision import DuplicateIds, ExpectationFailed, decide
+from allsource.storage.model.appends.append import check_append
+from allsource.storage.model.appends.decision import DuplicateIds, ExpectationFailed, decide
 from allsource.storage.model.entry import EVENTS, Entry, Mark, NewAppend, Place, make_entry
 from allsource.storage.model.errors import MarkRefused, WrongExpectedTag
 from allsource.storage.model.expected import NO_STREAM

@@ -25,22 +25,28 @@ from allsource.node.requests.context import RequestContext
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.storage.model.answers import StreamAppend
-from allsource.storage.model.append import AppendPart, deletion_request
+from allsource.storage.model.appends.append import AppendPart, deletion_request
 from allsource.storage.model.chunks import pack_events, unpack_chunk
-from allsource.storage.model.deleted_parts import DeletedPart, Remembered
-from allsource.storage.model.deletions import Deletion, DeletionState, deletion, erasure, truncation
+from allsource.storage.model.cleanup.retention_sizes import PrefixSize
+from allsource.storage.model.cleanup.scavenge import Scavenge
+from allsource.storage.model.deletion.deleted_parts import DeletedPart, Remembered
+from allsource.storage.model.deletion.deletions import (
+    Deletion,
+    DeletionState,
+    deletion,
+    erasure,
+    truncation,
+)
+from allsource.storage.model.deletion.retention import RetentionPolicy
+from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.errors import StreamDeleted, TooLarge
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.expected import ANY
-from allsource.storage.model.finding import FindEvents, Scope
-from allsource.storage.model.groups import PARKED
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.queries import append_request
-from allsource.storage.model.retention import RetentionPolicy
-from allsource.storage.model.retention_sizes import PrefixSize
-from allsource.storage.model.scavenge import Scavenge
-from allsource.storage.model.stored_errors import REMOVED
+from allsource.storage.model.reads.finding import FindEvents, Scope
+from allsource.storage.model.stream_names.groups import PARKED
 from allsource.storage.reading.runs import WORK_BYTES_MAX
 from allsource.storage.reading.timers import timers_at
 from tests.node.requests.read_path import Core

@@ -90,6 +90,6 @@ def test_a_cached_page_is_encoded_once_and_like_any_other() -> None:
     log.append(("s", 1))
     first, *_, cached, again = [log.stream(log.index, stream="s") for _ in range(4)]
     assert encode_result(7, cached) == encode_result(7, first)
-    with mock.patch("allsource.storage.model.pages.pack", side_effect=AssertionError):
+    with mock.patch("allsource.storage.model.reads.pages.pack", side_effect=AssertionError):
         assert encode_result(7, again) == encode_result(7, first)
     assert vars(again.slices)["packed"]

@@ -14,7 +14,7 @@ from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.events import Event
 from allsource.storage.model.log import PartitionWrite
-from allsource.storage.model.pages import ReadTag
+from allsource.storage.model.reads.pages import ReadTag
 from allsource.storage.reading import runs as runs_module
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.reader import LogReader

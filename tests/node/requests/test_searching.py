@@ -7,8 +7,15 @@ from random import Random
 import pytest
 
 from allsource.node.requests.read.reads import RESTRICTED_SEARCH_US
-from allsource.storage.model.finding import FindCursor, FindEvents, Found, FoundPage, MergedFind, Scope
 from allsource.storage.model.labels import Match
+from allsource.storage.model.reads.finding import (
+    FindCursor,
+    FindEvents,
+    Found,
+    FoundPage,
+    MergedFind,
+    Scope,
+)
 from allsource.storage.reading.searching import LOOKUPS_MAX
 from tests.node.requests.read_path import Log
 from tests.storage.logs import labelled

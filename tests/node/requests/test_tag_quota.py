@@ -7,7 +7,7 @@ from functools import partial
 from allsource.node.observe import metrics as names
 from allsource.node.requests.write.tag_quota import mark_of
 from allsource.storage.model.answers import AppendResult
-from allsource.storage.model.append import AppendRequest, append_part
+from allsource.storage.model.appends.append import AppendRequest, append_part
 from allsource.storage.model.errors import AccessDenied
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.partition import check_name

@@ -18,7 +18,7 @@ from allsource import (
 from allsource.cli.app import run
 from allsource.cli.targets import SECRET_VARIABLE
 from allsource.node.retention import policies as changes
-from allsource.storage.model.retention import SUSPENDED, policy_chunks
+from allsource.storage.model.deletion.retention import SUSPENDED, policy_chunks
 from allsource.testing.node import MemoryNode
 from tests.node.members import DEADLINE_S
 from tests.node.users import grant, listed, token_of, write_users

@@ -9,12 +9,21 @@ from allsource.cluster.membership import clocks
 from allsource.cluster.protocol.requests import ReadStream
 from allsource.node.retention import service
 from allsource.node.retention.service import Effect, Hold
-from allsource.storage.model.append import AppendRequest, append_part, deletion_request, policy_request
-from allsource.storage.model.deletions import truncation
+from allsource.storage.model.appends.append import (
+    AppendRequest,
+    append_part,
+    deletion_request,
+    policy_request,
+)
+from allsource.storage.model.cleanup.retention_plan import policies_at
+from allsource.storage.model.cleanup.scavenge import Scavenge
+from allsource.storage.model.deletion.deletions import truncation
+from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, UpgradeRequired
 from allsource.storage.model.events import NewEvent, new_event_id
-from allsource.storage.model.groups import (
+from allsource.storage.model.partition import POLICY_STREAM, deletions_stream, partition_of
+from allsource.storage.model.stream_names.groups import (
     CREATED,
     DELETED,
     PARKED,
@@ -25,10 +34,6 @@ from allsource.storage.model.groups import (
     scope_mark,
     scope_of,
 )
-from allsource.storage.model.partition import POLICY_STREAM, deletions_stream, partition_of
-from allsource.storage.model.retention import RetentionPolicy
-from allsource.storage.model.retention_plan import policies_at
-from allsource.storage.model.scavenge import Scavenge
 from tests.node.members import DEADLINE_S, Cluster, streams_in, until
 
 PARTITIONS = 8

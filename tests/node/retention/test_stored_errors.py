@@ -6,15 +6,26 @@ import pytest
 
 from allsource.cluster.protocol.requests import ReadStream
 from allsource.node.retention import stored_errors
-from allsource.storage.model.append import AppendRequest, append_part, deletion_request, policy_request
-from allsource.storage.model.deletions import Deletion, deletion, erasure, truncation
+from allsource.storage.model.appends.append import (
+    AppendRequest,
+    append_part,
+    deletion_request,
+    policy_request,
+)
+from allsource.storage.model.cleanup.scavenge import Scavenge
+from allsource.storage.model.deletion.deletions import Deletion, deletion, erasure, truncation
+from allsource.storage.model.deletion.retention import RetentionPolicy
+from allsource.storage.model.deletion.stored_errors import CRASHED, REMOVED
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, UpgradeRequired
 from allsource.storage.model.events import NewEvent, new_event_id
-from allsource.storage.model.groups import FAILED, PARKED, REPLAYED, failures_stream, parked_stream
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.retention import RetentionPolicy
-from allsource.storage.model.scavenge import Scavenge
-from allsource.storage.model.stored_errors import CRASHED, REMOVED
+from allsource.storage.model.stream_names.groups import (
+    FAILED,
+    PARKED,
+    REPLAYED,
+    failures_stream,
+    parked_stream,
+)
 from tests.node.members import DEADLINE_S, Cluster, streams_in
 
 PARTITIONS = 8

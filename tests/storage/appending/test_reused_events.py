@@ -9,7 +9,7 @@ import pytest
 
 from allsource import NewEvent, OutcomeUnknown, Timer, open_repository
 from allsource.storage.appending.causes import HandlerCall
-from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.appends.append import AppendRequest
 from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names, stored
 
 

@@ -12,13 +12,13 @@ import pytest
 
 from allsource.repository import BlockingRepository
 from allsource.storage.embedded import scavenging
-from allsource.storage.model import scavenge
 from allsource.storage.model.chunks import ZSTD
+from allsource.storage.model.cleanup import scavenge
+from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.errors import InvalidRequest, NotFound
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.index_rows import label_digest
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.repository import InMemoryEventStreamRepository, open_repository
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.deletion_contract import DeletionContract

@@ -20,6 +20,7 @@ from allsource.storage.embedded.log_repository import LogRepository
 from allsource.storage.embedded.log_writer import ENTRY_APPENDS_MAX
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.chunks import ZSTD, pack_events
+from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.errors import (
     ConditionFailed,
     DiskFull,
@@ -29,7 +30,6 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.log import PartitionWrite
-from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.model.times import as_datetime
 from tests.waiting import DEADLINE_S, block_calls, until
 

@@ -111,7 +111,8 @@ def test_the_static_analyzer_finds_nothing(tmp_path):
 
 @pytest.mark.process
 def test_the_model_passes_its_tests_with_the_twins():
-    files = [f"tests/storage/model/test_{name}.py" for name in ("batches", "chunks", "events", "append")]
+    files = [f"tests/storage/model/test_{name}.py" for name in ("batches", "chunks", "events")]
+    files.append("tests/storage/model/appends/test_append.py")
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *files]
     environment = os.environ | {kernels.VARIABLE: "python"}
     done = subprocess.run(command, cwd=comparison.ROOT, env=environment, capture_output=True, text=True)

@@ -6,15 +6,15 @@ from collections.abc import Sequence
 
 from allsource.config.schema import Limits
 from allsource.storage.model.answers import AppendResult
-from allsource.storage.model.append import (
+from allsource.storage.model.appends.append import (
     AppendLimits,
     AppendPart,
     AppendRequest,
     append_part,
     check_append,
 )
-from allsource.storage.model.append_results import result_of, result_of_retry
-from allsource.storage.model.decision import DuplicateIds, ExpectationFailed, decide
+from allsource.storage.model.appends.append_results import result_of, result_of_retry
+from allsource.storage.model.appends.decision import DuplicateIds, ExpectationFailed, decide
 from allsource.storage.model.entry import EVENTS, Entry, Mark, NewAppend, Place, make_entry
 from allsource.storage.model.errors import EventIdConflict
 from allsource.storage.model.events import NewEvent

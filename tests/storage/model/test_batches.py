@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 
 from allsource import BINARY, JSON, EventBatch, InvalidRequest, NewEvent
-from allsource.storage.model.append import append_part
+from allsource.storage.model.appends.append import append_part
 
 ID = UUID("0190a6e0-1234-7abc-8def-0123456789ab")
 

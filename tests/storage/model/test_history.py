@@ -9,8 +9,8 @@ import pytest
 
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.answers import AppendResult
+from allsource.storage.model.cleanup.scavenge import Scavenge
 from allsource.storage.model.entry import GAP, Mark
-from allsource.storage.model.forced import forced
 from allsource.storage.model.history import (
     CONTINUED,
     FOUNDED,
@@ -22,13 +22,13 @@ from allsource.storage.model.history import (
     unstamped,
 )
 from allsource.storage.model.log import HardState, PartitionWrite, forks_in
-from allsource.storage.model.scavenge import Scavenge
-from allsource.storage.model.subscriptions import (
+from allsource.storage.model.reads.subscriptions import (
     EventSource,
     names_history,
     read_cursor_and_lineages,
     write_cursor,
 )
+from allsource.storage.model.recovery.forced import forced
 from tests.storage.logs import LogModel
 
 TRACK = EventSource("partition", 3)

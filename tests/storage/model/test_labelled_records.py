@@ -10,8 +10,8 @@ import pytest
 from allsource.config.schema import Limits
 from allsource.node.requests.write.tag_quota import charge_quota
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model.append import AppendRequest, append_part, check_append
-from allsource.storage.model.decision import size_in_record
+from allsource.storage.model.appends.append import AppendRequest, append_part, check_append
+from allsource.storage.model.appends.decision import size_in_record
 from allsource.storage.model.entry import EVENTS, HEADER_BYTES, Entry, NewAppend, decode_entry, make_entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.events import NewEvent

@@ -11,7 +11,8 @@ from random import Random
 import pytest
 
 from allsource.storage.embedded import scavenging
-from allsource.storage.model import deletions
+from allsource.storage.model.deletion import deletions
+from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.entry import GAP, GAP_POSITIONS_MAX, NOOP, make_entry, make_gap
 from allsource.storage.model.errors import (
     EventIdConflict,
@@ -21,7 +22,6 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
-from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.postgres import migrate
 from allsource.storage.postgres.repository import PostgresEventStreamRepository as Repository
 from allsource.storage.postgres.target import parse_target

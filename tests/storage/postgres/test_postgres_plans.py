@@ -13,12 +13,12 @@ from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.entry import NOOP, Mark, make_entry, make_gap
 from allsource.storage.model.errors import NotFound, WrongExpectedVersion
 from allsource.storage.model.events import NewEvent
-from allsource.storage.model.finding import FindEvents, Search
 from allsource.storage.model.index_rows import INDEXES, LABEL_SLICES, SLICES, TAG_SLICES
 from allsource.storage.model.labels import Match
-from allsource.storage.model.pages import ReadTag
 from allsource.storage.model.partition import partition_of_tag
-from allsource.storage.model.subscriptions import EventSource
+from allsource.storage.model.reads.finding import FindEvents, Search
+from allsource.storage.model.reads.pages import ReadTag
+from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.times import as_datetime
 from allsource.storage.postgres import deleting, log_indexes, log_tables, scavenging
 from allsource.storage.postgres.driver import connect

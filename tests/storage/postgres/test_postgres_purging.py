@@ -12,8 +12,8 @@ from secrets import token_hex
 import asyncpg
 import pytest
 
-from allsource.storage.model import deletions
-from allsource.storage.model.append import AppendRequest, append_part
+from allsource.storage.model.appends.append import AppendRequest, append_part
+from allsource.storage.model.deletion import deletions
 from allsource.storage.model.entry import EVENTS, make_entry
 from allsource.storage.model.errors import Overloaded, StorageFault
 from allsource.storage.model.events import NewEvent

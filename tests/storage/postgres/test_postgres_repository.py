@@ -17,7 +17,7 @@ import pytest
 from allsource.cli.drill.history import ACKNOWLEDGED
 from allsource.config.schema import Limits
 from allsource.storage.model.answers import StreamAppend
-from allsource.storage.model.append import AppendRequest, append_part, check_append
+from allsource.storage.model.appends.append import AppendRequest, append_part, check_append
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     DiskFull,

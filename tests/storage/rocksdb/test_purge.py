@@ -8,8 +8,8 @@ from threading import Event
 
 import pytest
 
-from allsource.storage.model import deletions
-from allsource.storage.model.append import AppendRequest, append_part
+from allsource.storage.model.appends.append import AppendRequest, append_part
+from allsource.storage.model.deletion import deletions
 from allsource.storage.model.errors import Corrupt, DiskFull, Overloaded, StorageFault
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.rocksdb import purge

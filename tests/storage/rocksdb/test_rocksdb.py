@@ -17,6 +17,7 @@ from time import monotonic
 import pytest
 
 from allsource.storage.files.directory import claim_existing
+from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.entry import EVENTS, NOOP, Entry, make_entry
 from allsource.storage.model.errors import (
     Corrupt,
@@ -27,7 +28,6 @@ from allsource.storage.model.errors import (
     StorageFault,
 )
 from allsource.storage.model.log import HardState, PartitionWrite
-from allsource.storage.model.priority import Priority
 from allsource.storage.open import open_storage
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.options import RocksOptions

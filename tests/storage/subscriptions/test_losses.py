@@ -2,12 +2,12 @@
 
 import pytest
 
-from allsource.storage.model.deletions import DeletionState, truncation
+from allsource.storage.model.deletion.deletions import DeletionState, truncation
 from allsource.storage.model.errors import AccessDenied, HistoryChanged, NotFound
 from allsource.storage.model.events import JSON, Event
 from allsource.storage.model.history import CONTINUED, FOUNDED, Fork
 from allsource.storage.model.partition import deletions_stream
-from allsource.storage.model.snapshots import stream_of_snapshots
+from allsource.storage.model.stream_names.snapshots import stream_of_snapshots
 from allsource.storage.subscriptions.losses import Losses
 
 SNAPSHOTS = stream_of_snapshots("a", "State", is_scoped=False)

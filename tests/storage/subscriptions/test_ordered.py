@@ -11,7 +11,7 @@ import pytest
 from allsource.storage.model.errors import HistoryChanged, NoOwner, UpgradeRequired
 from allsource.storage.model.events import JSON, Event
 from allsource.storage.model.history import CONTINUED, Fork, current_history
-from allsource.storage.model.subscriptions import EventSource, Selection, Span
+from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
 from allsource.storage.subscriptions import ordered
 from allsource.storage.subscriptions.ordered import OrderedSubscription
 from allsource.storage.subscriptions.subscription import Subscription

@@ -18,7 +18,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import FOUNDED, Fork, current_history
-from allsource.storage.model.subscriptions import EventSource, Selection, Span, write_cursor
+from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span, write_cursor
 from allsource.storage.subscriptions import subscription as module
 from allsource.storage.subscriptions.subscription import Subscription
 from tests.waiting import until

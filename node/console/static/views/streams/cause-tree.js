@@ -1,5 +1,5 @@
 /**
- * Reads an event's causes and effects, by the rules of `allsource why` (cli/why.py and cli/cause_tree.py).
+ * Reads an event's causes and effects, by the rules of `allsource why` (cli/events/why.py and cli/events/cause_tree.py).
  * Any writer can put anything into the metadata, so links can be malformed or form cycles. Nothing here recurses.
  */
 import { request } from "../../lib/api.js";

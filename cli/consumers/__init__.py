@@ -1,0 +1,9 @@
+"""consumers: runs and manages consumer groups, read models and outboxes.
+
+Modules
+    groups       `allsource groups`
+    group_waits  reports a group's progress during a wait
+    worker       `allsource worker`
+    rebuild      `allsource rebuild`
+    outbox       `allsource relay` and `outbox`
+"""

@@ -1,0 +1,176 @@
+"""`allsource rebuild`: empties a read model, and handles its events again."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import traceback
+from collections.abc import Callable, Coroutine
+from contextlib import AsyncExitStack, ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+
+from allsource.cli.consumers.group_waits import TIMEOUT_MAX_S, with_progress
+from allsource.cli.loop import run_loop
+from allsource.cli.options import NOTHING_CHANGED, confirm, dry_run_option, yes_option
+from allsource.cli.output import note, say, to_type
+from allsource.client import AllsourceError, Consumer, EventsDeleted
+from allsource.client.blocking import BlockingConsumer
+from allsource.client.read_models.rebuild import check_nothing_deleted, checked_table, store_progress
+from allsource.storage.concurrency.threads import in_own_thread
+from allsource.storage.model.arguments import is_async
+from allsource.storage.model.printable import printable
+from allsource.storage.model.stream_names.group_filter import GroupFilter
+from allsource.worker.targets import Job, imported, load, start
+
+_POLL_S = 0.2
+
+
+@click.command()
+@click.argument("target", metavar="MODULE:NAME")
+@click.option(
+    "--clear",
+    required=True,
+    metavar="MODULE:FUNCTION",
+    help="Your function that takes a connection, deletes the read model's rows and does not commit.",
+)
+@click.option("--group", metavar="NAME", help="The group to rebuild, if NAME gives several.")
+@click.option(
+    "--skip-deleted", is_flag=True, help="Rebuild even if some of the group's events are deleted."
+)
+@dry_run_option("the group that would be rebuilt")
+@yes_option
+def rebuild(
+    target: str, *, clear: str, group: str | None, skip_deleted: bool, dry_run: bool, yes: bool
+) -> int:
+    """Empty a read model, and build it again.
+
+    MODULE:NAME is a consumer with a table, or anything else that `allsource worker` accepts. One
+    transaction calls the --clear function and moves the group to the beginning. The command then runs the
+    consumer, beside any running workers, until the group has caught up. Readers see a partial read model
+    until then.
+
+    The exit status is 1 if the handler fails or an event is parked.
+    """
+    if (here := str(Path.cwd())) not in sys.path:
+        sys.path.insert(0, here)
+    if not (yes or dry_run):
+        confirm(f"Empty the read model of {printable(target)} with {printable(clear)}, and rebuild it?")
+    try:
+        with ExitStack() as stack:
+            loaded = load(target, stack)
+            run_loop(_rebuild(loaded, imported(clear), group, skip_deleted=skip_deleted, dry_run=dry_run))
+    except (AllsourceError, click.ClickException):
+        raise
+    except Exception as error:  # of the application's code, so it must not be reported as a bug here
+        note(traceback.format_exc().rstrip())
+        raise click.ClickException(f"the rebuild has failed: {error!r}") from error
+    return 0
+
+
+async def _rebuild(
+    loaded: list[Job], clear: Any, group: str | None, *, skip_deleted: bool, dry_run: bool
+) -> None:
+    async with AsyncExitStack() as stack:
+        job = _chosen(await start(loaded, stack), group)
+        assert job.consumer is not None
+        checked_table(job.consumer._options, clear)
+        is_strict = job.consumer._options.on_deleted == "raise"
+        if not skip_deleted or is_strict:
+            await _check_deleted(job.value, job.consumer, skip_deleted=skip_deleted)
+        if dry_run:
+            say(f"group {job.name} would be emptied and rebuilt")
+            say(NOTHING_CHANGED)
+            return
+        await _call(job.value.rebuild, clear, on_deleted="skip" if skip_deleted else "raise")
+        advice = f"its workers continue; wait for them with `{to_type('groups', 'wait', job.name)}`"
+        if skip_deleted and is_strict:
+            job.consumer._options = job.consumer._options._replace(on_deleted="skip")
+            advice = "run it again, because the group's workers stop at deleted events"
+        note(f"group {job.name} starts from the beginning. If this command ends early, {advice}")
+        await _run_until_caught_up(job.value, job.name, job.consumer._options.filter)
+        if skip_deleted and is_strict:
+            await _in_loop_of(job.value, store_progress(job.consumer._access, job.consumer._options))
+        say(f"group {job.name} is rebuilt")
+
+
+async def _check_deleted(given: Any, consumer: Consumer[Any], *, skip_deleted: bool) -> None:
+    """Refuse a rebuild that lacks deleted events without the flag, or that would stop running workers."""
+    name, client = consumer._options.group, _client_of(given)
+    try:
+        await _in_loop_of(given, check_nothing_deleted(consumer._access, consumer._options))
+    except EventsDeleted as error:
+        found = f"group {name}: events of stream {error.details['stream']!r} were deleted"
+        if not skip_deleted:
+            raise click.ClickException(
+                f"{found}, so a rebuild may lack their effects. Nothing was changed. To rebuild from the"
+                " remaining events, pass --skip-deleted"
+            ) from None
+        if any(each.member for each in (await _call(client.group(name).state)).partitions):
+            raise click.ClickException(
+                f'{found}, and its running workers would fail there, because they have on_deleted="raise".'
+                " Nothing was changed. Stop the workers until the rebuild has finished"
+            ) from None
+
+
+async def _in_loop_of(consumer: Any, work: Coroutine[Any, Any, None]) -> None:
+    if not isinstance(consumer, BlockingConsumer):
+        return await work
+    try:
+        await in_own_thread(partial(consumer._thread.wait, work))
+    finally:
+        consumer._threads.close()
+
+
+def _client_of(consumer: Any) -> Any:
+    return consumer._client if isinstance(consumer, BlockingConsumer) else consumer._access.store
+
+
+def _chosen(jobs: list[Job], group: str | None) -> Job:
+    """The consumer to rebuild. Only `group` chooses among several, because `clear` fits only one."""
+    consumers = {job.name: job for job in jobs if job.consumer is not None}
+    if not consumers:
+        raise click.UsageError("the target gives no consumer")
+    if group is None and len(consumers) == 1:
+        (group,) = consumers
+    if group not in consumers:
+        raise click.UsageError(f"pass --group with one of the target's groups: {', '.join(consumers)}")
+    return consumers[group]
+
+
+async def _run_until_caught_up(consumer: Any, name: str, wanted: GroupFilter) -> None:
+    group = _client_of(consumer).group(name)
+
+    async def caught_up() -> None:
+        # Until the consumer has stored a new filter, the wait would pass over the events that only it has.
+        while True:
+            stored = (await _call(group.state)).filter
+            if stored is None or stored.covers(wanted):
+                break
+            await asyncio.sleep(_POLL_S)
+        await _call(group.caught_up, timeout_s=TIMEOUT_MAX_S)
+
+    running, waiting = asyncio.create_task(_call(consumer.run)), asyncio.create_task(caught_up())
+
+    async def either() -> None:
+        await asyncio.wait([running, waiting], return_when=asyncio.FIRST_COMPLETED)
+
+    try:
+        await with_progress(either(), partial(_call, group.state))
+    finally:
+        is_finished = waiting.done()
+        waiting.cancel()
+        consumer.stop()
+        await running
+    if not is_finished:
+        raise click.ClickException(f"the consumer was stopped before group {name} had caught up")
+    waiting.result()
+
+
+async def _call(method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    """Call a method of the asynchronous or the blocking API."""
+    call = partial(method, *arguments, **options)
+    return await (call() if is_async(method) else in_own_thread(call))

@@ -1,0 +1,288 @@
+"""`allsource retention`: lists, changes and resumes the retention policies.
+
+A change is previewed by a dry run over HTTP. It is then stored only if nobody has changed the
+policies in between.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import aiohttp
+import click
+
+from allsource.cli.admin import AdminClient, AdminError
+from allsource.cli.control.status import ClusterStatus
+from allsource.cli.loop import run_loop
+from allsource.cli.options import (
+    NOTHING_CHANGED,
+    PREFIX,
+    confirm,
+    dry_run_option,
+    json_option,
+    yes_option,
+)
+from allsource.cli.output import echo_json, echo_table, note, say, to_type
+from allsource.cli.targets import Target, target_options
+from allsource.cluster.membership.liveness import UP
+from allsource.storage.model.deletion.retention import (
+    RetentionPolicy,
+    encode_policies,
+    policies_of,
+    policy_for,
+    scope_warnings,
+)
+from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound, UpgradeRequired
+from allsource.storage.model.printable import pluralize
+
+PREVIEW_S = 600.0
+"""How long a node may take to examine its streams."""
+SUSPENSION = (
+    "a restore has suspended retention: no policy deletes events until `allsource retention resume`"
+)
+
+
+class _NoPreview(click.ClickException):
+    """No node can run the dry run at the moment."""
+
+
+class _CurrentPolicies(NamedTuple):
+    policies: list[RetentionPolicy]
+    suspended: bool
+    status: ClusterStatus
+
+
+@click.group()
+def retention() -> None:
+    """List and change the policies that delete old events."""
+
+
+_DRY_RUN = dry_run_option("what would be deleted")
+
+
+def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    for option in (
+        _DRY_RUN,
+        yes_option,
+        click.option("--prefix", "named", type=PREFIX, help="The same as the argument."),
+        click.argument("prefix", type=PREFIX, required=False),
+        target_options,
+    ):
+        command = option(command)
+    return command
+
+
+@retention.command("list")
+@target_options
+@json_option()
+def list_(target: Target, as_json: bool) -> int:
+    """List the policies."""
+    policies, suspended, _ = run_loop(_read(target))
+    if as_json:
+        echo_json({"policies": [policy.as_json() for policy in policies], "suspended": suspended})
+        return 0
+    _echo_policies(policies)
+    if suspended:
+        say(SUSPENSION)
+    return 0
+
+
+def _echo_policies(policies: list[RetentionPolicy]) -> None:
+    if policies:
+        columns = ("prefix", "max age", "max count", "max bytes", "waits for groups")
+        echo_table("", columns, [_row(policy) for policy in policies])
+    else:
+        say("no retention policies; events stay until they are deleted")
+
+
+def _row(policy: RetentionPolicy) -> list[str]:
+    limits = [str(limit or "-") for limit in (policy.max_age, policy.max_count, policy.max_bytes)]
+    prefix = repr(policy.prefix) if policy.prefix else "'' (every stream)"
+    return [prefix, *limits, "yes" if policy.wait_for_groups else "no"]
+
+
+@retention.command("set")
+@_change_options
+@click.option("--max-age", metavar="AGE", help="Delete events older than this, such as 12h or 30d.")
+@click.option("--max-count", type=click.IntRange(1), help="Keep this many events in each stream.")
+@click.option("--max-bytes", metavar="SIZE", help="Keep this much in all the streams, such as 10GiB.")
+@click.option("--ignore-groups", is_flag=True, help="Also delete what consumer groups have not handled.")
+def set_(  # noqa: PLR0917
+    target: Target,
+    prefix: str | None,
+    named: str | None,
+    yes: bool,
+    dry_run: bool,
+    max_age: str | None,
+    max_count: int | None,
+    max_bytes: str | None,
+    ignore_groups: bool,
+) -> int:
+    """Set the policy of the streams that begin with PREFIX.
+
+    It replaces an earlier policy for the same prefix. '' means all streams. If several prefixes match a
+    stream, the longest applies.
+    """
+    prefix = _one_prefix(prefix, named)
+    if (max_age, max_count, max_bytes) == (None, None, None):
+        raise click.UsageError("pass at least one of --max-age, --max-count and --max-bytes")
+    try:
+        policy = RetentionPolicy(
+            prefix,
+            max_age=max_age,
+            max_count=max_count,
+            max_bytes=int(max_bytes) if max_bytes and max_bytes[:19].isdecimal() else max_bytes,
+            wait_for_groups=not ignore_groups,
+        )
+    except (InvalidRequest, ValueError) as error:
+        raise click.UsageError(str(error)) from None
+    stored = run_loop(_read(target))
+    old = stored.policies
+    new = list(policies_of({**{other.prefix: other for other in old}, prefix: policy}.values()))
+    if new == old:
+        say(f"the policy for {prefix!r} already has these limits")
+        if stored.suspended:
+            say(SUSPENSION)
+        return 0
+    for replaced in (other for other in old if other.prefix == prefix):
+        say(f"replaces the policy {replaced.describe()}")
+    say(f"new policy: {policy.describe()}")
+    if _change(target, stored, new, [prefix], asks=not yes, dry_run=dry_run):
+        outcome = SUSPENSION if stored.suspended else "the cluster applies it in the background"
+        say(f"the policy for {prefix!r} is set; {outcome}")
+    return 0
+
+
+@retention.command()
+@_change_options
+def remove(target: Target, prefix: str | None, named: str | None, yes: bool, dry_run: bool) -> int:
+    """Remove the policy for PREFIX.
+
+    Deleted events do not return. If a policy for a shorter prefix takes over, the command asks first.
+    """
+    prefix = _one_prefix(prefix, named)
+    stored = run_loop(_read(target))
+    new = [other for other in stored.policies if other.prefix != prefix]
+    if new == stored.policies:
+        raise NotFound(f"no policy has the prefix {prefix!r}; `{to_type('retention', 'list')}` shows them")
+    if successor := policy_for(tuple(new), prefix):
+        say(f"these streams fall back to {successor.describe()}")
+    if _change(target, stored, new, [prefix], asks=bool(successor) and not yes, dry_run=dry_run):
+        say(f"the policy for {prefix!r} was removed{f'; {SUSPENSION}' if stored.suspended else ''}")
+    return 0
+
+
+@retention.command()
+@target_options
+@yes_option
+@_DRY_RUN
+def resume(target: Target, yes: bool, dry_run: bool) -> int:
+    """Resume the policies that a restore has suspended.
+
+    Shows what they will delete, and asks. Until then, `set` and `remove` change the policies without
+    applying any.
+    """
+    stored = run_loop(_read(target))
+    if not stored.suspended:
+        say("retention is not suspended; nothing was changed")
+        return 0
+    _echo_policies(stored.policies)
+    prefixes = [policy.prefix for policy in stored.policies]
+    if _change(target, stored, None, prefixes, asks=bool(prefixes) and not yes, dry_run=dry_run):
+        say("retention is resumed; the cluster applies the policies in the background")
+    return 0
+
+
+def _one_prefix(argument: str | None, option: str | None) -> str:
+    given = [prefix for prefix in (argument, option) if prefix is not None]
+    if len(given) != 1:
+        raise click.UsageError("name one PREFIX; '' means all streams")
+    return given[0]
+
+
+async def _read(target: Target) -> _CurrentPolicies:
+    async with target.connect() as client:
+        policies, suspended = await client.retention(), await client.is_retention_suspended()
+        return _CurrentPolicies(policies, suspended, ClusterStatus.read(await client.cluster()))
+
+
+def _change(
+    target: Target,
+    old: _CurrentPolicies,
+    new: list[RetentionPolicy] | None,
+    prefixes: list[str],
+    *,
+    asks: bool,
+    dry_run: bool,
+) -> bool:
+    """Show the effect of the change, and store it unless this is a dry run. `new` is None to resume."""
+    for warning in scope_warnings(tuple(old.policies if new is None else new), prefixes):
+        say(f"warning: {warning}")
+    try:
+        _show(run_loop(_preview(target, old.status, new)), len(old.status.partitions))
+    except _NoPreview as error:
+        if asks or dry_run:
+            raise
+        note(error.message)
+    if dry_run:
+        say(NOTHING_CHANGED)
+        return False
+    if asks:
+        question = "Delete these events, and later ones as they expire?"
+        confirm("Store the change?" if old.suspended and new is not None else question)
+
+    async def store() -> None:
+        async with target.connect() as client:
+            if new is None:
+                await client.resume_retention(expected=old.policies)
+            else:
+                await client.set_retention(new, replacing=old.policies)
+
+    run_loop(store())
+    return True
+
+
+def _show(preview: dict[str, Any], partitions: int) -> None:
+    """A node of release 0.3 examines only its own replicas, and reports fewer fields."""
+    effects, examined = preview["effects"], preview["partitions_examined"]
+    events, streams, held, parked = (
+        sum(effect.get(key, 0) for effect in effects)
+        for key in ("events", "streams", "held", "held_by_parked")
+    )
+    bound = "at most " if preview.get("is_upper_bound") else ""
+    when = "once retention is resumed" if preview.get("suspended") else "now"
+    where = f", in the {examined} of {partitions} partitions examined" if examined < partitions else ""
+    say(f"this deletes {bound}{pluralize(events, 'event')} of {pluralize(streams, 'stream')} {when}{where}")
+    if len(effects) > 1:
+        for row in effects:
+            say(f"  policy for {row['prefix']!r}: {pluralize(row['events'], 'event')}")
+    if held:
+        say(f"consumer groups hold back {pluralize(held, 'more expired event')}")
+    if parked:
+        say(f"parked events are the cause for {parked:,}; `allsource groups replay` releases them")
+
+
+async def _preview(
+    target: Target, status: ClusterStatus, policies: list[RetentionPolicy] | None
+) -> dict[str, Any]:
+    """The result of a dry run on the first node that can serve it."""
+    method, path, body = "POST", "/v1/retention/resume", b""
+    if policies is not None:
+        method, path, body = "PUT", "/v1/retention", encode_policies(tuple(policies))
+    timeout, failures = aiohttp.ClientTimeout(total=PREVIEW_S, connect=target.timeout_s), []
+    async with AdminClient(target.web, timeout, status.founding_id) as admin:
+        for node in sorted(status.nodes, key=lambda node: node.state != UP):
+            try:
+                preview = await admin.request_json(method, node.http_address, f"{path}?dry_run=true", body)
+            except AdminError as error:
+                if error.code in (AccessDenied.code, UpgradeRequired.code):
+                    raise
+                failures.append(f"{node.id}: {error.reason}")
+                continue
+            if "effects" in preview:
+                return preview
+            failures.append(f"{node.id}: its response is no preview")
+    raise _NoPreview(
+        f"no node can show what the change deletes ({'; '.join(failures)}); --yes proceeds without that"
+    )

@@ -1,0 +1,10 @@
+"""nodes: configures, compiles and runs nodes, and shows their status.
+
+Modules
+    node          `allsource node`
+    machine       supervises the nodes of one machine
+    status        `allsource status`
+    member_views  what `status` reads from the nodes' HTTP ports
+    configure     `allsource config`
+    compile       `allsource compile`
+"""

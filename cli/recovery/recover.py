@@ -1,0 +1,426 @@
+"""`allsource unsafe-recover`: continues partitions from one node after a permanent loss of quorum.
+
+No surviving node can know whether the lost majority committed more, so the operator must decide (RULES.md
+rule 30). The command shows how far each local replica reaches, and changes nothing until the operator names
+partitions. The local replica then becomes the only member of its Raft group (`model.recovery.forced`): its
+entries are committed, and everything else is lost. The partition's log records the recovery permanently,
+and the node logs it at its next start.
+
+A partition with no replica left can be restarted empty, if the operator names it and has declared all its
+nodes lost.
+
+The cluster map's quorum includes the lost nodes, which would block their replacement. So the operator names
+them when recovering the map's partition, and they may then rejoin with empty directories
+(`membership.recovery`). A node whose replica is only corrupt is not lost: it fetches the partition again
+from the recovered node (`reconcile.controller`).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import click
+
+from allsource.cli.config_file import config_argument
+from allsource.cli.options import (
+    NOTHING_CHANGED,
+    confirm,
+    dry_run_option,
+    json_option,
+    yes_option,
+)
+from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
+from allsource.cli.preflight import reject_misplaced_data, require_platform
+from allsource.cluster.consensus.quorum import has_majority
+from allsource.cluster.consensus.validation import MISSED_TERMS_MAX, SURPLUS
+from allsource.cluster.membership.changes import by_id, is_awaited
+from allsource.cluster.membership.cluster_map import CONTROL_STREAM, MAP_TYPE, ClusterMap
+from allsource.cluster.membership.recovery import recovered, without_replica
+from allsource.cluster.membership.replica_names import generation_of, node_of, replica_name
+from allsource.config.load import load_settings
+from allsource.config.schema import Settings
+from allsource.node.bootstrap.join_state import Bootstrap, founding_map_for
+from allsource.node.reconcile.local_replicas import LocalReplicas, recorded_damage
+from allsource.storage.files.format import now_rfc3339, read_format
+from allsource.storage.interface import Storage
+from allsource.storage.model.chunks import unpack_chunks
+from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.events import NewEvent
+from allsource.storage.model.history import CONTINUED, history_id
+from allsource.storage.model.log import PartitionState
+from allsource.storage.model.printable import pluralize
+from allsource.storage.model.recovery.forced import FORCED, forced, own_events
+from allsource.storage.model.times import rfc3339
+
+_LOST = "lost/"
+"""Prefix of a `Storage.put_meta` key, followed by a node id. The value is the id of that node's lost data
+directory."""
+_MAPS_PER_ENTRY = 50
+
+_WARNING = """\
+Events that only the lost nodes stored are gone: in each partition, everything acknowledged after this
+node's newest entry. Entries on this node that were never acknowledged may become committed.
+Stop all remaining nodes and compare their tables. Recover each partition on the node with the highest
+`term`, then the highest `index`. Never recover a partition on more than one node.
+"""
+
+
+@click.command("unsafe-recover")
+@config_argument
+@click.option("--id", "node_id", required=True, help="The node to recover from; it must be stopped.")
+@click.option(
+    "--partitions",
+    "given",
+    metavar="N,N",
+    help="Partitions to recover, or `all` that this node stores. One with no replica left restarts empty.",
+)
+@click.option(
+    "--lost",
+    metavar="ID,ID",
+    help="Nodes whose data is permanently lost, or `none`. Required to recover the cluster map's"
+    " partition.",
+)
+@dry_run_option("this node's replicas and what --partitions would recover")
+@yes_option
+@json_option("Print this node's replicas as JSON; change nothing.")
+def unsafe_recover(
+    file: Path, node_id: str, given: str | None, lost: str | None, dry_run: bool, yes: bool, as_json: bool
+) -> int:
+    """Recover partitions that have lost their quorum.
+
+    Use this when a majority of a partition's replicas is permanently lost. The partition continues from one
+    node's data, so acknowledged events may be lost. The command shows how far this node's replicas reach
+    and asks before it changes anything.
+
+    If you can bring back the other nodes or their disks, do that instead. If you have checkpoints of them,
+    consider `allsource restore`.
+    """
+    settings = load_settings(file)
+    require_platform(settings.storage.traits)
+    storage = _open(settings, file, node_id)
+    try:
+        # First: in a store that was just migrated, this also records which copies the node keeps.
+        newest = _newest_map(storage, settings, node_id)
+        copies = LocalReplicas(storage, settings.partitions + 1).kept
+        kept = [
+            _kept(storage, partition, replica_name(node_id, copy)) for partition, copy in copies.items()
+        ]
+        if as_json:
+            partitions = [each.as_json() for each in kept]
+            echo_json({"node": node_id, "map_version": newest.version, "partitions": partitions})
+            return 0
+        _show(node_id, kept, newest)
+        gone = [] if lost is None else _lost(settings, newest, node_id, lost)
+        empty = _empty(newest, node_id, copies, [*gone, *_declared_lost(storage, newest)])
+        chosen = [] if dry_run and given is None else _chosen(kept, empty, given)
+        names = _listed(_numbers(chosen))
+        if dry_run:
+            say(f"partition {names} would be recovered; {NOTHING_CHANGED}" if chosen else NOTHING_CHANGED)
+        if dry_run or not chosen:
+            return 0
+        if not yes:
+            confirm(f"Recover partition {names} and discard the events that only other nodes stored?")
+        with_map = any(each.state.partition == newest.control for each in chosen)
+        if with_map and lost is None:
+            gone = _lost(settings, newest, node_id, _ask_for_lost())
+        storage.put_meta(
+            {_LOST + each.id: each.replica_id.encode() for each in newest.members if each.id in gone}
+        )
+        term = max((each.state.hard.term for each in kept), default=0)
+        for each in chosen:
+            _recover(storage, node_id, each, term)
+        if with_map:
+            _append_map(storage, recovered(newest, gone, int.from_bytes(os.urandom(8))))
+        gone = sorted({*gone, *_declared_lost(storage, newest)}, key=by_id)
+    finally:
+        storage.close()
+    say(f"recovered {pluralize(len(chosen), 'partition')} with {node_id} as the only replica")
+    left = [each for each in kept if each not in chosen]
+    for line in _undecided(file, node_id, newest, gone, left, [*copies, *_numbers(chosen)]):
+        say(line)
+    say(f"start it: {to_type('node', file, '--id', node_id)}")
+    # As after an earlier run with the map.
+    awaited = {member.id for member in newest.members if is_awaited(member)}
+    for line in _next_steps(file, node_id, chosen, gone, may_return=with_map or awaited.issuperset(gone)):
+        say(line)
+    return 0
+
+
+class _LocalReplica(NamedTuple):
+    """The node's replica of a partition."""
+
+    state: PartitionState
+    replica: str
+    """The replica's name."""
+    damage: str
+    """A description of its corruption; empty if it is intact."""
+    is_new: bool = False
+    """The node has no replica of the partition yet; this would be an empty one."""
+
+    @property
+    def voters(self) -> Sequence[str]:
+        """The voters of its Raft group, according to its log."""
+        configurations = self.state.configurations
+        return configurations[-1].configuration.voters if configurations else ()
+
+    def has_quorum_without(self, gone: Collection[str]) -> bool:
+        """Whether a majority of its voters is on other nodes than these; True if it knows no voters."""
+        if not self.voters:
+            return True
+        configuration = self.state.configurations[-1].configuration
+        return has_majority(
+            configuration, [voter for voter in configuration.members() if node_of(voter) not in gone]
+        )
+
+    def as_json(self) -> dict[str, Any]:
+        state = self.state
+        return {
+            "partition": state.partition,
+            "voters": list(self.voters),
+            "last_term": state.last_term,
+            "last_index": state.last_index,
+            "commit_index": state.hard.commit,
+            "events": state.next_position - 1,
+            "newest_entry": rfc3339(state.last_timestamp_us),
+            "damaged": self.damage or None,
+        }
+
+
+def _open(settings: Settings, file: Path, node_id: str) -> Storage:
+    try:
+        path = settings.node(node_id).data_dir
+    except LookupError as error:
+        raise click.UsageError(str(error)) from None
+    if not settings.storage.traits.survives_restart:
+        raise click.UsageError(
+            "in-memory storage keeps no data after a node stops; there is nothing to recover"
+        )
+    if settings.storage.traits.in_data_dir and read_format(path) is None:
+        reject_misplaced_data(settings, file, [node_id])
+        raise click.UsageError(f"{path} holds no data; there is nothing to recover")
+    from allsource.node.assembly import open_node_storage  # cannot be imported on Windows
+
+    return open_node_storage(settings, node_id)
+
+
+def _kept(storage: Storage, partition: int, replica: str) -> _LocalReplica:
+    try:
+        damage = recorded_damage(storage, partition)
+        return _LocalReplica(storage.load(partition), replica, "" if damage.startswith(SURPLUS) else damage)
+    except Corrupt as fault:
+        return _LocalReplica(PartitionState(partition), replica, fault.message)
+
+
+def _empty(
+    newest: ClusterMap, node_id: str, kept: Collection[int], gone: Collection[str]
+) -> list[_LocalReplica]:
+    """An empty replica of each partition that neither this node nor, by the map, any remaining node
+    stores."""
+    replica = replica_name(node_id, newest.spare_number)
+    lost = without_replica(newest, [*gone, node_id]) if gone else []
+    return [_LocalReplica(PartitionState(p), replica, "", is_new=True) for p in lost if p not in kept]
+
+
+def _numbers(some: Iterable[_LocalReplica]) -> list[int]:
+    return [replica.state.partition for replica in some]
+
+
+def _listed(items: Iterable[object], between: str = ", ") -> str:
+    return between.join(map(str, items))
+
+
+def _show(node_id: str, kept: Sequence[_LocalReplica], newest: ClusterMap) -> None:
+    note(_WARNING)
+    control = newest.control
+    rows = [
+        [
+            f"{control} (the cluster map)"
+            if replica.state.partition == control
+            else f"{replica.state.partition}",
+            " ".join(replica.voters),
+            f"{replica.state.last_term}",
+            f"{replica.state.last_index}",
+            f"{replica.state.last_index - replica.state.hard.commit}",
+            "damaged"
+            if replica.damage
+            else rfc3339(replica.state.last_timestamp_us)
+            if replica.voters
+            else "empty",
+        ]
+        for replica in kept
+    ]
+    columns = ("partition", "voters", "term", "index", "unconfirmed", "may be lost: all after")
+    echo_table(f"replicas on {node_id}, with version {newest.version} of the cluster map", columns, rows)
+
+
+def _chosen(
+    kept: Sequence[_LocalReplica], empty: Sequence[_LocalReplica], given: str | None
+) -> list[_LocalReplica]:
+    """The partitions to recover; raises `UsageError` or `Abort`. `all` includes none of `empty`."""
+    if given is None:
+        require_terminal("name the partitions to recover with --partitions")
+        if empty:
+            note(
+                f"No replica of partition {_listed(_numbers(empty))} is left. Name one to restart it empty."
+            )
+        given = click.prompt(
+            "Partitions to recover from this node's data (numbers, or `all`; leave empty to cancel)",
+            default="",
+            show_default=False,
+            err=True,
+        )
+    by_number = {replica.state.partition: replica for replica in (*kept, *empty)}
+    words = given.replace(",", " ").split()
+    numbers = (
+        _numbers(kept) if words == ["all"] else [int(word) if word.isdecimal() else -1 for word in words]
+    )
+    if unknown := [word for word, number in zip(words, numbers, strict=False) if number not in by_number]:
+        raise click.UsageError(
+            f"this node has no replica of partition {unknown[0]!r}; nothing was changed. To restart a"
+            " partition empty, name all its nodes with --lost"
+        )
+    chosen = [by_number[number] for number in dict.fromkeys(numbers)]
+    if damaged := [str(replica.state.partition) for replica in chosen if replica.damage]:
+        raise click.UsageError(
+            f"partition {', '.join(damaged)} is corrupt on this node; nothing was changed. Recover it on"
+            " another node, or restore a checkpoint"
+        )
+    if blank := _numbers(replica for replica in chosen if not replica.state.last_index):
+        note(f"Partition {_listed(blank)} restarts EMPTY: all its events and marks are lost.")
+    return chosen
+
+
+def _ask_for_lost() -> str:
+    require_terminal("name the permanently lost nodes with --lost")
+    given: str = click.prompt(
+        "Nodes whose data is permanently lost; only these may rejoin with empty directories (ids, or"
+        " `none` if only their replicas of this partition are corrupt)",
+        err=True,
+    )
+    return given
+
+
+def _lost(settings: Settings, newest: ClusterMap, node_id: str, given: str) -> list[str]:
+    """Parse the names of the permanently lost nodes. Raises `UsageError`."""
+    names = list(dict.fromkeys(given.replace(",", " ").split()))
+    if names == ["none"]:
+        return []
+    known = dict.fromkeys(
+        [*(node.id for node in settings.nodes), *(member.id for member in newest.members)]
+    )
+    others = [node for node in known if node != node_id]
+    if not names or (unknown := sorted(set(names) - set(others))):
+        what = f"{unknown[0]!r} is not one of" if names else "name at least one of"
+        raise click.UsageError(f"{what} the other nodes ({', '.join(others)}); nothing was changed")
+    return names
+
+
+def _declared_lost(storage: Storage, newest: ClusterMap) -> list[str]:
+    """The members that a recovery on this node has declared lost, and that have not returned since."""
+    declared = ((member, storage.get_meta(_LOST + member.id)) for member in newest.members)
+    return [
+        member.id
+        for member, lost in declared
+        if lost is not None and member.replica_id in ("", lost.decode())
+    ]
+
+
+def _recover(storage: Storage, node_id: str, replica: _LocalReplica, highest_term: int) -> None:
+    """Durably make this replica the only member of its group. An empty replica knows no term of its
+    partition, so it uses the `highest_term` of the other partitions: an earlier recovery may have raised
+    them all."""
+    state = replica.state
+    if state.last_index:
+        term = state.hard.term
+        what = (
+            f"went on alone from term {state.last_term}, index {state.last_index}; the voters were"
+            f" {' '.join(replica.voters)}"
+        )
+    else:
+        term, what = highest_term, "restarted the partition empty"
+    why = f"unsafe-recover at {now_rfc3339()}: {node_id} {what}"
+    if replica.is_new:
+        LocalReplicas(storage, state.partition + 1).begin({state.partition: generation_of(replica.replica)})
+    history = history_id(os.urandom(8))
+    term += MISSED_TERMS_MAX
+    storage.write([forced(state, [replica.replica], why, term=term, history=history, cause=CONTINUED)])
+    storage.put_meta({f"{FORCED}{state.partition}": why.encode()})
+
+
+def _undecided(
+    file: Path,
+    node_id: str,
+    newest: ClusterMap,
+    gone: Sequence[str],
+    left: Sequence[_LocalReplica],
+    kept: Collection[int],
+) -> Iterator[str]:
+    """Describe the partitions that still cannot accept appends if the nodes `gone` are lost. `left`: the
+    local replicas that were not recovered. `kept`: all partitions that this node now stores."""
+    if stuck := _numbers(each for each in left if not each.has_quorum_without(gone)):
+        yield f"partition {_listed(stuck)} still has no quorum: recover each once, on one node"
+    if empty := _numbers(_empty(newest, node_id, kept, gone)):
+        # Every remaining node names the same one, so that no partition is restarted twice.
+        first = next((each.id for each in newest.members if each.id not in gone), node_id)
+        selection = ("--partitions", _listed(empty, ","), "--lost", _listed(gone, ","))
+        yield (
+            f"no replica of partition {_listed(empty)} is left, unless another remaining node lists one."
+            " To discard all its events and restart it empty, run once:"
+            f" {to_type('unsafe-recover', file, '--id', first, *selection)}"
+        )
+
+
+def _next_steps(
+    file: Path, node_id: str, chosen: Sequence[_LocalReplica], gone: Sequence[str], *, may_return: bool
+) -> Iterator[str]:
+    """How the recovered partitions get their other replicas back. `may_return`: the cluster map accepts
+    empty data directories for the nodes `gone`."""
+    if may_return and gone:
+        yield f"{_listed(gone)} can rejoin with empty data directories and will fetch all data"
+        return
+    voted = {node_of(voter) for replica in chosen for voter in replica.voters}
+    others = gone or sorted(voted - {node_id}, key=by_id)
+    yield (
+        "other nodes replace corrupt replicas automatically. For each node whose data is lost, run one of:"
+    )
+    for other in others or ["ID"]:
+        yield f"  {to_type('cluster', 'replace', other, '--config', file)}"
+        yield f"  {to_type('cluster', 'remove', other, '--dead', '--config', file)}"
+
+
+def _newest_map(storage: Storage, settings: Settings, node_id: str) -> ClusterMap:
+    """The newest map that the node knows, which may be newer than the one in its log."""
+    identity = storage.identity
+    founding = founding_map_for(settings, storage)
+    known = Bootstrap(storage, node_id, identity.replica_id, founding, incarnation=identity.incarnation).map
+    try:
+        logged = _map_in(storage, settings.partitions)
+    except Corrupt:  # the other partitions can still be recovered
+        return known
+    return logged if logged is not None and logged.version > known.version else known
+
+
+def _append_map(storage: Storage, newest: ClusterMap) -> None:
+    """Append the map to the recovered control partition. A map's version is its version in the stream,
+    which has no gaps, so every missing version up to this one gets the same content."""
+    head = storage.head(newest.control, CONTROL_STREAM)
+    versions = range(head.version + 1 if head else 1, newest.version + 1)
+    for start in range(0, len(versions), _MAPS_PER_ENTRY):
+        some = versions[start : start + _MAPS_PER_ENTRY]
+        events = [NewEvent(MAP_TYPE, replace(newest, version=version).encode()) for version in some]
+        storage.write([own_events(storage.load(newest.control), CONTROL_STREAM, some[0], events)])
+    storage.sync()
+
+
+def _map_in(storage: Storage, control: int) -> ClusterMap | None:
+    """The newest map in the log, None if it has none."""
+    head = storage.head(control, CONTROL_STREAM)
+    if head is None:
+        return None
+    (entry,) = storage.entries_at(control, [head.index])
+    placed = [located for located in entry.located_parts() if located.part.stream == CONTROL_STREAM][-1]
+    return ClusterMap.decode(unpack_chunks(entry.chunks(placed))[-1][2])

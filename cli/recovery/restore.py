@@ -1,0 +1,292 @@
+"""`allsource restore`: creates a new cluster from a backup or the checkpoints of an old one."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+from uuid import uuid4
+
+import click
+from rich.console import Console
+from rich.progress import track
+
+from allsource.cli.backup.archive import Archive
+from allsource.cli.backup.command import microseconds_of
+from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
+from allsource.cli.backup.stores import S3
+from allsource.cli.config_file import EXISTING_FILE, SEARCH_ORDER, given_or_default
+from allsource.cli.options import (
+    json_option,
+)
+from allsource.cli.output import display_path, echo_json, note, to_type
+from allsource.cli.preflight import reject_leaving_a_volume
+from allsource.cli.recovery.restore_report import OpenSource, RestoreReport
+from allsource.cli.transfer.progress import ProgressLine
+from allsource.cluster.membership.changes import founding_map
+from allsource.cluster.membership.recovery import highest_generation, offset_above, restored
+from allsource.config.document import ConfigFault
+from allsource.config.load import load_settings
+from allsource.config.schema import NodeSettings, Settings
+from allsource.config.values import file_of
+from allsource.node.admission.file import read_users
+from allsource.storage.files.format import Format
+from allsource.storage.model.printable import pluralize
+from allsource.storage.model.recovery.forced import GENERATION_OFFSET
+from allsource.storage.platform import require_rocksdb
+
+if TYPE_CHECKING:
+    from allsource.storage.rocksdb.restoring import Restored
+
+
+class _Source(click.Path):
+    """A directory, or an S3 URL, which stays a string."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return value if str(value).startswith(S3) else super().convert(value, param, ctx)
+
+
+@click.command()
+@click.argument(
+    "checkpoints",
+    nargs=-1,
+    required=True,
+    metavar="DEST | CHECKPOINTS...",
+    type=_Source(exists=True, file_okay=False, path_type=Path),
+)
+@click.option(
+    "--config",
+    "--into",
+    "file",
+    type=EXISTING_FILE,
+    callback=given_or_default,
+    help=f"The config file of the new cluster; by default {SEARCH_ORDER}.",
+)
+@click.option(
+    "--id",
+    "wanted",
+    multiple=True,
+    metavar="ID",
+    help="Restore only the data directories of this entry's nodes; repeatable. If the nodes run on separate"
+    " machines, run the command on each one with the same backup or checkpoints.",
+)
+@click.option("--backup", "backup_id", metavar="ID", help="Restore this backup in DEST, not the newest.")
+@click.option(
+    "--until",
+    "until_us",
+    metavar="TIME",
+    callback=microseconds_of,
+    help="Restore only what a backup in DEST holds up to this time, such as 2026-01-31T12:00:00Z.",
+)
+@click.option(
+    "--undelete",
+    is_flag=True,
+    help="With --until or --backup, bring back events that a user or retention deleted or erased later.",
+)
+@click.option(
+    "--revive-timers",
+    is_flag=True,
+    help="With --until, accept pending timers whose cancellation may have been scavenged.",
+)
+@click.option(
+    "--rewind-groups/--no-rewind-groups",
+    default=None,
+    help="With --until, whether to rewind consumer groups to before a jump of a node's clock.",
+)
+@click.option(
+    "--all-events",
+    is_flag=True,
+    help="Also restore the checkpoints' events after the consistent cut. The partitions then end at"
+    " different times.",
+)
+@json_option()
+def restore(
+    checkpoints: tuple[Path | str, ...],
+    file: Path,
+    wanted: tuple[str, ...],
+    *,
+    as_json: bool,
+    **point_options: Any,
+) -> int:
+    """Restore a backup or checkpoints into a new cluster.
+
+    DEST is a directory or s3:// URL that `allsource backup` wrote to. The result is the old cluster at the
+    instant of its newest backup, or at the time --until.
+
+    Or pass one checkpoint per node of the old cluster. The result is the old cluster at one instant, with
+    everything that was acknowledged before `allsource checkpoint` began, at the same versions and
+    positions. If the checkpoints have no such consistent cut, each partition gets its longest log, and
+    consumer groups are rewound to before the oldest checkpoint. The command reports which case applies.
+
+    Retention policies are suspended until `allsource retention resume`. Events that retention deleted after
+    the restored point stay deleted unless you pass --undelete. The command lists the missing versions.
+
+    The new data directories must be empty or missing. The new cluster has its own id and the nodes of its
+    config file. The number of nodes can change; the number of partitions cannot. To keep using
+    certificates, users and tokens, keep `cluster_name` and set a new `cluster_id`. Then start the cluster.
+
+    If the command is interrupted, run it again: it resumes if the input and the config file are the same.
+    """
+    require_rocksdb()
+    archive, options = _archive_in(checkpoints), _PointOptions(**point_options)
+    options.check(is_backup=archive is not None)
+    settings = load_settings(file)
+    nodes = _chosen_nodes(settings, file, wanted)
+    reject_leaving_a_volume(settings, nodes)
+    with ExitStack() as undo:
+        if archive is None:
+            source = _open_checkpoints(checkpoints, options, undo)
+        else:
+            source = _open_backup(archive, options, undo)
+        _check(settings, file, source.restoring.source, "checkpoints" if archive is None else "backups")
+        for warning in source.warnings:
+            note(f"warning: {warning}")
+        done = _write(source, settings, nodes)
+    obstacles = list(_missing_prerequisites(settings, file, [node.id for node in nodes]))
+    report = RestoreReport(source, {node.id: node.data_dir for node in nodes}, done, obstacles)
+    if as_json:
+        echo_json({"cluster_id": settings.cluster_id, **report.as_json()})
+    else:
+        report.show(file, is_partial=bool(wanted), undelete=options.undelete)
+    return 0
+
+
+class _PointOptions(NamedTuple):
+    """The options that choose the state to restore."""
+
+    backup_id: str | None
+    until_us: int | None
+    undelete: bool
+    revive_timers: bool
+    all_events: bool
+    rewind_groups: bool | None
+
+    def check(self, *, is_backup: bool) -> None:
+        if not is_backup and (self.backup_id is not None or self.until_us is not None or self.undelete):
+            raise click.UsageError(
+                "--backup, --until and --undelete need a DEST that `allsource backup` wrote to"
+            )
+        if self.revive_timers and self.until_us is None:
+            raise click.UsageError("--revive-timers applies only with --until")
+        if self.rewind_groups and self.until_us is None:
+            raise click.UsageError("--rewind-groups applies only with --until")
+        if is_backup and self.all_events:
+            raise click.UsageError("--all-events applies only to checkpoints; a backup ends at its cut")
+
+
+def _chosen_nodes(settings: Settings, file: Path, wanted: Sequence[str]) -> list[NodeSettings]:
+    known = [node.id for node in settings.nodes]
+    if unknown := sorted(set(wanted) - set(known)):
+        raise click.UsageError(f"{file} has no node {unknown[0]!r}; it has {', '.join(known)}")
+    return [node for node in settings.nodes if not wanted or node.id in wanted or node.machine in wanted]
+
+
+def _open_checkpoints(paths: Sequence[Path | str], options: _PointOptions, undo: ExitStack) -> OpenSource:
+    from allsource.storage.rocksdb.restoring import Restoring
+
+    restoring = undo.enter_context(Restoring(list(map(Path, paths)), all_events=options.all_events))
+    return OpenSource(restoring, highest_generation(restoring.logs()), restoring.ignored)
+
+
+def _open_backup(archive: Archive, options: _PointOptions, undo: ExitStack) -> OpenSource:
+    from allsource.cli.backup.restoring import BackupRestore
+
+    line = ProgressLine("restored", "positions")
+    undo.callback(line.end)
+    restoring = BackupRestore(
+        archive,
+        backup_id=options.backup_id,
+        until_us=options.until_us,
+        undelete=options.undelete,
+        revive_timers=options.revive_timers,
+        progress=line.passed,
+        rewind_groups=options.rewind_groups,
+    )
+    return OpenSource(
+        restoring, restoring.highest_copy, {}, restoring.manifest.id, restoring.warnings, restoring.missing
+    )
+
+
+def _write(source: OpenSource, settings: Settings, nodes: Sequence[NodeSettings]) -> list[Restored]:
+    """Write the nodes' data directories."""
+    from allsource.storage.rocksdb.restoring import Place
+
+    places = [Place(node.id, node.data_dir) for node in nodes]
+    founding, offset = founding_map(settings), offset_above(source.highest_generation)
+    voters, meta = restored(founding, offset).replicas, {GENERATION_OFFSET: b"%d" % offset}
+    try:
+        return list(
+            track(
+                source.restoring.run(
+                    places, settings.cluster_id, founding.replicas, voters=voters, meta=meta
+                ),
+                "restoring",
+                settings.partitions,
+                console=Console(stderr=True),
+                disable=source.backup_id is not None or not sys.stderr.isatty(),
+                transient=True,
+            )
+        )
+    except (OSError, KeyboardInterrupt):
+        same = "" if source.backup_id is None else f" with --backup {source.backup_id}"
+        note(f"allsource: the restore is unfinished; run the command again{same} to resume it")
+        raise
+
+
+def _archive_in(sources: Sequence[Path | str]) -> Archive | None:
+    """The destination of backups that the arguments name; None if they name checkpoints."""
+    for source in sources:
+        if isinstance(source, str) or (
+            not (source / "FORMAT").exists()
+            and any((source / name).is_dir() for name in (BACKUPS, UNFINISHED))
+        ):
+            if len(sources) > 1:
+                raise click.UsageError(f"{source} holds backups of a whole cluster; pass it alone")
+            return Archive(str(source))
+    return None
+
+
+def _missing_prerequisites(settings: Settings, file: Path, node_ids: Sequence[str]) -> Iterator[str]:
+    """Describe problems with the files that these nodes need and that checkpoints do not contain."""
+    if settings.tls.is_on and find_spec("cryptography"):
+        from allsource.cli.certs.checking import check
+        from allsource.cli.certs.places import places_of
+
+        results = check(places_of(file), node_ids, datetime.now(UTC))
+        if faults := [fault for findings in results for fault in findings.faults]:
+            yield from (f"{display_path(fault.path)} {fault.problem}" for fault in faults)
+            yield (
+                "Certificates contain the `cluster_name`. Either copy the old cluster's certificates and"
+                " keep its name, or name new files in the section `tls`, run"
+                f" `{to_type('certs', 'init', file)}` and give the clients new files too."
+            )
+    if settings.auth.users_file:
+        for path in dict.fromkeys(file_of(settings.auth.users_file, node_id) for node_id in node_ids):
+            try:
+                read_users(path)
+            except ConfigFault as fault:
+                yield f"{fault}. Copy the old cluster's users file there; its tokens stay valid."
+
+
+def _check(settings: Settings, file: Path, source: Format, what: str) -> None:
+    """Raise `UsageError` if these checkpoints or backups cannot be restored into the cluster of FILE."""
+    if not settings.storage.traits.in_data_dir:
+        raise click.UsageError(
+            f"{file} uses the storage backend {settings.storage.backend}; {what} can only be restored"
+            " to rocksdb"
+        )
+    if settings.partitions != source.partitions:
+        raise click.UsageError(
+            f"the {what} have {pluralize(source.partitions, 'partition')} and {file} has"
+            f" {settings.partitions}; the number cannot change."
+            f" Set `partitions: {source.partitions}` in the file"
+        )
+    if settings.cluster_id == source.cluster_id:
+        raise click.UsageError(
+            f"{file} has the old cluster's id, so old nodes would mistake the new nodes for their peers."
+            f" Set a new id, such as `cluster_id: {uuid4()}`, in every node's config file"
+        )

@@ -1,0 +1,145 @@
+"""The report of `allsource restore`: what the new cluster holds and lacks, and what to do next."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from allsource.cli.numbers import ranges
+from allsource.cli.output import note, say, to_type
+from allsource.storage.model.printable import pluralize, printable
+from allsource.storage.model.recovery.restore_deletions import Missing
+from allsource.storage.model.recovery.restore_point import RestorePoint
+from allsource.storage.model.times import rfc3339
+
+if TYPE_CHECKING:
+    from allsource.storage.rocksdb.restoring import Restore, Restored
+
+
+class OpenSource(NamedTuple):
+    """The checkpoints or the backup that a restore reads."""
+
+    restoring: Restore
+    highest_generation: int
+    ignored: Mapping[Path, list[int]]
+    """The partitions of each checkpoint whose logs `unsafe-recover` had given up."""
+    backup_id: str | None = None
+    """None for checkpoints."""
+    warnings: Sequence[str] = ()
+    missing: Sequence[Missing] = ()
+
+
+class RestoreReport:
+    """The outcome of a finished restore. `obstacles` keep the new cluster from starting."""
+
+    def __init__(
+        self, source: OpenSource, nodes: Mapping[str, Path], done: Sequence[Restored], obstacles: list[str]
+    ) -> None:
+        self._source, self._nodes, self._done, self._obstacles = source, nodes, done, obstacles
+        self._events = sum(part.events for part in done)
+        self._omitted = sum(part.omitted for part in done)
+        self._resumed = sum(part.resumed for part in done)
+        self._timers = sum(part.timers for part in done)
+        self._rewound = sorted({group for part in done for group in part.rewound})
+
+    def as_json(self) -> dict[str, Any]:
+        source, point = self._source, self._source.restoring.point
+        return {
+            "events": self._events,
+            "consistent_cut": not point.no_cut,
+            "no_cut_because": point.no_cut or None,
+            "omitted_events": self._omitted,
+            "resumed_events": self._resumed,
+            "rewound_groups": self._rewound,
+            "suspended_policies": [policy.as_json() for policy in source.restoring.retention.policies],
+            "pending_timers": self._timers,
+            "missing": [gap._asdict() for gap in source.missing],
+            "ignored_replicas": {str(path): numbers for path, numbers in source.ignored.items()},
+            "before_start": self._obstacles,
+            "nodes": {node_id: str(path) for node_id, path in self._nodes.items()},
+            "partitions": [part._asdict() for part in self._done],
+            **(
+                {}
+                if source.backup_id is None
+                else {"backup": source.backup_id, "warnings": source.warnings}
+            ),
+        }
+
+    def show(self, file: Path, *, is_partial: bool, undelete: bool) -> None:
+        """Print the report. `file` is the new cluster's config file."""
+        for text in (*self._contents(is_partial=is_partial, undelete=undelete), *self._after_start(file)):
+            say(text)
+        if self._obstacles:
+            note(
+                "\n  ".join(
+                    ["warning: fix these files before you start the new cluster:", *self._obstacles]
+                )
+            )
+        say(f"start the new cluster: {to_type('launch', file)}")
+
+    def _contents(self, *, is_partial: bool, undelete: bool) -> Iterator[str]:
+        source = self._source
+        for removed in source.missing:
+            yield printable(f"missing in {removed.stream}: {_versions(removed)}")
+        yield (
+            f"restored {pluralize(len(self._done), 'partition')} with {pluralize(self._events, 'position')}"
+            " (events, including deleted ones and system records) into"
+            f" {', '.join(map(str, self._nodes.values()))}"
+        )
+        if self._resumed:
+            written = pluralize(self._resumed, "position")
+            yield f"resumed an interrupted restore, which had written {written}"
+        if source.backup_id is not None:
+            others = f"; restore the other nodes with --backup {source.backup_id}" if is_partial else ""
+            yield f"from backup {source.backup_id}{others}"
+        yield from _guarantee(source.restoring.point, self._omitted, self._rewound)
+        for path, numbers in source.ignored.items():
+            yield f"ignored in {path}: partition {ranges(numbers)}, whose log `unsafe-recover` had given up"
+        if source.missing:
+            yield (
+                "the versions listed above were scavenged before the backup copied them; an older"
+                " backup may hold some of them"
+                if undelete
+                else "the versions listed above were deleted later, under a retention policy, and stay"
+                " deleted; --undelete brings back those that the backup holds"
+            )
+
+    def _after_start(self, file: Path) -> Iterator[str]:
+        if suspended := self._source.restoring.retention.policies:
+            yield "these retention policies are suspended, and delete nothing:"
+            yield from (f"  {policy.describe()}" for policy in suspended)
+            resume = to_type("retention", "resume", "--config", file)
+            yield f"after the start, review them and run `{resume}`"
+        if self._timers:
+            yield (
+                f"{pluralize(self._timers, 'timer is', 'timers are')} pending; the overdue ones fire as"
+                " soon as the new cluster starts"
+            )
+
+
+def _versions(missing: Missing) -> str:
+    spans = [(missing.deleted, "")] if missing.deleted else []
+    spans += [(span, " (erased)") for span in missing.erased]
+    listed = [f"{low}{how}" if low == high else f"{low}-{high}{how}" for (low, high), how in spans]
+    is_one = len(spans) == 1 and spans[0][0][0] == spans[0][0][1]
+    return f"version{'' if is_one else 's'} {', '.join(listed)}"
+
+
+def _guarantee(point: RestorePoint, omitted: int, rewound: Sequence[str]) -> Iterator[str]:
+    """What the user can rely on, line by line."""
+    if not point.no_cut:
+        yield "consistent cut: all partitions and consumer groups are restored to the same instant"
+        if omitted:
+            yield f"left out: {pluralize(omitted, 'position')} after the cut; --all-events includes all"
+        return
+    yield f"no consistent cut: {point.no_cut}"
+    if point.horizon_us is None:
+        yield "the checkpoints show no writes while they were taken; consumer groups keep their positions"
+        return
+    yield "the partitions end at different times, so an event may be there without the event that caused it"
+    if rewound:
+        yield (
+            f"consumer groups rewound to {rfc3339(point.horizon_us)}, which handle some events again:"
+            f" {', '.join(rewound)}"
+        )

@@ -1,0 +1,517 @@
+"""The request to append, and the checks that it is well formed. They do not depend on what is stored.
+
+`decision` has the order of all checks, and makes those that need the log.
+
+This module is pure and runs for every append: measure before and after a change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Sequence
+from typing import Annotated, Any, NamedTuple, Protocol
+
+import msgspec
+
+from allsource.config import compat
+from allsource.storage.model.appends.conditions import check_condition
+from allsource.storage.model.appends.receipts import ReceiptKey
+from allsource.storage.model.arguments import NUMBER_MAX, describe_value
+from allsource.storage.model.batches import pack_rows, rows_of
+from allsource.storage.model.chunks import (
+    CheckedEvents,
+    Chunk,
+    check_chunks,
+    check_in_steps,
+    compress_chunks,
+    pack_chunks,
+)
+from allsource.storage.model.deletion.deleted_parts import Remembered, check_remembered
+from allsource.storage.model.deletion.deletions import (
+    TYPES,
+    Deletion,
+    command_in,
+)
+from allsource.storage.model.deletion.retention import Policies, policies_in, policy_chunks
+from allsource.storage.model.entry import (
+    Mark,
+)
+from allsource.storage.model.errors import (
+    InvalidRequest,
+    TooLarge,
+)
+from allsource.storage.model.events import JSON, SAME_ID, Events, too_many_events
+from allsource.storage.model.expected import ANY, EXISTS, Expectation, parse_expected
+from allsource.storage.model.labels import Condition, Labels
+from allsource.storage.model.packing import PARTITION_MAX, Natural, new_tuple
+from allsource.storage.model.part_labels import (
+    check_labels,
+    check_labels_in_steps,
+    check_not_erased,
+    label_bytes,
+)
+from allsource.storage.model.partition import (
+    DELETIONS,
+    KEPT_IDS_MARK,
+    POLICY_STREAM,
+    SYSTEM_PREFIX,
+    check_name,
+    check_own_stream,
+    check_stream_id,
+    deletions_stream,
+    may_create_reserved,
+    partition_of,
+    tag_of,
+)
+from allsource.storage.model.timers import (
+    KEY_BYTES,
+    TIMERS_MAX,
+    CancelTimer,
+    Cause,
+    FiredTimers,
+    Firing,
+    SetTimer,
+    check_may_have_timers,
+    check_timers,
+)
+
+MARKS_MAX = 1024
+"""Marks that one append may move."""
+STREAMS_MAX = 1024
+"""The maximum number of streams in one append. It must stay within 4096, the array limit of a small frame
+(`codec`), so that a node can forward any append that it accepts."""
+
+_OptionalNatural = Natural | None
+_OptionalCondition = Condition | None
+_OptionalFiring = Firing | None
+_OptionalFired = FiredTimers | None
+_OptionalCause = Cause | None
+_OptionalRemembered = Remembered | None
+_OptionalKey = Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)] | None
+_OptionalReceipt = ReceiptKey | None
+"""Aliases, because mypyc would reduce a union in a field's annotation to `type`."""
+
+
+class AppendPart(NamedTuple):
+    """Events for one stream: packed as in `model.chunks`, `expected` as in `model.expected`."""
+
+    stream: str
+    expected: Annotated[int, msgspec.Meta(ge=EXISTS, le=NUMBER_MAX)]
+    chunks: tuple[Chunk, ...]
+
+    @property
+    def size(self) -> int:
+        """Bytes of its chunks, compressed or not, whichever is more."""
+        return size_of(self.chunks)
+
+
+def size_of(chunks: Sequence[Chunk]) -> int:
+    """`AppendPart.size`."""
+    size = 0
+    for _, raw_size, _, data in chunks:
+        stored = len(data)
+        size += raw_size if raw_size > stored else stored
+    return size
+
+
+class StreamCheck(NamedTuple):
+    """An expectation about a stream to which the append writes nothing."""
+
+    stream: str
+    expected: Annotated[int, msgspec.Meta(ge=EXISTS, le=NUMBER_MAX)]
+
+
+class AppendRequest(NamedTuple):
+    """An atomic append to streams of one partition, which can also move its marks. It is a tuple because
+    one is created for every append.
+
+    `expected_tag` is the number of the newest event under the streams' tag, or `ANY`. `partition` is
+    required if there are no streams, and is otherwise -1. `timestamp_us` replaces the leader's time, to
+    import history. `after_us` is the highest timestamp that the writer has seen, or 0. `labels` has the
+    labels of each part, or is empty if no part has any. `condition_history` is `Condition.history`,
+    which the condition's tuple does not hold. `repeated_timers` has the streams and names of
+    those `timers` that a batch handler may have set with some of its events (`subscriptions.outputs`).
+    `cause` is set if a handler makes the changes of timers. `remembered` is for an import's deletion.
+    If the `receipt` is stored, a request for one stream gets the rejection that it records. With a
+    `marks_history`, the marks move only in that history. For `keeps_ids`, see `kept_ids`.
+    With `compares_data`, a retry may have other metadata and labels than the stored events.
+    `own_key` is the `request_key` that an append without events had before a context changed its timers.
+    """
+
+    parts: tuple[AppendPart, ...]
+    expected_tag: Annotated[int, msgspec.Meta(ge=ANY, le=NUMBER_MAX)] = ANY
+    marks: tuple[Mark, ...] = ()
+    partition: Annotated[int, msgspec.Meta(ge=-1, le=PARTITION_MAX)] = -1
+    timestamp_us: _OptionalNatural = None
+    after_us: Natural = 0
+    labels: Annotated[tuple[Labels, ...], msgspec.Meta(max_length=STREAMS_MAX)] = ()
+    condition: _OptionalCondition = None
+    checks: Annotated[tuple[StreamCheck, ...], msgspec.Meta(max_length=STREAMS_MAX)] = ()
+    timers: Annotated[tuple[SetTimer, ...], msgspec.Meta(max_length=TIMERS_MAX)] = ()
+    cancelled_timers: Annotated[tuple[CancelTimer, ...], msgspec.Meta(max_length=TIMERS_MAX)] = ()
+    firing: _OptionalFiring = None
+    condition_history: _OptionalNatural = None
+    fired_timers: _OptionalFired = None
+    repeated_timers: Annotated[tuple[tuple[str, str], ...], msgspec.Meta(max_length=TIMERS_MAX)] = ()
+    cause: _OptionalCause = None
+    remembered: _OptionalRemembered = None
+    receipt: _OptionalReceipt = None
+    marks_history: _OptionalNatural = None
+    keeps_ids: bool = False
+    compares_data: bool = False
+    own_key: _OptionalKey = None
+
+    def data_bytes(self) -> int:
+        """The size of the events of its parts on the wire, in bytes. `append_fields` sizes the rest."""
+        size = 0
+        for part in self.parts:
+            for chunk in part.chunks:
+                size += len(chunk.data)
+        return size
+
+    def timer_streams(self) -> list[str]:
+        """The streams whose timers it changes, sorted."""
+        streams = {timer.stream for timer in self.timers}
+        if self.fired_timers is not None:
+            streams.add(self.fired_timers.stream)
+        return sorted(streams.union([each.stream for each in self.cancelled_timers]))
+
+
+def may_change_timers(request: AppendRequest) -> bool:
+    """Whether its decision needs `timed_append.with_timers`."""
+    if request.timers or request.cancelled_timers or request.firing is not None:
+        return True
+    if request.fired_timers is not None:
+        return True
+    return len(request.parts) == 1 and request.parts[0].stream.startswith(DELETIONS)
+
+
+class AppendLimits(Protocol):
+    """The limits of an append (`config.schema.Limits` has them)."""
+
+    @property
+    def append_events_max(self) -> int: ...
+
+    @property
+    def append_bytes_max(self) -> int: ...
+
+    @property
+    def event_bytes_max(self) -> int: ...
+
+
+def append_part(
+    stream: str,
+    events: Events,
+    expected_version: Expectation,
+    *,
+    compress: bool = True,
+    rows: list[Any] | None = None,
+    packed_max: int | None = None,
+) -> AppendPart:
+    """The events for one stream, packed, from a caller's values; raises `InvalidRequest`. A part of more
+    than `packed_max` events gets no chunks. The caller must then pack what `rows` receives."""
+    check_stream_id(stream)
+    expected = ANY if expected_version == "any" else parse_expected(expected_version)
+    if may_create_reserved(stream, expected) and not compat.tolerates("reserved_stream"):
+        check_own_stream(stream, expected)
+    packed = rows_of(events)
+    if rows is not None:
+        rows.append(packed)
+    if packed_max is not None and len(packed) > packed_max:
+        return AppendPart(stream, expected, ())
+    return new_tuple(AppendPart, (stream, expected, pack_rows(packed, 0, len(packed), compress=compress)))
+
+
+def compressed(request: AppendRequest) -> AppendRequest:
+    """An append that was packed without compression, as it would be with compression."""
+    parts = [AppendPart(part.stream, part.expected, compress_chunks(part.chunks)) for part in request.parts]
+    return request._replace(parts=tuple(parts))
+
+
+def as_marks(marks: Iterable[object]) -> tuple[Mark, ...]:
+    """Convert a caller's values to marks, whose fields `check_marks` validates. Raises `InvalidRequest`."""
+    moved = []
+    for number, mark in enumerate(marks):
+        if not isinstance(mark, tuple | list) or len(mark) != 3:
+            raise InvalidRequest(
+                f"marks[{number}] must be a Mark, or (name, position, generation), not"
+                f" {describe_value(mark)}"
+            )
+        moved.append(Mark(*mark))
+    return tuple(moved)
+
+
+def deletion_request(command: Deletion, event_id: bytes, partition_count: int) -> AppendRequest:
+    """The append that carries a deletion. A retry must use the same `event_id`."""
+    stream = deletions_stream(partition_of(command.stream, partition_count), partition_count)
+    chunks = pack_chunks(
+        [(event_id, TYPES[command.operation], command.encode(), b"", JSON)], compress=False
+    )
+    return AppendRequest((AppendPart(stream, ANY, chunks),))
+
+
+def deletion_in(request: AppendRequest) -> Deletion | None:
+    """The deletion command that an untrusted append carries, if any. Raises `InvalidRequest`."""
+    if not any(part.stream.startswith(DELETIONS) for part in request.parts):
+        return None
+    part, marks = request.parts[0], request.marks
+    expects = request.expected_tag != ANY or request.condition is not None or request.checks
+    if len(request.parts) > 1 or marks or part.expected != ANY or expects:
+        raise InvalidRequest(f"streams that begin with {DELETIONS} are reserved for deletion records")
+    return command_in(part.chunks)
+
+
+def policy_request(policies: Policies, event_id: bytes, version: int) -> AppendRequest:
+    """The append that replaces the retention policies of this version, which is 0 before the first."""
+    return AppendRequest((AppendPart(POLICY_STREAM, version, policy_chunks(policies, event_id)),))
+
+
+def policies_set_by(request: AppendRequest) -> Policies:
+    """The policies in an untrusted append to `POLICY_STREAM`. Raises `InvalidRequest`."""
+    part = request.parts[0]
+    is_alone = len(request.parts) == 1 and not request.marks and request.timestamp_us is None
+    is_valid = is_alone and part.stream == POLICY_STREAM and part.expected != EXISTS
+    return policies_in(part.chunks if is_valid else ())
+
+
+def partition_of_append(request: AppendRequest, partition_count: int) -> int:
+    """The one partition of an append's streams; raises `InvalidRequest` if there are several, or none."""
+    if request.checks:
+        return _partition_with_checks(request, partition_count)
+    if request.timers or request.cancelled_timers or request.fired_timers is not None:
+        return _partition_with_timers(request, partition_count)
+    parts = request.parts
+    if not parts:
+        return _partition_of_marks(request, partition_count)
+    if len(parts) > STREAMS_MAX:
+        raise TooLarge(
+            f"an append can write to at most {STREAMS_MAX} streams; split it",
+            limit=STREAMS_MAX,
+            actual=len(parts),
+        )
+    stream = parts[0].stream
+    check_stream_id(stream)
+    partition = partition_of(stream, partition_count)
+    if len(parts) > 1:
+        _check_streams(parts, partition, partition_count)
+    if len(parts) > 1 or stream.startswith(DELETIONS):
+        _check_deletion(request, partition_count)
+    if request.partition not in (-1, partition):
+        raise InvalidRequest(
+            f"stream {stream!r} is in partition {partition}, not {request.partition}",
+            reason="cross_partition",
+        )
+    return partition
+
+
+def _partition_with_checks(request: AppendRequest, partition_count: int) -> int:
+    if len(request.checks) > STREAMS_MAX:
+        raise TooLarge(
+            f"an append can check at most {STREAMS_MAX} streams",
+            limit=STREAMS_MAX,
+            actual=len(request.checks),
+        )
+    deletion_in(request)
+    for stream, _ in request.checks:
+        check_stream_id(stream)
+    unchecked = request._replace(checks=())
+    if not request.parts and request.partition == -1:
+        unchecked = unchecked._replace(partition=partition_of(request.checks[0].stream, partition_count))
+    partition = partition_of_append(unchecked, partition_count)
+    for stream, _ in request.checks:
+        if (other := partition_of(stream, partition_count)) != partition:
+            raise InvalidRequest(
+                f"an append is atomic within one partition: it writes to partition {partition}, and checks"
+                f" stream {stream!r} in {other}; give the streams a common {{tag}}",
+                reason="cross_partition",
+            )
+    return partition
+
+
+def _partition_with_timers(request: AppendRequest, partition_count: int) -> int:
+    for part in request.parts:
+        if part.stream.startswith(DELETIONS) or part.stream == POLICY_STREAM:
+            raise InvalidRequest(f"an append to {part.stream!r} cannot have timers")
+    has_content = request.parts or (request.fired_timers and not (request.timers or request.marks))
+    if request.timestamp_us is not None and not has_content:
+        raise InvalidRequest("an append without events cannot have a timestamp")
+    # The streams of the timers must share the partition as if they got events.
+    others = set(request.timer_streams()).difference([part.stream for part in request.parts])
+    parts = request.parts + tuple([AppendPart(stream, ANY, ()) for stream in sorted(others)])
+    return partition_of_append(AppendRequest(parts, partition=request.partition), partition_count)
+
+
+def _check_deletion(request: AppendRequest, partition_count: int) -> None:
+    command, stream = deletion_in(request), request.parts[0].stream
+    if command is None:
+        return
+    own = deletions_stream(partition_of(command.stream, partition_count), partition_count)
+    if stream != own or (command.is_timer_barrier and command.stream != own):
+        raise InvalidRequest(f"{stream!r} is not the deletion stream of stream {command.stream!r}")
+
+
+def _partition_of_marks(request: AppendRequest, partition_count: int) -> int:
+    if not request.marks and request.firing is None:
+        raise InvalidRequest("an append needs at least one stream")
+    if request.timestamp_us is not None and request.firing is not None:
+        raise InvalidRequest("an append without events cannot have a timestamp")
+    if not 0 <= request.partition < partition_count:
+        raise InvalidRequest(
+            f"an append that only moves marks needs a partition from 0 to {partition_count - 1}, not"
+            f" {request.partition}"
+        )
+    return request.partition
+
+
+def _check_streams(parts: Sequence[AppendPart], partition: int, partition_count: int) -> None:
+    for part in parts[1:]:
+        check_stream_id(part.stream)
+    partitions = {part.stream: partition_of(part.stream, partition_count) for part in parts}
+    for stream, other in partitions.items():
+        if other != partition:
+            raise InvalidRequest(
+                f"an append is atomic within one partition: stream {parts[0].stream!r} is in partition "
+                f"{partition}, {stream!r} in {other}; give them a common {{tag}}",
+                reason="cross_partition",
+                partitions=partitions,
+            )
+
+
+def check_append(
+    request: AppendRequest, limits: AppendLimits, *, is_system: bool = False
+) -> list[CheckedEvents]:
+    """Validate a request, and return a summary of each part's events.
+
+    `is_system` allows reserved stream names. Raises `InvalidRequest` or `TooLarge`. `partition_of_append`
+    checks the partition.
+    """
+    if request.labels:
+        check_labels([part.stream for part in request.parts], request.labels)
+    _check_outside(request, limits, is_system=is_system)
+    parts, events_max, event_bytes_max = request.parts, limits.append_events_max, limits.event_bytes_max
+    checked = [
+        check_chunks(p.chunks, events_max=events_max, event_bytes_max=event_bytes_max) for p in parts
+    ]
+    if len(checked) > 1:
+        _check_together(checked, events_max)
+    if request.labels:
+        check_not_erased(request.parts, request.labels)
+    return checked
+
+
+def check_append_in_steps(
+    request: AppendRequest, limits: AppendLimits, *, is_system: bool = False
+) -> Generator[None, None, list[CheckedEvents]]:
+    """Like `check_append`, but yields after each chunk, for large appends."""
+    if request.labels:
+        yield from check_labels_in_steps([part.stream for part in request.parts], request.labels)
+    _check_outside(request, limits, is_system=is_system)
+    events_max, event_bytes_max = limits.append_events_max, limits.event_bytes_max
+    checked = []
+    for part in request.parts:
+        steps = check_in_steps(part.chunks, events_max=events_max, event_bytes_max=event_bytes_max)
+        checked.append((yield from steps))
+    _check_together(checked, events_max)
+    for number, own in enumerate(request.labels):
+        check_not_erased(request.parts[number : number + 1], [own])
+        yield
+    return checked
+
+
+def _check_outside(request: AppendRequest, limits: AppendLimits, *, is_system: bool) -> None:
+    """Validate everything except the events and the labels."""
+    size = 0
+    parts: tuple[tuple[str, object, tuple[Chunk, ...]], ...] = request.parts
+    for stream, expected, chunks in parts:
+        size += size_of(chunks)
+        if type(expected) is not int or not EXISTS <= expected <= NUMBER_MAX:
+            raise InvalidRequest(
+                'an expected version must be "any", "no_stream", "exists" or a version, not'
+                f" {describe_value(expected)}"
+            )
+        if not is_system and stream[:1] == SYSTEM_PREFIX and deletion_in(request) is None:
+            if stream == POLICY_STREAM:
+                policies_set_by(request)
+            else:
+                check_own_stream(stream, expected)
+    if request.labels:
+        size += label_bytes(request.labels)
+    if size > limits.append_bytes_max:
+        raise too_many_bytes(limits.append_bytes_max, size)
+    if request.marks:
+        _check_moves(request)
+    if request.remembered is not None:
+        check_remembered(request.remembered, deletion_in(request), limits.append_bytes_max)
+    if _unchecked_tag(request) != ANY:
+        check_expected_tag(request)
+    if request.condition is not None:
+        check_condition(request.condition, [part.stream for part in request.parts])
+    if request.timers or request.cancelled_timers or request.fired_timers is not None:
+        _check_timer_changes(request, limits)
+
+
+def _check_moves(request: AppendRequest) -> None:
+    check_marks(request.marks)
+    if request.keeps_ids:
+        raise InvalidRequest("an append that keeps its ids cannot move marks")
+
+
+def _check_timer_changes(request: AppendRequest, limits: AppendLimits) -> None:
+    if request.timers or request.cancelled_timers:
+        check_timers(request.timers, request.cancelled_timers, limits.event_bytes_max)
+    if request.fired_timers is not None:
+        check_may_have_timers(request.fired_timers.stream)
+
+
+def _check_together(checked: Sequence[CheckedEvents], events_max: int) -> None:
+    count = sum([part.count for part in checked])
+    if count > events_max:
+        raise too_many_events(events_max, count)
+    if len({part.first_id for part in checked}) != len(checked):
+        raise InvalidRequest(SAME_ID)
+
+
+def check_marks(marks: Sequence[tuple[Any, object, object]]) -> None:
+    """Raise `InvalidRequest` or `TooLarge` unless these marks are valid for an append."""
+    if len(marks) > MARKS_MAX:
+        raise too_many_marks(len(marks))
+    for name, position, generation in marks:
+        check_name(name, "a mark")
+        if name[:1] == SYSTEM_PREFIX:
+            raise InvalidRequest(
+                f"mark {name!r}: names that begin with {SYSTEM_PREFIX} are reserved; choose another name"
+            )
+        if name == KEPT_IDS_MARK:
+            raise InvalidRequest(f"mark {name!r} is reserved; choose another name")
+        for what, number in (("position", position), ("generation", generation)):
+            if type(number) is not int or not 0 <= number <= NUMBER_MAX:
+                raise InvalidRequest(
+                    f"mark {name!r}: its {what} must be a non-negative integer, not"
+                    f" {describe_value(number)}"
+                )
+    if len({name for name, _, _ in marks}) != len(marks):
+        raise InvalidRequest("an append can move each mark only once")
+
+
+def check_expected_tag(request: AppendRequest) -> None:
+    """Raise `InvalidRequest` unless `expected_tag` is valid for this append."""
+    expected = _unchecked_tag(request)
+    if type(expected) is not int or not 0 <= expected <= NUMBER_MAX:
+        raise InvalidRequest(f"expected_tag must be a non-negative integer, not {describe_value(expected)}")
+    tags = {tag_of(part.stream) for part in request.parts}
+    if len(tags) != 1 or "" in tags:
+        raise InvalidRequest("expected_tag requires that all streams of the append have the same {tag}")
+
+
+def _unchecked_tag(request: Any) -> object:
+    """Read the field untyped: compiled code would convert it to `int` before it is validated."""
+    return request.expected_tag
+
+
+def too_many_marks(actual: int) -> TooLarge:
+    """The error for an append that moves more than `MARKS_MAX` marks."""
+    return TooLarge(f"an append moves at most {MARKS_MAX} marks; split it", limit=MARKS_MAX, actual=actual)
+
+
+def too_many_bytes(limit: int, actual: int) -> TooLarge:
+    """The error for an append that is larger than `append_bytes_max`."""
+    return TooLarge(f"an append has at most {limit} bytes; split it", limit=limit, actual=actual)

@@ -1,0 +1,172 @@
+"""The metadata and labels that a context adds to appends, and the keys that record an event's cause.
+
+A retry can run in another context, so such an append has `compares_data`. For a node that does not know
+that option, the retry takes over what the stored events have (`as_stored`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import msgspec
+
+from allsource.storage.model.appends.append import AppendRequest
+from allsource.storage.model.chunks import Chunk, PackedEvent, pack_chunks, unpack_chunks
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import JSON, Event
+from allsource.storage.model.json_text import json_of
+from allsource.storage.model.labels import check_label, labels_of
+from allsource.storage.model.partition import SYSTEM_PREFIX
+
+CAUSATION_ID = "causation_id"
+CAUSATION_STREAM = "causation_stream"
+CAUSATION_VERSION = "causation_version"
+"""With the stream, it locates the cause: no index finds every event by its id."""
+CORRELATION_ID = "correlation_id"
+CORRELATION_LABEL = "correlation:"
+"""The prefix of the label by which the effects of an event are found."""
+_CAUSE_KEYS = (CAUSATION_ID, CAUSATION_STREAM, CAUSATION_VERSION, CORRELATION_ID)
+
+_decode_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class AppendContext(NamedTuple):
+    """What appends get in addition."""
+
+    metadata: Mapping[str, bytes] = {}
+    """By key, the JSON text of a value."""
+    labels: tuple[str, ...] = ()
+
+    def within(self, outer: AppendContext | None) -> AppendContext:
+        """Both contexts together. This one's values take precedence."""
+        if outer is None:
+            return self
+        return AppendContext({**outer.metadata, **self.metadata}, _joined(outer.labels, self.labels))
+
+    def keeping_cause_of(self, outer: AppendContext | None) -> AppendContext:
+        """`within`, for a block in a handler. It may copy the handled event's metadata, which names that
+        event's cause."""
+        both = self.within(outer)
+        if outer is None or CAUSATION_ID not in outer.metadata:
+            return both
+        cause = {key: raw for key, raw in outer.metadata.items() if key in _CAUSE_KEYS}
+        return both._replace(metadata={**both.metadata, **cause})
+
+
+NO_CONTEXT = AppendContext()
+
+
+def context_of(metadata: Mapping[str, Any], labels: Iterable[str] = ()) -> AppendContext:
+    """Raises `InvalidRequest` for a value that is no JSON, and for an invalid label."""
+    members = _decode_members(json_of(dict(metadata), "metadata"))
+    return AppendContext({key: bytes(raw) for key, raw in members.items()}, labels_of("labels", labels))
+
+
+def correlation_of(event: Event) -> str:
+    """The `correlation_id` that the event's effects get: its own if that fits into a label, or its id."""
+    with suppress(ValueError, InvalidRequest):
+        own = msgspec.json.decode((members_of(event.metadata) or {}).get(CORRELATION_ID, b"0"), type=str)
+        check_label(own and CORRELATION_LABEL + own)
+        return own
+    return str(event.uuid)
+
+
+def caused_by(event: Event) -> AppendContext:
+    """The context of this event's handler."""
+    correlation = correlation_of(event)
+    metadata = {
+        CAUSATION_ID: str(event.uuid),
+        CAUSATION_STREAM: event.stream,
+        CAUSATION_VERSION: event.version,
+        CORRELATION_ID: correlation,
+    }
+    encode = msgspec.json.encode
+    return AppendContext(
+        {key: encode(each) for key, each in metadata.items()}, (CORRELATION_LABEL + correlation,)
+    )
+
+
+def members_of(metadata: bytes) -> dict[str, msgspec.Raw] | None:
+    """None if the metadata is no JSON object."""
+    try:
+        return _decode_members(metadata) if metadata and metadata != b"null" else {}
+    except (ValueError, RecursionError):
+        return None
+
+
+def with_context(request: AppendRequest, context: AppendContext, *, compress: bool) -> AppendRequest:
+    """Add the context to the events and timers. System streams and erased events get nothing."""
+
+    def changed(
+        chunks: tuple[Chunk, ...], labels: tuple[str, ...]
+    ) -> tuple[tuple[Chunk, ...], tuple[str, ...]]:
+        events = unpack_chunks(chunks)
+        if any(event[2:] == (b"", b"", JSON) for event in events):
+            return chunks, labels
+        if context.metadata:
+            chunks = _repacked(events, lambda event: _merged(event[3], context.metadata), compress)
+        return chunks, _joined(labels, context.labels)
+
+    if context == NO_CONTEXT or any(part.stream.startswith(SYSTEM_PREFIX) for part in request.parts):
+        return request
+    parts, all_labels, timers = [], [], []
+    for part, own in zip(request.parts, _labels_by_part(request), strict=True):
+        chunks, labels = changed(part.chunks, own)
+        parts.append(part._replace(chunks=chunks))
+        all_labels.append(labels)
+    for timer in request.timers:
+        chunks, labels = changed(timer.chunks, timer.labels)
+        timers.append(timer._replace(chunks=chunks, labels=labels))
+    return request._replace(
+        parts=tuple(parts), labels=tuple(all_labels) if any(all_labels) else (), timers=tuple(timers)
+    )
+
+
+def without_context(request: AppendRequest) -> AppendRequest:
+    """The request with events that have neither metadata nor labels."""
+    parts = [
+        part._replace(chunks=_repacked(unpack_chunks(part.chunks), lambda _: b"", compress=False))
+        for part in request.parts
+    ]
+    return request._replace(parts=tuple(parts), labels=())
+
+
+def as_stored(request: AppendRequest, stored: Iterable[Event]) -> AppendRequest:
+    """The request with the metadata and labels of those of its events that are `stored`."""
+    found = {each.id: each for each in stored if not each.erased}
+    parts, all_labels = [], []
+    for part, labels in zip(request.parts, _labels_by_part(request), strict=True):
+        events = unpack_chunks(part.chunks)
+        if repeated := [found[event[0]] for event in events if event[0] in found]:
+            labels = repeated[0].labels
+            metadata = lambda event: found[event[0]].metadata if event[0] in found else event[3]  # noqa: E731
+            part = part._replace(chunks=_repacked(events, metadata, compress=False))
+        parts.append(part)
+        all_labels.append(labels)
+    return request._replace(parts=tuple(parts), labels=tuple(all_labels) if any(all_labels) else ())
+
+
+def _merged(metadata: bytes, added: Mapping[str, bytes]) -> bytes:
+    """The metadata as written, and then the keys that it lacks, if it is an object."""
+    if (own := members_of(metadata)) is None:
+        return metadata
+    new = [b"%b:%b" % (msgspec.json.encode(key), raw) for key, raw in added.items() if key not in own]
+    if not new:
+        return metadata
+    return (metadata.rstrip()[:-1] + b"," if own else b"{") + b",".join(new) + b"}"
+
+
+def _repacked(
+    events: list[PackedEvent], metadata: Callable[[PackedEvent], bytes], compress: bool
+) -> tuple[Chunk, ...]:
+    return pack_chunks([(*event[:3], metadata(event), event[4]) for event in events], compress=compress)
+
+
+def _labels_by_part(request: AppendRequest) -> Iterable[tuple[str, ...]]:
+    return request.labels or [()] * len(request.parts)
+
+
+def _joined(own: tuple[str, ...], added: tuple[str, ...]) -> tuple[str, ...]:
+    return labels_of("labels", own + added) if own and added else own or added

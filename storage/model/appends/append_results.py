@@ -1,0 +1,316 @@
+"""What the writer of an append is told: the result of a stored append or of its retry, and whether a
+rejection is final."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from allsource.storage.model.answers import AppendedStream, AppendResult
+from allsource.storage.model.appends.append import AppendPart, AppendRequest
+from allsource.storage.model.chunks import (
+    PLAIN,
+    Chunk,
+    PackedEvent,
+    pack_chunks,
+    same_content,
+    unpack_chunks,
+)
+from allsource.storage.model.deletion.deletions import (
+    command_in,
+    record_of,
+)
+from allsource.storage.model.entry import (
+    Part,
+    StoredAppend,
+)
+from allsource.storage.model.errors import (
+    AllsourceError,
+    ConditionFailed,
+    EventIdConflict,
+    MarkRefused,
+    OutcomeUnknown,
+    WrongExpectedTag,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.events import JSON
+from allsource.storage.model.expected import NEVER_MET
+from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.part_labels import (
+    may_have_had,
+    repeats_labels,
+)
+from allsource.storage.model.partition import (
+    DELETIONS,
+    tag_of,
+)
+
+
+def result_of(stored: StoredAppend, *, duplicate: bool) -> AppendResult:
+    """The result of a stored append. It lists each stream once, in order of first appearance."""
+    position, parts = stored.first_position, stored.parts
+    if len(parts) == 1:  # the common case
+        part = parts[0]
+        count, number = part.count, part.first_tag_number
+        streams: tuple[AppendedStream, ...] = (
+            new_tuple(AppendedStream, (part.stream, part.first_version, part.first_version + count - 1)),
+        )
+        number += count - 1 if number else 0
+    else:
+        count = sum([part.count for part in parts])
+        streams, number = _streams_of(parts), _last_tag_number(parts, count)
+    last = position + count - 1
+    result = new_tuple(
+        AppendResult, (stored.partition, stored.index, position, last, streams, duplicate, number)
+    )
+    result.timestamp_us = stored.timestamp_us
+    return result
+
+
+def _streams_of(parts: Sequence[Part]) -> tuple[AppendedStream, ...]:
+    by_stream: dict[str, AppendedStream] = {}
+    for part in parts:
+        before = by_stream.get(part.stream)
+        first = part.first_version if before is None else before.first_version
+        by_stream[part.stream] = AppendedStream(part.stream, first, part.last_version)
+    return tuple(by_stream.values())
+
+
+def _last_tag_number(parts: Sequence[Part], count: int) -> int:
+    """`AppendResult.tag_number` of an append of `count` events."""
+    if not parts or not parts[0].first_tag_number or len({tag_of(part.stream) for part in parts}) > 1:
+        return 0
+    return min([part.first_tag_number for part in parts]) + count - 1
+
+
+def result_of_retry(
+    request: AppendRequest,
+    stored: StoredAppend,
+    content: Sequence[Sequence[Chunk]],
+    unmade: EventIdConflict | None = None,
+) -> AppendResult | EventIdConflict:
+    """The outcome of an append with `DuplicateIds`. `content` holds the chunks of each stored part, which
+    may lack its first events or all of them.
+
+    A retry gets the original result. It must have exactly the same events and labels; the order of its
+    streams, labels and marks does not matter. With `compares_data`, neither do its metadata and labels.
+    Deleted and erased events are compared by what is left of them: no digest of their data is kept, because
+    the data could be guessed from it. Raises `Corrupt` if the stored data is corrupt.
+
+    `unmade` is `DuplicateIds.unmade`. A batch handler of release 0.4 sends no cause, and cannot resolve
+    that error. If a longer batch has stored all of its events, it gets their list instead, because that
+    batch's changes of timers are the newer ones.
+    """
+    if not request.parts:
+        marks = StoredAppend(stored.partition, stored.index, stored.first_position, (), stored.timestamp_us)
+        return result_of(marks, duplicate=True)
+    parts = request.parts
+    compares_data = request.compares_data and not parts[0].stream.startswith(DELETIONS)
+    before = _by_stream([part.stream for part in stored.parts], content)
+    wanted = _by_stream([part.stream for part in parts], [part.chunks for part in parts])
+    kept = sum([chunk.count for chunks in content for chunk in chunks])
+    is_intact = kept == sum([part.count for part in stored.parts])
+    labels: Sequence[Sequence[str]] = request.labels or [() for _ in parts]
+    counts = [sum([chunk.count for chunk in part.chunks]) for part in parts]
+    labelled = [(parts[at].stream, counts[at], labels[at]) for at in range(len(parts))]
+    if (
+        before.keys() == wanted.keys()
+        and (compares_data or repeats_labels(labelled, stored.parts, content))
+        and (
+            (is_intact and all(same_content(before[stream], chunks) for stream, chunks in wanted.items()))
+            or _matches_what_is_left(wanted, stored.parts, content, compares_data)
+        )
+    ):
+        return unmade or result_of(stored, duplicate=True)
+    conflict = EventIdConflict(
+        f"the event ids of this append are already stored in partition {stored.partition}, position "
+        f"{stored.first_position}, with other content. A retry must repeat the same events"
+        f"{'' if compares_data else ' with the same labels'}, and no others; a new append needs new event"
+        " ids",
+        partition=stored.partition,
+        first_position=stored.first_position,
+    )
+    if not parts[0].stream.startswith(DELETIONS) and (
+        repeated := _repeated(parts, labels, stored, content, compares_data)
+    ):
+        conflict.details.update(stored=repeated, index=stored.index, timestamp_us=stored.timestamp_us)
+        if len(parts) == 1:  # an import asks in this way which of its events a deleted part held
+            ends = [part.last_version for part in stored.parts if part.stream == parts[0].stream]
+            conflict.details["last_version"] = max(ends)
+    elif (part := _part_begun_by_erased(parts, stored)) is not None:
+        conflict.details.update(
+            first_version=part.first_version,
+            last_version=part.last_version,
+            timestamp_us=stored.timestamp_us,
+        )
+    conflict.details.update(_answer_to_probe(parts, stored))
+    is_shorter = len(conflict.details.get("stored", ())) == len(parts)
+    return conflict if unmade is None or (is_shorter and request.cause is None) else unmade
+
+
+def _answer_to_probe(parts: Sequence[AppendPart], stored: StoredAppend) -> dict[str, object]:
+    """Clients up to release 0.6 look up ids by an append that cannot succeed, with one event in each part.
+    `begun` has `[part number, first version, last version]` for each id that begins a stored part. Both
+    versions are 0 if that part is of another stream."""
+    numbers: dict[bytes, int] = {}
+    for number, part in enumerate(parts):
+        chunk = part.chunks[0]
+        if (part.expected, chunk.count, chunk.codec) != (NEVER_MET, 1, PLAIN):
+            return {}
+        numbers[unpack_chunks([chunk])[0][0]] = number
+    begun: list[list[int]] = []
+    for head in stored.parts:
+        if (at := numbers.get(head.first_id)) is not None:
+            is_own = head.stream == parts[at].stream
+            begun.append([at, head.first_version, head.last_version] if is_own else [at, 0, 0])
+    return {"begun": begun, "timestamp_us": stored.timestamp_us}
+
+
+def _part_begun_by_erased(parts: Sequence[AppendPart], stored: StoredAppend) -> Part | None:
+    """The stored part that begins with a request's only event, if that is an erased one of an import. Until
+    scavenging, the log has the original data and labels, which that event cannot repeat."""
+    if [chunk.count for part in parts for chunk in part.chunks] != [1]:
+        return None
+    (event,) = unpack_chunks(parts[0].chunks)
+    begun = (part for part in stored.parts if (part.stream, part.first_id) == (parts[0].stream, event[0]))
+    return next(begun, None) if event[2:] == (b"", b"", JSON) else None
+
+
+def _matches_what_is_left(
+    wanted: dict[str, list[Chunk]],
+    parts: Sequence[Part],
+    content: Sequence[Sequence[Chunk]],
+    compares_data: bool,
+) -> bool:
+    """Whether the events match stored parts whose events are partly deleted or erased, or a deletion
+    record, or differ only in what is not compared."""
+    left: dict[str, list[PackedEvent]] = {
+        stream: unpack_chunks(chunks) for stream, chunks in wanted.items()
+    }
+    for part, chunks in zip(parts, content, strict=True):
+        events = left[part.stream][: part.count]
+        del left[part.stream][: part.count]
+        if len(events) != part.count or events[0][0] != part.first_id:
+            return False
+        if part.types and set(part.types) != {event[1] for event in events}:
+            return False
+        kept = unpack_chunks(chunks)
+        for event, stored in zip(events[part.count - len(kept) :], kept, strict=True):
+            if not _is_stored_as(part.stream, event, stored, compares_data):
+                return False
+    return not any(left.values())
+
+
+def _is_stored_as(stream: str, event: PackedEvent, stored: PackedEvent, compares_data: bool) -> bool:
+    """Whether `stored` is this event, possibly erased, or the record of this deletion."""
+    if stream.startswith(DELETIONS):
+        command = command_in(pack_chunks([event], compress=False))
+        return event[0] == stored[0] and command.as_recorded() == record_of(stored[2], stored[3])[0]
+    if compares_data and event[:3] == stored[:3] and event[4] == stored[4]:
+        return True
+    return stored in (event, (event[0], event[1], b"", b"", JSON))
+
+
+def _repeated(
+    parts: Sequence[AppendPart],
+    labels: Sequence[Sequence[str]],
+    stored: StoredAppend,
+    content: Sequence[Sequence[Chunk]],
+    compares_data: bool,
+) -> list[list[int]]:
+    """`[part number, version, position, tag number]` for each single-event part that the stored append also
+    contains. A client uses these to resend only the other parts."""
+    wanted: dict[bytes, tuple[int, PackedEvent]] = {}
+    for number, part in enumerate(parts):
+        if len(part.chunks) == 1 and part.chunks[0].count == 1:
+            event = unpack_chunks(part.chunks)[0]
+            wanted[event[0]] = number, event
+    if not wanted:
+        return []
+    repeated: list[list[int]] = []
+    position = stored.first_position
+    for head, chunks in zip(stored.parts, content, strict=True):
+        kept = unpack_chunks(chunks)
+        remains = list(enumerate(kept, head.count - len(kept)))
+        if len(kept) < head.count and head.first_id in wanted:
+            first_type = head.types[0] if head.types else wanted[head.first_id][1][1]
+            remains.insert(0, (0, (head.first_id, first_type, b"", b"", JSON)))
+            remains[1:1] = _deleted_after_first(head, head.count - len(kept), parts, wanted)
+        for at, remnant in remains:
+            if remnant[0] not in wanted:
+                continue
+            number, event = wanted[remnant[0]]
+            is_same = parts[number].stream == head.stream and _is_stored_as(
+                head.stream, event, remnant, compares_data
+            )
+            if is_same and (compares_data or may_have_had(head, kept, labels[number])):
+                tag_number = head.first_tag_number + at if head.first_tag_number else 0
+                repeated.append([number, head.first_version + at, position + at, tag_number])
+        position += head.count
+    return repeated
+
+
+def _deleted_after_first(
+    stored: Part, deleted: int, parts: Sequence[AppendPart], wanted: dict[bytes, tuple[int, PackedEvent]]
+) -> list[tuple[int, PackedEvent]]:
+    """The offsets and remnants of a part's other deleted events. Their ids are gone, so they are compared
+    as in `_matches_what_is_left`: they are the stream's next events, if their number and types fit."""
+    first = wanted[stored.first_id][0]
+    following = [
+        event
+        for number, event in (wanted.values() if deleted > 1 else ())
+        if number > first and parts[number].stream == stored.stream
+    ][: deleted - 1]
+    if len(following) < deleted - 1 or any(event[1] not in stored.types for event in following):
+        return []
+    return [(at, (event[0], event[1], b"", b"", JSON)) for at, event in enumerate(following, 1)]
+
+
+def _by_stream(streams: Sequence[str], content: Sequence[Sequence[Chunk]]) -> dict[str, list[Chunk]]:
+    """The chunks of each stream, in order; a stream may have several parts."""
+    by_stream: dict[str, list[Chunk]] = {}
+    for stream, chunks in zip(streams, content, strict=True):
+        by_stream.setdefault(stream, []).extend(chunks)
+    return by_stream
+
+
+def settles(error: AllsourceError, request: object) -> bool:
+    """Whether the leader's rejection also proves that no earlier attempt has succeeded or ever will.
+
+    An attempt that did succeed is recognized by its event ids before any other check. The exception is an
+    append without events: it has no ids, and its marks and the streams that it checks may have advanced
+    since.
+    """
+    has_no_ids = isinstance(request, AppendRequest) and not request.parts
+    return not has_no_ids and is_permanent(error, request)
+
+
+def is_permanent(error: AllsourceError, request: object) -> bool:
+    """Whether every later attempt is rejected too, such as a delayed duplicate of this request.
+
+    It cannot succeed if it expects a version or tag number that has been passed or is never reached, has a
+    condition that an event matches or that names another history, moves a mark backward, or uses ids that
+    belong to other content.
+    """
+    if isinstance(error, ConditionFailed):
+        # Otherwise the tag can still reach the condition's `after`.
+        return "number" in error.details or "history" in error.details
+    if isinstance(error, WrongExpectedVersion | WrongExpectedTag):
+        expected, actual = error.details.get("expected"), error.details.get("actual")
+        if expected == "no_stream":
+            expected = 0
+        is_passed = isinstance(expected, int) and isinstance(actual, int) and expected < actual
+        return is_passed or expected == NEVER_MET
+    if isinstance(error, MarkRefused):
+        return isinstance(request, AppendRequest)
+    return isinstance(error, EventIdConflict)
+
+
+def unknown_because(error: AllsourceError) -> OutcomeUnknown:
+    """The `OutcomeUnknown` for an append in doubt whose retry failed with `error`."""
+    if isinstance(error, OutcomeUnknown):
+        return error
+    return OutcomeUnknown(
+        f"an earlier attempt may have been stored, and the retry failed: {error.message}; "
+        "retry with the same event ids",
+        reason=error.code,
+    )

@@ -1,0 +1,47 @@
+"""Which appends may use the free space that `limits.disk_free_bytes_min` holds back (RULES.md rule 24).
+
+A nearly full disk rejects events. Two kinds of small writes must continue: consumers record their
+progress, and the operator changes the cluster map to add the nodes that end the shortage. The storage
+rejects each priority at a lower level of free space, so consumers cannot use up the space of the map.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+from allsource.storage.model.appends.append import AppendRequest
+from allsource.storage.model.partition import (
+    AUDIT_STREAM,
+    CONTROL_STREAM,
+    DELETIONS,
+    GROUPS,
+    POLICY_STREAM,
+    RECEIPT_MARKS,
+)
+
+
+class Priority(IntEnum):
+    """How long an append is accepted while a disk fills up. The lowest is rejected first."""
+
+    EVENTS = 0
+    """The events and timers of applications."""
+    BOOKKEEPING = 1
+    """Marks and cancellations without events, the streams of consumer groups, and audit records."""
+    MEMBERSHIP = 2
+    """Versions of the cluster map, deletions with their receipts, and retention policies. Each can end the
+    shortage."""
+
+
+def priority_of(request: AppendRequest) -> Priority:
+    """The priority of an append: the lowest of its streams."""
+    if request.timers:
+        return Priority.EVENTS
+    if not request.parts and request.marks and request.marks[0].name.startswith(RECEIPT_MARKS):
+        return Priority.MEMBERSHIP
+    return min((_of_stream(part.stream) for part in request.parts), default=Priority.BOOKKEEPING)
+
+
+def _of_stream(stream: str) -> Priority:
+    if stream in (CONTROL_STREAM, POLICY_STREAM) or stream.startswith(DELETIONS):
+        return Priority.MEMBERSHIP
+    return Priority.BOOKKEEPING if stream == AUDIT_STREAM or stream.startswith(GROUPS) else Priority.EVENTS

@@ -1,0 +1,96 @@
+"""The stored outcome of a request that left no event with its id, by which the leader rejects a late copy.
+
+A receipt consists of marks, because they take no position, no read or export returns them, and scavenging
+removes their old values. A partition has `RINGS` rings of `SLOTS` receipts, and the request's key selects
+one. `node.http.receipts` writes them.
+
+The names are not reserved, because a leader of release 0.4 accepts no reserved mark. Only an administrator
+may move them.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import NamedTuple
+
+from allsource.storage.model.deletion.deletions import nothing_to_remove
+from allsource.storage.model.errors import (
+    EventIdConflict,
+    InvalidRequest,
+    NotFound,
+    Rejected,
+    TimerFired,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.expected import show_expected
+from allsource.storage.model.packing import Natural
+from allsource.storage.model.partition import RECEIPT_MARKS
+
+RINGS = 1024
+SLOTS = 8
+_FIELDS = ("key", "content", "outcome", "detail")
+
+
+class ReceiptKey(NamedTuple):
+    """Identifies a request's receipt. `content` is a digest of its body."""
+
+    ring: Natural
+    key: Natural
+    content: Natural
+
+    @property
+    def ring_mark(self) -> str:
+        """The mark that counts the ring's receipts in its generation."""
+        return f"{RECEIPT_MARKS}{self.ring}"
+
+    def marks(self, slot: int) -> list[str]:
+        """The marks whose positions are a receipt's key, content, outcome and detail."""
+        return [f"{RECEIPT_MARKS}{self.ring}/{slot}/{field}" for field in _FIELDS]
+
+
+class Outcome(IntEnum):
+    """How a request ended. The numbers are stored."""
+
+    COMPLETE = 0
+    NOT_FOUND = 1
+    WRONG_VERSION = 2
+    INVALID = 3
+    RESTRICTED = 4
+    """An erasure by label is complete in the streams that its user may read."""
+    TIMER_FIRED = 5
+    JOINED = 6
+
+
+class Receipt(NamedTuple):
+    """An `Outcome`. `detail` is the stream's version for `WRONG_VERSION`, and the member for `JOINED`."""
+
+    outcome: int
+    detail: int = 0
+
+    @classmethod
+    def of(cls, error: Rejected) -> Receipt:
+        """The receipt of a rejected request."""
+        if isinstance(error, WrongExpectedVersion):
+            return cls(Outcome.WRONG_VERSION, error.details["actual"])
+        if isinstance(error, TimerFired):
+            return cls(Outcome.TIMER_FIRED)
+        return cls(Outcome.NOT_FOUND if isinstance(error, NotFound) else Outcome.INVALID)
+
+    def rejection(self, stream: str, expected: int, cancelled: list[str]) -> Rejected:
+        """The error for a copy of the rejected request, which cancels these timers."""
+        if self.outcome == Outcome.WRONG_VERSION:
+            return WrongExpectedVersion(stream, show_expected(expected), self.detail)
+        if self.outcome == Outcome.NOT_FOUND:
+            return nothing_to_remove(stream)
+        if self.outcome == Outcome.TIMER_FIRED:
+            return TimerFired(stream, cancelled)
+        return InvalidRequest(
+            f"the removal was invalid for stream {stream!r} when a request with this key first arrived;"
+            " nothing was removed",
+            stream=stream,
+        )
+
+
+def key_reused() -> EventIdConflict:
+    """The error for a request whose key has the receipt of another content."""
+    return EventIdConflict("this request's key was used with another body; nothing was changed")

@@ -1,0 +1,155 @@
+"""The read of what is stored under event ids. It finds the ids by which `decision` recognizes a retry:
+those that begin a part of an append, until its events have been deleted for the deduplication window."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from typing import Annotated, NamedTuple, TypeVar
+from uuid import UUID
+
+from msgspec import Meta
+
+from allsource.storage.model.answers import AppendedStream, AppendResult
+from allsource.storage.model.appends.append_results import result_of
+from allsource.storage.model.arguments import describe_value
+from allsource.storage.model.entry import StoredAppend
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.packing import Natural
+from allsource.storage.model.partition import check_stream_id
+
+IDS_MAX = 1000
+"""The most ids of one request."""
+_STREAMS_MAX = 2048
+"""A page ends once its appends list this many streams."""
+
+Id = TypeVar("Id", bound=bytes | UUID)
+_EventId = Annotated[bytes, Meta(min_length=16, max_length=16)]
+
+
+class StoredPart(NamedTuple):
+    """The events that an append has stored in one stream, beginning with the id that was looked up."""
+
+    first_version: int
+    last_version: int
+    """An append of a batch handler has a part for each event, so both versions are the same."""
+    result: AppendResult
+    """What a retry of the whole append returns."""
+
+
+class LookupIds(NamedTuple):
+    """Find the appends in which these ids begin a part. With `keeps_ids`, it also finds the ids that only
+    an append with `keeps_ids` meets (`kept_ids`)."""
+
+    stream: str
+    ids: Annotated[tuple[_EventId, ...], Meta(min_length=1, max_length=IDS_MAX)]
+    keeps_ids: bool = False
+
+    @property
+    def local(self) -> bool:
+        """Always False: only the leader responds."""
+        return False
+
+    @property
+    def token(self) -> str:
+        """Always empty: the read is linearizable."""
+        return ""
+
+
+class FoundAppend(NamedTuple):
+    """The fields of an `AppendResult`, and the `parts` that begin with a wanted id: the id's index in the
+    request, and the first and the last version. Both are 0 for a part of another stream."""
+
+    index: Natural  # type: ignore[assignment]  # a field, not tuple.index
+    first_position: Natural
+    last_position: Natural
+    streams: tuple[AppendedStream, ...]
+    tag_number: Natural
+    timestamp_us: Natural
+    parts: tuple[tuple[Natural, Natural, Natural], ...]
+
+    @classmethod
+    def of(cls, result: AppendResult, parts: Iterable[tuple[int, int, int]]) -> FoundAppend:
+        streams = tuple([each for each in result.streams if each.stream])  # a filler has no name
+        return cls(*result[1:4], streams, result.tag_number, result.timestamp_us, tuple(parts))
+
+    def result(self, partition: int) -> AppendResult:
+        return AppendResult(partition, *self[:4], True, self.tag_number, self.timestamp_us)
+
+
+class IdsPage(NamedTuple):
+    """The response for the first `answered` ids of a `LookupIds`, which are at least one. `began_kept`: the
+    request has `keeps_ids`, and the stream has lost events and began with such an append."""
+
+    partition: Natural
+    answered: Natural
+    appends: tuple[FoundAppend, ...]
+    began_kept: bool
+
+
+class IdsPageBuilder:
+    """Collects the appends for the ids of a request, in their order."""
+
+    def __init__(self, request: LookupIds, partition: int) -> None:
+        self._request, self._partition = request, partition
+        self._answered = self._streams = 0
+        self._appends: dict[int, tuple[AppendResult, list[tuple[int, int, int]]]] = {}
+        self._versions: dict[tuple[int, bytes], tuple[int, int]] = {}
+
+    @property
+    def is_full(self) -> bool:
+        return self._streams >= _STREAMS_MAX
+
+    def add(self, stored: StoredAppend | None) -> None:
+        """Answer the next id with the append in which it begins a part, if there is one."""
+        at, self._answered = self._answered, self._answered + 1
+        if stored is None:
+            return
+        position = stored.first_position
+        if position not in self._appends:
+            result = result_of(stored, duplicate=True)
+            self._appends[position] = result, []
+            self._streams += len(result.streams)
+            for part in stored.parts:
+                is_own = part.stream == self._request.stream
+                versions = (part.first_version, part.last_version) if is_own else (0, 0)
+                self._versions[position, part.first_id] = versions
+        if (found := self._versions.get((position, self._request.ids[at]))) is not None:
+            self._appends[position][1].append((at, *found))
+
+    def page(self, began_kept: bool = False) -> IdsPage:
+        appends = [FoundAppend.of(result, parts) for result, parts in self._appends.values() if parts]
+        return IdsPage(self._partition, self._answered, tuple(appends), began_kept)
+
+
+def parts_in(page: IdsPage) -> Iterator[tuple[int, StoredPart]]:
+    """The parts of a page, each with the index of its id. They include those of other streams."""
+    for append in page.appends:
+        result = append.result(page.partition)
+        for at, first, last in append.parts:
+            yield at, StoredPart(first, last, result)
+
+
+async def look_up(
+    stream: str, ids: Iterable[Id], fetch: Callable[[LookupIds], Awaitable[IdsPage]]
+) -> dict[Id, StoredPart]:
+    """The `lookup` of a client or a repository. Raises `InvalidRequest`."""
+    check_stream_id(stream)
+    if isinstance(ids, str | bytes) or not isinstance(ids, Iterable):
+        raise InvalidRequest(f"ids must be a list of event ids, not {describe_value(ids)}")
+    given = list(ids)
+    raw = [_id_bytes(each) for each in given]
+    found: dict[int, StoredPart] = {}
+    start = 0
+    while start < len(raw):
+        page = await fetch(LookupIds(str.__str__(stream), tuple(raw[start : start + IDS_MAX])))
+        found.update((start + at, part) for at, part in parts_in(page) if part.first_version)
+        start += page.answered
+    return {given[at]: found[at] for at in sorted(found)}
+
+
+def _id_bytes(value: object) -> bytes:
+    if isinstance(value, UUID):
+        return value.bytes
+    if not isinstance(value, bytes) or len(value) != 16:
+        raise InvalidRequest(f"an event id is a UUID or its 16 bytes, not {describe_value(value)}")
+    return bytes(value)

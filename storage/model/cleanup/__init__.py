@@ -1,0 +1,10 @@
+"""cleanup: plans the truncations of retention, and removes deleted data from a log.
+
+Modules
+    retention_plan   turns the policies into truncations
+    retention_sizes  measures the streams under a prefix, for `max_bytes`
+    scavenge         rewrites a log without its deleted data
+
+Constraints
+    Pure, like all of `model`.
+"""

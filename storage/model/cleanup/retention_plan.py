@@ -1,0 +1,285 @@
+"""Turns retention policies into truncations, in short steps over a `Storage`.
+
+A round lists the stream heads under each prefix, and finds a stream's new first version by a binary search
+in its index. It reads no events, except for `max_bytes` (`retention_sizes`). The planner writes nothing,
+and its memory is only a cache, so a round can be abandoned at any step.
+
+Every truncation costs a record, so a round waits until a limit is exceeded by a tenth, or the writers have
+paused. An `exact` round does not wait.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.cleanup.retention_sizes import PrefixSize, RetentionLog
+from allsource.storage.model.deletion.deletions import Deletion, state_at, truncation
+from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, StoredPolicies, policy_for
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.log import MarkAt, StreamHead, StreamSlice
+from allsource.storage.model.partition import POLICY_STREAM, partition_of
+from allsource.storage.model.stream_names.groups import is_in_scope, mark_of_group, prefix_mark, scope_mark
+from allsource.storage.model.stream_names.prefixes import PREFIXES_MAX
+
+SLACK = 10
+"""A round tolerates an excess of one part in this many."""
+DELAY_MAX_US = 3_600_000_000
+"""The longest that a round postpones expired events, or waits after the last append."""
+PAUSE_MIN_US = 2_000_000
+_STREAMS_AT_ONCE = 128
+
+
+class GroupPosition(NamedTuple):
+    """A consumer group that has handled a partition up to `position`."""
+
+    group: str
+    position: int
+    scope: int = 0
+    """The streams that it follows (`groups.scope_of`); by default all."""
+    generation: int = 0
+    """The generation of its mark. Within one generation, the scope stays and the position only grows."""
+    parked: Mapping[str, Sequence[int]] = {}
+    """By stream, the versions of its parked events, ascending."""
+    prefixes: tuple[int, ...] = ()
+    """If it has several prefixes, the scope of each."""
+
+    def follows(self, stream: str) -> bool:
+        """Whether the group may need the events of this stream."""
+        return any(is_in_scope(stream, scope) for scope in self.prefixes or (self.scope,))
+
+
+def position_in(mark_named: Callable[[str], Mark | MarkAt | None], group: str) -> GroupPosition:
+    """A group as a partition's marks describe it, without its parked events."""
+    mark = mark_named(mark_of_group(group))
+    if mark is None:
+        return GroupPosition(group, 0)
+    scope = mark_named(scope_mark(group))
+    follows = scope.position if scope is not None and scope.generation == mark.generation else 0
+    prefixes = []
+    for number in range(PREFIXES_MAX):
+        prefix = mark_named(prefix_mark(group, number))
+        if prefix is None or prefix.generation != mark.generation:
+            break
+        prefixes.append(prefix.position)
+    return GroupPosition(group, mark.position, follows, mark.generation, prefixes=tuple(prefixes))
+
+
+class Expired(NamedTuple):
+    """The events of one stream that exceed the limits of the policy for `prefix`."""
+
+    partition: int
+    stream: str
+    prefix: str
+    before: int
+    """The first version that stays."""
+    events: int
+    """How many events the truncation deletes."""
+    held: int = 0
+    """How many more must wait for the consumer group `held_by`."""
+    held_by: str = ""
+    is_parked: bool = False
+    """Whether they wait because that group has parked the first of them."""
+
+    @property
+    def command(self) -> Deletion | None:
+        """The truncation, or None if a group holds back all the events."""
+        return truncation(self.stream, self.before) if self.events else None
+
+
+def policies_at(store: RetentionLog, bound: int = NUMBER_MAX) -> StoredPolicies:
+    """The policies as of index `bound` of their partition's log."""
+    partition = partition_of(POLICY_STREAM, store.partition_count)
+    head = store.head(partition, POLICY_STREAM)
+    version = head.version if head else 0
+    while version and (piece := _slice(store, partition, POLICY_STREAM, version)):
+        if piece.index <= bound:
+            return StoredPolicies.of(
+                store.entries_at(partition, [piece.index])[0].events(POLICY_STREAM)[-1]
+            )
+        version = piece.first_version - 1
+    return StoredPolicies()
+
+
+class RetentionPlanner:
+    """Plans the rounds for one set of policies. Create another when the policies change, or when the store
+    drops a partition."""
+
+    def __init__(self, store: RetentionLog, policies: Policies) -> None:
+        self.policies = policies
+        self._store = store
+        self._sizes = {
+            policy.prefix: PrefixSize(store, policies, policy) for policy in policies if policy.size
+        }
+        self._empty_below: dict[tuple[int, str], int] = {}
+        """By partition and prefix: a stream whose head is below this log index has no events left."""
+
+    def round(
+        self,
+        now_us: int,
+        bounds: Mapping[int, int],
+        *,
+        partitions: Collection[int] | None = None,
+        groups: Mapping[int, Sequence[GroupPosition]] | None = None,
+        exact: bool = False,
+    ) -> Iterator[Expired | None]:
+        """Yield what has expired, and None after each short step. The log may grow between steps.
+
+        `bounds` has the commit index of each partition in the store; all count towards `max_bytes`. The
+        round plans for `partitions`, by default all of them. Raises `Corrupt`.
+        """
+        for policy in self.policies:
+            cuts: Mapping[int, int] = {}
+            if size := self._sizes.get(policy.prefix):
+                yield from size.measure(bounds)
+                if exact or is_excess_due(size.total, policy.size, *size.times, now_us):
+                    cuts = yield from size.cuts()
+            for partition in bounds if partitions is None else partitions:
+                waits_for = groups.get(partition, ()) if groups and policy.wait_for_groups else ()
+                limits = _Limits(
+                    now_us,
+                    policy.age_us,
+                    policy.max_count or 0,
+                    cuts.get(partition, 0),
+                    sorted(waits_for, key=lambda group: group.position),
+                    exact,
+                )
+                if limits.age_us or limits.events or limits.cut:
+                    yield from self._partition(partition, bounds[partition], policy, limits)
+
+    def _partition(
+        self, partition: int, bound: int, policy: RetentionPolicy, limits: _Limits
+    ) -> Iterator[Expired | None]:
+        store, prefix, after = self._store, policy.prefix, ""
+        empty_below, lowest = self._empty_below.get((partition, prefix), 0), bound + 1
+        while heads := store.streams(partition, prefix=prefix, after=after, limit=_STREAMS_AT_ONCE):
+            after = heads[-1][0]
+            for name, head in heads:
+                if head.index < empty_below or policy_for(self.policies, name) is not policy:
+                    continue
+                if limits.may_affect(head):
+                    stream = _LiveVersions(store, partition, name, head, bound)
+                    if stream.first > head.version:
+                        yield None
+                        continue
+                    yield stream.expired(prefix, limits)
+                lowest = min(lowest, head.index)
+            yield None
+        self._empty_below[partition, prefix] = lowest
+        yield None  # a search that finds no stream takes time too
+
+
+class _Limits(NamedTuple):
+    """A policy as it applies to one partition in one round. 0 means no limit."""
+
+    now_us: int
+    age_us: int
+    events: int
+    cut: int
+    """The last position that exceeds `max_bytes`."""
+    groups: Sequence[GroupPosition]
+    """The slowest first."""
+    exact: bool
+
+    def may_affect(self, head: StreamHead) -> bool:
+        return bool(
+            self.cut or 0 < self.events < head.version or 0 < self.age_us <= self.now_us - head.created_us
+        )
+
+
+def is_excess_due(amount: int, limit: int, oldest_us: int, newest_us: int, now_us: int) -> bool:
+    """Whether an excess is worth a record: it is large, or the writers have paused. A pause is measured
+    against the time that the events span, so that a slow, steady writer is batched too."""
+    pause_us = min(max(PAUSE_MIN_US, (newest_us - oldest_us) // SLACK), DELAY_MAX_US)
+    return amount > limit + limit // SLACK or (amount > limit and now_us - newest_us >= pause_us)
+
+
+def is_age_due(age_us: int, oldest_us: int, newest_us: int, now_us: int) -> bool:
+    """Whether expired events are worth a record: all have expired, or the oldest did so long ago."""
+    until_us = now_us - age_us
+    return newest_us <= until_us or oldest_us <= until_us - min(age_us // SLACK, DELAY_MAX_US)
+
+
+class _LiveVersions:
+    """The versions of a stream from its first live one to its last committed one."""
+
+    def __init__(
+        self, store: RetentionLog, partition: int, name: str, head: StreamHead, bound: int
+    ) -> None:
+        self._store = store
+        self._partition = partition
+        self._name = name
+        self._head = head
+        self._bound = bound
+        self.first = state_at(store, partition, name, bound)[0].first_version
+
+    def expired(self, prefix: str, limits: _Limits) -> Expired | None:
+        head, first = self._head, self.first
+        oldest = _slice(self._store, self._partition, self._name, first)
+        if oldest is None:
+            return None
+        end = head.version + 1
+        if head.index > self._bound:
+            end = self._first_where(lambda piece: piece.index > self._bound, end)
+        before, is_due = first, limits.exact
+        if limits.events and end - first > limits.events:
+            before = end - limits.events
+            is_due |= is_excess_due(
+                end - first, limits.events, oldest.timestamp_us, head.updated_us, limits.now_us
+            )
+        until_us = limits.now_us - limits.age_us
+        if limits.age_us and oldest.timestamp_us <= until_us:
+            is_due |= is_age_due(limits.age_us, oldest.timestamp_us, head.updated_us, limits.now_us)
+            if is_due:
+                before = max(before, self._first_where(lambda piece: piece.timestamp_us > until_us, end))
+        if limits.cut and (beyond := self._first_after(limits.cut, end)) > first:
+            before, is_due = max(before, beyond), True
+        if before == first or not is_due:
+            return None
+        allowed, held_by, is_parked = before, "", False
+        for group in limits.groups:
+            versions = group.parked.get(self._name, ())
+            at = bisect_left(versions, first)
+            if at < len(versions) and versions[at] < allowed:
+                allowed, held_by, is_parked = versions[at], group.group, True
+        slowest = next((group for group in limits.groups if group.follows(self._name)), None)
+        if slowest and (unhandled := self._first_after(slowest.position, allowed)) < allowed:
+            allowed, held_by, is_parked = unhandled, slowest.group, False
+        events, held = allowed - first, before - allowed
+        return Expired(self._partition, self._name, prefix, allowed, events, held, held_by, is_parked)
+
+    def _first_where(self, holds: Callable[[StreamSlice], bool], end: int) -> int:
+        """The first version below `end` whose slice satisfies a monotonic condition, or `end`."""
+        low, high = self.first, end
+        while low < high:
+            middle = (low + high) // 2
+            piece = _slice(self._store, self._partition, self._name, middle)
+            if piece is None or holds(piece):
+                high = middle if piece is None else max(low, min(middle, piece.first_version))
+            else:
+                low = min(high, piece.first_version + piece.count)
+        return low
+
+    def _first_after(self, position: int, end: int) -> int:
+        """The first version below `end` whose position is above `position`, or `end`."""
+        store, partition = self._store, self._partition
+        index = store.index_of_position(partition, position + 1)
+        if index is None:
+            return end
+        version = self._first_where(lambda piece: piece.index >= index, end)
+        while version < end and (piece := _slice(store, partition, self._name, version)):
+            if piece.index > index:
+                break
+            located = store.entries_at(partition, [index])[0].located_parts()[piece.part]
+            passed = position + 1 - located.first_position
+            version = max(version, piece.first_version + min(passed, piece.count))
+            if passed < piece.count:
+                break
+        return min(version, end)
+
+
+def _slice(store: RetentionLog, partition: int, stream: str, version: int) -> StreamSlice | None:
+    slices = store.slices(partition, stream, version, forward=True, slices_max=1)
+    return slices[0] if slices else None

@@ -1,0 +1,206 @@
+"""Measures the streams under a prefix for `max_bytes`, and finds the oldest events that exceed it.
+
+The indexes hold no sizes, so `PrefixSize` reads each log entry once, and sums the live events in *segments*
+of consecutive entries. A deletion record marks the segments that it may affect as stale. They are measured
+again only if the total, which is then an upper bound, exceeds the limit.
+
+An event's size is its share of its chunk before compression. Only a chunk that has lost some of its events
+is unpacked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Protocol
+
+from allsource.storage.model.chunks import unpack_chunk
+from allsource.storage.model.deletion.deletions import DeletionLookup, DeletionView, record_in
+from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, policy_for
+from allsource.storage.model.entry import Entry, LocatedPart
+from allsource.storage.model.log import StreamHead, StreamSlice
+from allsource.storage.model.packing import pack
+from allsource.storage.model.partition import DELETIONS
+
+_STEP_BYTES = 64 << 10
+_SEGMENTS = 32
+"""The approximate number of segments of each partition, when the streams have reached their limit."""
+
+
+class RetentionLog(DeletionLookup, Protocol):
+    """The part of `Storage` that retention and scavenging read."""
+
+    def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]: ...
+
+    def index_of_position(self, partition: int, position: int) -> int | None: ...
+
+    def slices(
+        self, partition: int, stream: str, from_version: int, *, forward: bool, slices_max: int
+    ) -> list[StreamSlice]: ...
+
+    def streams(
+        self, partition: int, *, prefix: str = "", after: str = "", limit: int = 1000
+    ) -> list[tuple[str, StreamHead]]: ...
+
+
+@dataclass(slots=True)
+class _Segment:
+    partition: int
+    first_index: int
+    last_index: int = 0
+    last_position: int = 0
+    first_us: int = 0
+    last_us: int = 0
+    size: int = 0
+    is_stale: bool = False
+
+
+class PrefixSize:
+    """The size of the streams to which `policy`, one of `policies`, applies. The generators yield after
+    each short step, and raise `Corrupt`."""
+
+    def __init__(self, store: RetentionLog, policies: Policies, policy: RetentionPolicy) -> None:
+        self._store = store
+        self._policies = policies
+        self._policy = policy
+        self._limit = policy.size
+        self._segments: dict[int, list[_Segment]] = {}
+        self._measured: dict[int, int] = {}
+        """The last log index that the segments of each partition account for."""
+
+    @property
+    def total(self) -> int:
+        """The size in bytes. It is exact if it exceeds the limit, and otherwise an upper bound."""
+        return sum(segment.size for segment in self._all())
+
+    @property
+    def times(self) -> tuple[int, int]:
+        """The timestamps of the oldest and the newest event."""
+        every = self._all()
+        return min((s.first_us for s in every), default=0), max((s.last_us for s in every), default=0)
+
+    def measure(self, bounds: Mapping[int, int]) -> Iterator[None]:
+        """Catch up with these partitions, to their commit indexes."""
+        for partition in self._segments.keys() - bounds.keys():
+            del self._segments[partition], self._measured[partition]
+        for partition, bound in bounds.items():
+            yield from self._follow(partition, bound)
+        if self.total > self._limit:
+            for partition, segments in self._segments.items():
+                for segment in segments:
+                    if segment.is_stale:
+                        segment.size, segment.is_stale = (yield from self._size_of(segment)), False
+                self._segments[partition] = [segment for segment in segments if segment.size]
+
+    def cuts(self) -> Generator[None, None, dict[int, int]]:
+        """For each partition, the last position that must go for the newer events to fit the limit."""
+        excess, cuts = self.total - self._limit, {}
+        for segment in sorted(
+            self._all(), key=lambda item: (item.last_us, item.partition, item.last_index)
+        ):
+            if excess <= 0:
+                break
+            if segment.size <= excess:
+                cuts[segment.partition] = segment.last_position
+                excess -= segment.size
+                continue
+            for runs in self._runs_of(segment):
+                for position, count, size in runs:
+                    taken = min(count, -(-excess * count // size))
+                    cuts[segment.partition] = position + taken - 1
+                    excess -= size
+                    if excess <= 0:
+                        return cuts
+                yield None
+        return cuts
+
+    def _all(self) -> list[_Segment]:
+        return [segment for segments in self._segments.values() for segment in segments]
+
+    def _follow(self, partition: int, bound: int) -> Iterator[None]:
+        segments = self._segments.setdefault(partition, [])
+        view = DeletionView(self._store, partition, bound)
+        full = self._limit // (_SEGMENTS * self._store.partition_count)
+        for entries in self._pages(partition, self._measured.setdefault(partition, 0) + 1, bound):
+            sizes = [0] * len(entries)
+            for runs in self._steps(entries, view):
+                for at, _, _, size in runs:
+                    sizes[at] += size
+                yield
+            # No pause from here on: a caller that abandons the work must not count an entry twice.
+            for entry, size in zip(entries, sizes, strict=True):
+                self._note_deletions(entry, segments)
+                if size:
+                    if not segments or segments[-1].size + size > full:
+                        segments.append(_Segment(partition, entry.index, first_us=entry.timestamp_us))
+                    last = segments[-1]
+                    last.last_index, last.last_position = entry.index, entry.next_position - 1
+                    last.last_us, last.size = entry.timestamp_us, last.size + size
+            self._measured[partition] = min(bound, entries[-1].index)
+            yield
+
+    def _note_deletions(self, entry: Entry, segments: list[_Segment]) -> None:
+        for located in entry.located_parts():
+            if not (located.part.stream.startswith(DELETIONS) and located.part.chunks):
+                continue
+            command, state = record_in(entry.chunks(located)[0])
+            if policy_for(self._policies, command.stream) is not self._policy:
+                continue
+            version = max(1, state.first_version - 1, *(high for _, high in state.erased[-1:]))
+            slices = self._store.slices(
+                entry.partition, command.stream, version, forward=True, slices_max=1
+            )
+            for segment in segments:
+                if slices and segment.first_index > slices[0].index:
+                    break
+                segment.is_stale = True
+
+    def _size_of(self, segment: _Segment) -> Generator[None, None, int]:
+        total = 0
+        for runs in self._runs_of(segment):
+            total += sum(size for _, _, size in runs)
+            yield
+        return total
+
+    def _runs_of(self, segment: _Segment) -> Iterator[list[tuple[int, int, int]]]:
+        view = DeletionView(self._store, segment.partition, self._measured[segment.partition])
+        for entries in self._pages(segment.partition, segment.first_index, segment.last_index):
+            for runs in self._steps(entries, view):
+                yield [run[1:] for run in runs]
+
+    def _pages(self, partition: int, first: int, last: int) -> Iterator[list[Entry]]:
+        while first <= last and (entries := self._store.entries(partition, first, last, _STEP_BYTES)):
+            yield entries
+            first = entries[-1].index + 1
+
+    def _steps(self, entries: list[Entry], view: DeletionView) -> Iterator[list[tuple[int, int, int, int]]]:
+        """The `_runs` of the policy's streams, each preceded by its entry's offset in `entries`. Each list
+        is the work of one step, because the state of each stream can lie in another large entry."""
+        runs: list[tuple[int, int, int, int]] = []
+        end = view.end_of_step()
+        for at, entry in enumerate(entries):
+            for located in entry.located_parts():
+                if view.work > end:
+                    yield runs
+                    runs, end = [], view.end_of_step()
+                if located.part.chunks and policy_for(self._policies, located.part.stream) is self._policy:
+                    runs += [(at, *run) for run in _runs(entry, located, view)]
+        yield runs
+
+
+def _runs(entry: Entry, located: LocatedPart, view: DeletionView) -> Iterator[tuple[int, int, int]]:
+    """The first position, count and size of each run of live events in a part."""
+    part = located.part
+    state, version = view.state_of(part.stream), part.first_version
+    offset = located.first_position - version
+    for number, head in enumerate(part.chunks):
+        versions = range(version, version + head.count)
+        version += head.count
+        if not state.blanks(versions[0], versions[-1]):
+            yield offset + versions[0], head.count, head.raw_size
+        elif versions[-1] >= state.first_version:
+            # Not a share of the chunk, which shrinks when the other events are scavenged.
+            events = unpack_chunk(entry.chunks(located)[number])
+            for each, event in zip(versions, events, strict=True):
+                if not state.blanks(each, each):
+                    yield offset + each, 1, len(pack(event))

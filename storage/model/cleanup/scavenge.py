@@ -1,0 +1,516 @@
+"""Physical removal: rewrites a log without what its deletion records and newer mark moves made obsolete.
+
+Each replica scavenges its own log, and only committed entries. A rewritten entry keeps its term, index,
+positions, and the numbering of its appends and parts, so index rows are only removed, never changed. There
+are four passes, each with its own cursor (`ScavengeProgress`):
+
+1. **Clear.** For each deletion record, the deleted parts lose their chunks, and erased events their data
+   and metadata. A *hollow* part keeps its stream, versions and first event id, so a retry is recognized.
+   A part loses its labels once all its events are deleted or erased.
+2. **Forget.** When the record is older than the deduplication window, hollow parts become *fillers*, which
+   only occupy positions and have no index rows. The record that it superseded goes too, unless that
+   archives erased versions (`erasure_archive`), or exports and restores need it (`deletions.replaces`). Two
+   hollow parts of a stream stay: the first carries its creation time, and the last deleted one may carry
+   its newest version and its tag's newest number. So does its last one before each fork (`history`), which
+   tells what the stream and its tag had reached there. An import can keep all its parts (`kept_ids`).
+3. **Prune.** A move of a mark is removed once a later move is committed. A consumer group's claims and
+   resets stay (`groups.sets_position`).
+4. **Prune timers.** A timer record and its marks are removed once a later record of the stream is older
+   than the deduplication window, so that a restore to an earlier point finds them. Clearing removes them
+   at once for a deletion that removes timers or the event of one. The empty record of a deletion stays
+   as long as the deletion's own record, because a backup may still hold the timers that it cancelled.
+
+An entry with nothing left becomes a *gap*, and merges with adjacent gaps of its term, except across
+a fork. Every step is idempotent and stores its progress atomically with its changes, so a crash only
+repeats work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from itertools import product
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from allsource.storage.model.appends.kept_ids import keeps_ids
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.cleanup.retention_sizes import RetentionLog
+from allsource.storage.model.deletion.deletions import (
+    INTACT,
+    Deletion,
+    DeletionState,
+    DeletionView,
+    mark_name,
+    record_in,
+    replaces,
+    state_at,
+)
+from allsource.storage.model.entry import (
+    EVENTS,
+    GAP,
+    GAP_POSITIONS_MAX,
+    Append,
+    Entry,
+    LocatedPart,
+    Mark,
+    NewAppend,
+    Part,
+    append_with,
+    archives,
+    chunk_heads,
+    filler,
+    is_filler,
+    make_entry,
+    make_gap,
+    with_content,
+)
+from allsource.storage.model.log import MarkAt, PartitionState, StreamSlice, forks_in, progress_key
+from allsource.storage.model.partition import (
+    ARCHIVE_MARKS,
+    DELETION_MARKS,
+    DELETIONS,
+    KEPT_IDS_MARK,
+    TIMER_MARKS,
+    deletions_stream,
+)
+from allsource.storage.model.stream_names.groups import sets_position
+from allsource.storage.model.timer_state.timer_records import (
+    COUNT_MARK,
+    STREAM_MARKS,
+    may_be_timer_id,
+    stream_mark,
+    stream_mark_of,
+)
+
+STEP_BYTES = 32 << 10
+"""The approximate memory of the entries that one step examines."""
+_UNPRUNED = (DELETION_MARKS, ARCHIVE_MARKS, KEPT_IDS_MARK)
+_RECORDS_AT_ONCE = 32
+_SLICES_AT_ONCE = 256
+_INDEXES_MAX = 100_000
+"""How many affected entries are collected before they are rewritten. Many streams share an entry, so
+collecting saves rewriting it once for each."""
+
+
+class ScavengeStore(RetentionLog, Protocol):
+    """The part of `Storage` that scavenging needs."""
+
+    @property
+    def has_format_4(self) -> bool: ...
+
+    def load(self, partition: int) -> PartitionState: ...
+
+    def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None: ...
+
+    def get_meta(self, key: str) -> bytes | None: ...
+
+
+class ScavengeProgress(NamedTuple):
+    """How far each pass has come in one partition."""
+
+    cleared: int = 0
+    """The last version of the deletion stream whose data is removed."""
+    forgotten: int = 0
+    """The last version of the deletion stream whose event ids are removed."""
+    pruned: int = 0
+    """The last log index whose mark moves have displaced the earlier ones."""
+    timers: int = 0
+    """The same for timer records."""
+
+
+def progress_of(store: ScavengeStore, partition: int) -> ScavengeProgress:
+    """The stored progress of a partition."""
+    stored = store.get_meta(progress_key(partition))
+    return ScavengeProgress() if stored is None else msgspec.msgpack.decode(stored, type=ScavengeProgress)
+
+
+def pending_barrier(store: ScavengeStore, partition: int, bound: int = NUMBER_MAX) -> MarkAt | None:
+    """The mark of the newest timer barrier up to `bound`, unless the timer records before it are pruned."""
+    name = mark_name(deletions_stream(partition, store.partition_count))
+    mark = store.mark(partition, name, index_max=bound) if store.has_format_4 else None
+    return mark if mark is not None and mark.index > progress_of(store, partition).timers else None
+
+
+def cleared_of(store: ScavengeStore, partition: int) -> int:
+    """`ScavengeProgress.cleared`, limited to the records before the `pending_barrier`."""
+    cleared, barrier = progress_of(store, partition).cleared, pending_barrier(store, partition)
+    return cleared if barrier is None else min(cleared, barrier.position - 1)
+
+
+def rewritten_as_of(store: ScavengeStore, partition: int) -> int:
+    """The `bound` of the newest run that rewrote an entry here, or 0. A copy of the log that ends before
+    this index may lack the records that justify a rewrite."""
+    return int(store.get_meta(_bound_key(partition)) or 0)
+
+
+def _bound_key(partition: int) -> str:
+    return f"rewritten-as-of/{partition}"
+
+
+class Scavenge:
+    """One run over a partition's log up to the committed index `bound`.
+
+    It forgets the events whose deletion is dated `forget_until_us` or earlier. The methods are generators
+    that yield after each short step, and raise `Corrupt`. The log may grow between steps. If the partition
+    is dropped, the caller must abandon the run.
+    """
+
+    def __init__(
+        self,
+        store: ScavengeStore,
+        partition: int,
+        bound: int,
+        forget_until_us: int,
+        prune_until_us: int = NUMBER_MAX,
+        prune_entries_max: int = NUMBER_MAX,
+        *,
+        is_thorough: bool = False,
+    ) -> None:
+        """Only moves dated `prune_until_us` or earlier displace others, and pruning examines about
+        `prune_entries_max` entries. With `is_thorough`, timer records are pruned like moves."""
+        self.progress = progress_of(store, partition)
+        self.has_more = False
+        """Whether pruning stopped at `prune_entries_max`."""
+        self.rewritten_entries = 0
+        self.removed_bytes = 0
+        self._store = store
+        self._partition = partition
+        self._bound = bound
+        self._stream = deletions_stream(partition, store.partition_count)
+        self._forget_until_us = forget_until_us
+        self._until_us = {"pruned": prune_until_us, "timers": prune_until_us}
+        """By the cursor of each pruning pass."""
+        if not is_thorough:
+            self._until_us["timers"] = min(prune_until_us, forget_until_us)
+        elif barrier := pending_barrier(store, partition, bound):  # its leader's clock may be ahead
+            self._until_us["timers"] = max(prune_until_us, self._entry(barrier.index).timestamp_us)
+        self._prune_entries_max = prune_entries_max
+        self._pruned = {cursor: min(getattr(self.progress, cursor), bound) for cursor in self._until_us}
+        """The moves up to these indexes displace earlier ones."""
+        self._timers_cleared: dict[str, int] = {}
+        """By a stream's timer mark, the index of a deletion that displaces its earlier timer records."""
+        self._replaced: set[tuple[int, int]] = set()
+        """The index and ordinal of each deletion record that a collected one `replaces`."""
+        self._replaced_after: dict[tuple[str, int], int] = {}
+        """By a collected record's mark and index, where its search ended. A later search skips to there."""
+        self._current = DeletionView(store, partition, bound)
+        self._expired = DeletionView(store, partition, 0)
+        """The states as of the newest record that is outside the deduplication window."""
+        self._fork_ends = [fork.after for fork in forks_in(store.load(partition).configurations)]
+
+    def steps(self) -> Iterator[None]:
+        """Run all passes. Forgetting comes first, because it also clears what it touches."""
+        yield from self._follow_records(forgets=True)
+        yield from self._follow_records(forgets=False)
+        yield from self._prune("pruned")
+        if self._store.has_format_4 and self._store.mark(self._partition, COUNT_MARK) is not None:
+            yield from self._prune("timers")
+
+    # -- finding the affected entries
+
+    def _follow_records(self, *, forgets: bool) -> Iterator[None]:
+        done = self.progress.forgotten if forgets else self.progress.cleared
+        indexes: set[int] = set()
+        while True:
+            due = [
+                piece
+                for piece in self._slices(self._stream, done + 1, _RECORDS_AT_ONCE)
+                if piece.index <= self._bound
+                and (not forgets or piece.timestamp_us <= self._forget_until_us)
+            ]
+            for at, piece in enumerate(due):
+                if not (yield from self._collect(piece, indexes, forgets=forgets)):
+                    due = due[:at]
+                    break
+                done = piece.first_version
+            if due and forgets:
+                self._expired = DeletionView(self._store, self._partition, due[-1].index)
+            if not due or len(indexes) >= _INDEXES_MAX:
+                yield from self._rewrite(indexes)
+                self._save(self.progress._replace(**{"forgotten" if forgets else "cleared": done}))
+                indexes.clear()
+                self._timers_cleared.clear()
+                self._replaced.clear()
+                self._replaced_after.clear()
+            if not due:
+                return
+
+    def _collect(
+        self, piece: StreamSlice, indexes: set[int], *, forgets: bool
+    ) -> Generator[None, None, bool]:
+        """Add the indexes of the entries that the deletion record at `piece` affects. Returns False if it
+        is too early to forget them."""
+        entry = self._entry(piece.index)
+        chunks = entry.chunks(entry.located_parts()[piece.part])
+        if not chunks:  # a later record supersedes it
+            return True
+        command, state = record_in(chunks[0])
+        if forgets and state.remembered_from_us > self._forget_until_us:
+            return False
+        previous, previous_index = state_at(self._store, self._partition, command.stream, piece.index - 1)
+        if forgets:
+            indexes.update({previous_index, piece.index} - {0})  # its own entry may hold an earlier record
+            if not command.only_truncates:
+                yield from self._collect_replaced(command, state, piece.index, indexes)
+            ranges = [(max(1, previous.first_version - 1), state.first_version - 1)]
+        else:
+            erased = set(state.erased).difference(previous.erased)
+            ranges = [(previous.first_version, state.first_version - 1), *erased]
+        yield
+        removed: set[int] = set()
+        for version, last in ranges:
+            while version <= last:
+                slices = self._slices(command.stream, version, min(_SLICES_AT_ONCE, last - version + 1))
+                removed.update(piece.index for piece in slices if piece.first_version <= last)
+                version = slices[-1].first_version + slices[-1].count if slices else last + 1
+                yield
+        indexes.update(removed)
+        if self._store.has_format_4:
+            clears_all = not command.only_truncates
+            until = piece.index if clears_all else (yield from self._last_firing(command.stream, removed))
+            yield from self._collect_timers(stream_mark(command.stream), until, indexes)
+        return True
+
+    def _collect_replaced(
+        self, command: Deletion, state: DeletionState, index: int, indexes: set[int]
+    ) -> Iterator[None]:
+        """Add the stream's records that the one at `index` replaces, back to the first that must stay."""
+        name, bound = mark_name(command.stream), index - 1
+        while bound and (mark := self._store.mark(self._partition, name, index_max=bound)):
+            earlier = record_in(self._entry(mark.index).content(mark.ordinal)[0][0])
+            if earlier[1].archived or not replaces((command, state), earlier):
+                break
+            self._replaced.add((mark.index, mark.ordinal))
+            indexes.add(mark.index)
+            bound = self._replaced_after.get((name, mark.index), mark.index - 1)
+            yield
+        self._replaced_after[name, index] = bound
+
+    def _last_firing(self, stream: str, indexes: set[int]) -> Generator[None, None, int]:
+        """The last of these entries in which a timer of the stream has fired, or 0. The timer records
+        before it have a copy of that event."""
+        name, first, index = stream_mark(stream), min(indexes, default=1), max(indexes, default=0)
+        while index >= first and (record := self._store.mark(self._partition, name, index_max=index)):
+            parts = self._entry(record.index).parts if record.index in indexes else ()
+            if any(part.stream == stream and may_be_timer_id(part.first_id) for part in parts):
+                return record.index
+            index = record.index - 1
+            yield
+        return 0
+
+    def _collect_timers(self, name: str, index: int, indexes: set[int]) -> Iterator[None]:
+        """Add the indexes of a stream's timer records up to `index`."""
+        while index and (record := self._store.mark(self._partition, name, index_max=index)):
+            self._timers_cleared[name] = max(record.index, self._timers_cleared.get(name, 0))
+            indexes.add(record.index)
+            index = record.index - 1
+            yield
+
+    def _prune(self, cursor: str) -> Iterator[None]:
+        store, partition, pruned = self._store, self._partition, self._pruned
+        indexes: set[int] = set()
+        examined, is_last, has_more = 0, pruned[cursor] == self._bound, False
+        while not is_last:
+            for entry in store.entries(partition, pruned[cursor] + 1, self._bound, STEP_BYTES // 2):
+                if is_last := entry.timestamp_us > self._until_us[cursor]:
+                    break
+                names = _moved_in(entry, timers=cursor == "timers")
+                if len(set(names)) < len(names):
+                    indexes.add(entry.index)
+                for name in set(names):
+                    if previous := store.mark(partition, name, index_max=entry.index - 1):
+                        indexes.add(previous.index)
+                pruned[cursor] = min(entry.index, self._bound)
+                examined += 1
+            yield
+            is_last = is_last or pruned[cursor] == self._bound
+            has_more = not is_last and examined >= self._prune_entries_max
+            is_last = is_last or has_more
+            if is_last or len(indexes) >= _INDEXES_MAX:
+                yield from self._rewrite(indexes)
+                self._save(self.progress._replace(**{cursor: pruned[cursor]}))
+                indexes.clear()
+        self.has_more |= has_more
+
+    # -- rewriting them
+
+    def _rewrite(self, indexes: Iterable[int]) -> Iterator[None]:
+        changed: list[Entry] = []
+        current, expired = self._current, self._expired
+        size, end = 0, current.end_of_step() + expired.work
+        for index in sorted(indexes):
+            entry = self._entry(index)
+            for part, view in product(entry.parts, (current, expired)):
+                self._state_of(part, view)  # this fills the view's cache, and can read another entry
+                if current.work + expired.work > end:
+                    self._write(changed)
+                    changed, size, end = [], 0, current.end_of_step() + expired.work
+                    yield
+            size += entry.memory_bytes
+            new = self._scavenged(entry) if entry.kind == EVENTS else entry
+            if new is not entry:
+                self.rewritten_entries += 1
+                self.removed_bytes += len(entry.record) - len(new.record)
+                changed.append(new)
+            if size >= STEP_BYTES:
+                self._write(changed)
+                changed, size = [], 0
+                yield
+        self._write(changed)
+
+    def _write(self, changed: Sequence[Entry]) -> None:
+        """Store the rewritten entries, with each gap extended over the gaps next to it."""
+        merged: list[Entry] = []
+        indexes = {entry.index for entry in changed}
+        for entry in changed:
+            if entry.kind == GAP:
+                if merged and merged[-1].index == entry.index - 1:
+                    if joined := self._joined(merged[-1], entry):
+                        merged.pop()
+                        entry = joined
+                elif entry.index > 1:
+                    entry = self._joined(self._entry(entry.index - 1), entry) or entry
+                if entry.index < self._bound and entry.index + 1 not in indexes:
+                    entry = self._joined(entry, self._entry(entry.index + 1)) or entry
+            merged.append(entry)
+        if merged:
+            as_of = max(self._bound, self.progress.pruned)  # an earlier run may have had a higher bound
+            self._store.rewrite(self._partition, merged, {_bound_key(self._partition): b"%d" % as_of})
+
+    def _save(self, progress: ScavengeProgress) -> None:
+        if progress != self.progress:
+            stored = progress if progress.timers else progress[:-1]  # release 0.3 reads three cursors
+            meta = {progress_key(self._partition): msgspec.msgpack.encode(stored)}
+            self._store.rewrite(self._partition, (), meta)
+            self.progress = progress
+
+    def _scavenged(self, entry: Entry) -> Entry:
+        """The entry without what is obsolete, or `entry` itself if that is nothing."""
+        every, at = entry.located_parts(), 0
+        appends: list[NewAppend] = []
+        for ordinal, append in enumerate(entry.appends):
+            located = every[at : at + len(append.parts)]
+            at += len(located)
+            appends.append(self._append(entry, ordinal, append, located))
+        if not any(new.append.marks or not all(map(is_filler, new.append.parts)) for new in appends):
+            return make_gap(entry, entry.index, entry.first_position)
+        if all(new.append == old for new, old in zip(appends, entry.appends, strict=True)):
+            return entry
+        return make_entry(
+            partition=entry.partition,
+            index=entry.index,
+            term=entry.term,
+            kind=EVENTS,
+            first_position=entry.first_position,
+            timestamp_us=entry.timestamp_us,
+            appends=appends,
+            rewritten=True,
+        )
+
+    def _append(
+        self, entry: Entry, ordinal: int, append: Append, located: Sequence[LocatedPart]
+    ) -> NewAppend:
+        stays = sets_position(append.marks) or archives(append.marks)
+        marks = tuple(
+            mark
+            for mark in append.marks
+            if (stays and not mark.name.startswith(TIMER_MARKS))
+            or mark.name == KEPT_IDS_MARK
+            or not self._is_superseded(mark.name, entry.index, ordinal)
+            or (mark.name.startswith(DELETION_MARKS) and self._is_needed(entry, ordinal, located[0]))
+        )
+        if append.timers and marks and marks[0].name.startswith(DELETION_MARKS):
+            marks = tuple(mark for mark in append.marks if mark in marks or _leaves_no_timers(mark))
+        names = {mark.name for mark in marks} if append.timers else ()
+        parts, timers = append.parts, tuple(record for record in append.timers if record.mark in names)
+        is_record = bool(parts) and parts[0].stream.startswith(DELETIONS)
+        if is_record and not (marks and marks[0].name.startswith(DELETION_MARKS)):
+            gone = _hollow(parts[0]) if parts[0].first_version == 1 else filler(1)
+            return NewAppend(append_with((gone,), marks, timers), ())
+        # All or none, so that a retry gets the whole result.
+        forgotten = (
+            self._is_forgotten(part) and not self._ends_at_fork(part, entry.index) for part in parts
+        )
+        if not keeps_ids(marks) and all(forgotten):
+            return NewAppend(append_with(tuple(filler(part.count) for part in parts), marks, timers), ())
+        cleared = [_cleared(entry, each, self._state_of(each.part, self._current)) for each in located]
+        data = tuple(packed for _, every in cleared for packed in every)
+        return NewAppend(append_with(tuple(part for part, _ in cleared), marks, timers), data)
+
+    def _is_superseded(self, name: str, index: int, ordinal: int) -> bool:
+        if own := stream_mark_of(name):
+            name, bound = own, max(self._pruned["timers"], self._timers_cleared.get(own, 0))
+        else:
+            bound = self._expired.bound if name.startswith(DELETION_MARKS) else self._pruned["pruned"]
+        newest = self._store.mark(self._partition, name, index_max=bound) if index <= bound else None
+        return newest is not None and (newest.index, newest.ordinal) > (index, ordinal)
+
+    def _is_needed(self, entry: Entry, ordinal: int, record: LocatedPart) -> bool:
+        """Whether exports and restores need a deletion record that is superseded."""
+        if (entry.index, ordinal) in self._replaced:
+            return False
+        return not record_in(entry.chunks(record)[0])[0].only_truncates
+
+    def _is_forgotten(self, part: Part) -> bool:
+        if is_filler(part):
+            return True
+        first_version = self._state_of(part, self._expired).first_version
+        return part.first_version > 1 and part.last_version < first_version - 1
+
+    def _ends_at_fork(self, part: Part, index: int) -> bool:
+        """Whether a part of the entry at `index` is its stream's last one before a fork."""
+        ends = [end for end in self._fork_ends if end >= index]
+        if not ends or is_filler(part):
+            return False
+        following = self._slices(part.stream, part.last_version + 1, 1)
+        return not following or following[0].index > min(ends)
+
+    def _joined(self, earlier: Entry, later: Entry) -> Entry | None:
+        """One gap for two adjacent entries, or None unless both are gaps of one term and one history."""
+        if not earlier.kind == later.kind == GAP or earlier.term != later.term:
+            return None
+        if earlier.count + later.count > GAP_POSITIONS_MAX or earlier.index in self._fork_ends:
+            return None
+        return make_gap(later, earlier.first_index, earlier.first_position)
+
+    def _state_of(self, part: Part, view: DeletionView) -> DeletionState:
+        return INTACT if not view.bound or is_filler(part) else view.state_of(part.stream)
+
+    def _entry(self, index: int) -> Entry:
+        return self._store.entries_at(self._partition, [index])[0]
+
+    def _slices(self, stream: str, version: int, slices_max: int) -> list[StreamSlice]:
+        return self._store.slices(self._partition, stream, version, forward=True, slices_max=slices_max)
+
+
+def _moved_in(entry: Entry, *, timers: bool) -> list[str]:
+    """The marks of an entry's timer records, or else its marks that the third pass prunes."""
+    if timers:
+        return [record.mark for append in entry.appends for record in append.timers]
+    names = [mark.name for append in entry.appends for mark in append.marks]
+    return [name for name in names if not name.startswith(_UNPRUNED) and not stream_mark_of(name)]
+
+
+def _leaves_no_timers(mark: Mark) -> bool:
+    return mark.name.startswith(STREAM_MARKS) and not mark.position
+
+
+def _cleared(entry: Entry, located: LocatedPart, state: DeletionState) -> tuple[Part, list[bytes]]:
+    """A part without its deleted and erased data, and the bytes of its chunks."""
+    part = located.part
+    if part.last_version < state.first_version:
+        return _hollow(part), []
+    chunks = entry.chunks(located)
+    if state.blanks(part.first_version, part.last_version):
+        version = part.first_version
+        for at, chunk in enumerate(chunks):
+            chunks[at] = state.blanked(chunk, version)
+            version += chunk.count
+        labels = () if state.blanks_all(part.first_version, part.last_version) else part.labels
+        part = with_content(part, chunk_heads(chunks), labels)
+    return part, [chunk.data for chunk in chunks]
+
+
+def _hollow(part: Part) -> Part:
+    return with_content(part, (), ())

@@ -1,0 +1,13 @@
+"""deletion: logical deletion: its commands, its records and retention policies.
+
+Modules
+    deletions        truncating, deleting and erasing: the commands, and their effect on readers
+    deleted_parts    what identifies a deleted append when it moves to another cluster
+    erasure_archive  the erased versions that no longer fit into a deletion record
+    stored_errors    the errors in a group's streams, which go with their events
+    retention        retention policies, their JSON form and their stream
+
+Constraints
+    Pure, like all of `model`. `model.appends` and `model.reads` import this package, so the code
+    that needs them is in `model.cleanup`.
+"""

@@ -1,0 +1,73 @@
+"""What identifies a deleted append during the deduplication window, as it passes from one cluster to
+another.
+
+`export` reads these parts from the source (`reading.deleted`). An import's deletion takes them along, and
+the leader writes them as hollow parts into the versions that it skips (`decision.skipped_versions`). The
+copy then holds what scavenging leaves in the source, so the same code recognizes a retry in both.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
+
+from allsource.storage.model.deletion.deletions import SKIP_MAX, Deletion
+from allsource.storage.model.errors import InvalidRequest, TooLarge
+from allsource.storage.model.events import check_event_type
+from allsource.storage.model.packing import Natural
+
+SKIPPED_TYPE = "$Skipped"
+"""The type of a hollow part that only marks an end of the skipped versions. No append had its id."""
+PARTS_MAX = 250
+"""The most parts that one deletion takes along."""
+PART_EVENTS_MAX = 100_000
+"""The highest `limits.append_events_max`. It keeps the positions of an entry within 32 bits."""
+
+
+class DeletedPart(NamedTuple):
+    """The deleted events that an append had added to a stream. Only the first one's id is known."""
+
+    first_version: Annotated[int, Meta(ge=1, le=SKIP_MAX)]
+    events: Annotated[int, Meta(ge=1, le=PART_EVENTS_MAX)]
+    first_id: Annotated[bytes, Meta(min_length=16, max_length=16)]
+    types: Annotated[tuple[str, ...], Meta(min_length=1, max_length=PART_EVENTS_MAX)]
+
+    @property
+    def last_version(self) -> int:
+        return self.first_version + self.events - 1
+
+    @property
+    def size(self) -> int:
+        """About its bytes on the wire."""
+        return 32 + sum([len(type_) + 2 for type_ in self.types])
+
+
+class Remembered(NamedTuple):
+    """What the copy of a deletion must remember. The `parts` ascend, and lie in the skipped versions.
+
+    A deletion with a timestamp of its own may be dated long before it happened. `from_us` is then the time
+    from which its deduplication window counts.
+    """
+
+    parts: Annotated[tuple[DeletedPart, ...], Meta(max_length=PARTS_MAX)]
+    from_us: Natural
+
+
+def check_remembered(remembered: Remembered, command: Deletion | None, bytes_max: int) -> None:
+    """Raise `InvalidRequest` or `TooLarge` unless the append with this command can take these along."""
+    if command is None:
+        raise InvalidRequest("only a deletion can bring the ids of deleted events")
+    if (types := sum([len(part.types) for part in remembered.parts])) > PART_EVENTS_MAX:
+        raise TooLarge(
+            f"the deleted events have over {PART_EVENTS_MAX} types", limit=PART_EVENTS_MAX, actual=types
+        )
+    if (size := sum([part.size for part in remembered.parts])) > bytes_max:
+        raise TooLarge(f"the deleted events have over {bytes_max} bytes", limit=bytes_max, actual=size)
+    version = 0
+    for part in remembered.parts:
+        if part.first_version <= version or part.last_version > command.skip_to:
+            raise InvalidRequest("the deleted events must ascend, and lie in the skipped versions")
+        version = part.last_version
+        for type_ in part.types:
+            check_event_type(type_)

@@ -1,0 +1,290 @@
+"""Reads by label: the request of `find`, its pages, and their merge across partitions.
+
+`find` orders events by timestamp, partition and number. The number is the position, or the tag number if
+one tag is searched. Timestamps never decrease within a partition, so each page also says how early the
+partition's remaining events can be, and the merge delivers what precedes all of those bounds.
+
+A read of a tag with a query (`pages.ReadTag`) uses the same engine, and its pages are unpacked in the same
+way (`Found`).
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from operator import itemgetter
+from typing import TYPE_CHECKING, NamedTuple, Never, TypeAlias
+
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import Event
+from allsource.storage.model.labels import Labels, Match
+from allsource.storage.model.packing import Natural
+from allsource.storage.model.partition import partition_of_tag, tag_of
+from allsource.storage.model.reads.matching import matches
+from allsource.storage.model.reads.pages import (
+    ReadTag,
+    SliceLabels,
+    Slices,
+    TagPage,
+    Types,
+    events_in,
+    of_types,
+)
+
+_PAGE_MARGIN = 16
+"""What is added to a partition's share of the first page."""
+CURSOR = re.compile(r"([0-9]{1,18})-([0-9]{1,5})-([0-9]{1,18})")
+
+
+class Scope(NamedTuple):
+    """The streams that a user may read: by their names, by their tags, or by prefixes of either."""
+
+    streams: tuple[str, ...]
+    stream_prefixes: tuple[str, ...]
+    tags: tuple[str, ...]
+    tag_prefixes: tuple[str, ...]
+
+    def covers(self, stream: str) -> bool:
+        """Whether the user may read the stream's events."""
+        if stream.startswith(self.stream_prefixes) or stream in self.streams:
+            return True
+        tag = tag_of(stream)
+        return tag != "" and (tag.startswith(self.tag_prefixes) or tag in self.tags)
+
+
+class FindEvents(NamedTuple):
+    """Read a partition's events that have all the `labels`, by position. With a `tag`, which must be one of
+    this partition, read only its events, by tag number.
+
+    The node that authenticates the user sets `scope`, so that the other streams take no part of the limit.
+    The other fields are as in `ReadPartition`.
+    """
+
+    partition: Natural
+    labels: Labels
+    tag: str = ""
+    from_number: Natural = 0
+    limit: Natural = 100
+    forward: bool = True
+    types: Types = ()
+    not_types: Types = ()
+    since_us: Natural = 0
+    until_us: Natural = 0
+    local: bool = False
+    token: str = ""
+    scope: Scope | None = None
+
+    @property
+    def query(self) -> tuple[Match, ...]:
+        """What the events must match. Raises `InvalidRequest`."""
+        return (Match(self.labels, self.types),)
+
+
+class FoundPage(NamedTuple):
+    """A page of `FindEvents`. The slices may also hold events that are erased or have other types.
+
+    `last_number` is the newest committed position or tag number. `next_from` is 0 at the end. Otherwise no
+    event of a later page precedes the time `next_us` in reading order. `is_restricted` says that the
+    request had a scope.
+    """
+
+    partition: Natural
+    last_number: Natural
+    next_from: Natural
+    next_us: Natural
+    forward: bool
+    slices: Slices
+    labels: SliceLabels
+    is_restricted: bool
+
+    def events(self) -> list[Event]:
+        """The events of its slices in reading order."""
+        return events_in(self.slices, self.partition, self.forward, self.labels)
+
+
+Search: TypeAlias = FindEvents | ReadTag
+"""A read by label. A `ReadTag` must have a query."""
+
+
+class Found(NamedTuple):
+    """The matching events of one page of a search. The other fields are as in `FoundPage`."""
+
+    events: list[Event]
+    last_number: int
+    next_from: int
+    next_us: int = 0
+    is_restricted: bool = False
+    history: int | None = None
+    """As in `TagPage`."""
+
+    @classmethod
+    def of(cls, search: Search, page: FoundPage | TagPage, events: list[Event]) -> Found:
+        """The result of a page that holds these events."""
+        wanted = matching_events(search, events)
+        if isinstance(page, TagPage):
+            return cls(wanted, page.last_number, page.next_from, history=page.history)
+        return cls(wanted, page.last_number, page.next_from, page.next_us, page.is_restricted)
+
+
+def matching_events(search: Search, events: list[Event]) -> list[Event]:
+    """Apply a search to a page's events. A page may contain others, because chunks are sent as stored."""
+    query = search.query or ()
+    return [
+        event
+        for event in of_types(events, search.types, search.not_types)
+        if not event.erased and matches(query, event.labels, event.type)
+    ]
+
+
+def seen_up_to(read: ReadTag, last_number: int, next_from: int) -> int:
+    """The highest tag number that a page has covered. A condition on a higher one would ignore events
+    that the reader has not seen."""
+    if read.forward:
+        return min(next_from - 1, last_number) if next_from else last_number
+    return min(read.from_number or last_number, last_number)
+
+
+class TagEventList(list[Event]):
+    """The events of a repository's `read_tag`. After a read with a query, it also has the attributes of a
+    client's `TagEvents`, so that the same code works with both."""
+
+    last_number: int
+    """The `after` for a condition. Only a read with a query sets it."""
+    history: int | None
+    """The `history` for a condition. Only a read with a query sets it."""
+    next_from: int
+    """Where the next page starts, or 0 at the end. Only a read with a query sets it."""
+
+    @property
+    def events(self) -> list[Event]:
+        """The list itself."""
+        return self
+
+    if not TYPE_CHECKING:  # a type checker would accept any attribute
+
+        def __getattr__(self, name: str) -> Never:
+            hint = "; pass query=, which may be []" if name in TagEventList.__annotations__ else ""
+            raise AttributeError(f"this result of read_tag has no attribute {name!r}{hint}")
+
+
+class FindCursor(NamedTuple):
+    """A place in the order of `find`. A search resumes at it, inclusively."""
+
+    time_us: int
+    partition: int
+    number: int
+
+    def __str__(self) -> str:
+        return f"{self.time_us}-{self.partition}-{self.number}"
+
+    @classmethod
+    def parse(cls, text: str) -> FindCursor:
+        """Read the result of `str`. Raises `InvalidRequest`."""
+        match = CURSOR.fullmatch(text)
+        if match is None:
+            raise InvalidRequest(f"cursor {text[:60]!r} is not one that a search by label returned")
+        return cls(int(match[1]), int(match[2]), int(match[3]))
+
+
+_Key: TypeAlias = tuple[int, int, int]
+"""A `FindCursor`, negated for a backward search, so that keys always ascend."""
+
+
+class MergedFind:
+    """One `find` in progress. Send all of `questions`, pass each result to `answered`, and call `take`.
+
+    `first` is the template of the requests. Its `limit` is the most events to deliver, and `page` the most
+    to request at once. A partition is read up to the end that its first page reported.
+    """
+
+    def __init__(
+        self, first: FindEvents, partition_count: int, page: int, cursor: FindCursor | None = None
+    ) -> None:
+        self.is_restricted = False
+        """Whether the user's grants have excluded streams from the search."""
+        self._left = first.limit
+        self._page = page
+        self._sign = 1 if first.forward else -1
+        self._has_tag = first.tag != ""
+        self._start = None if cursor is None else self._key(*cursor)
+        partitions: Sequence[int] = range(partition_count)
+        if first.tag:
+            partitions = [partition_of_tag(first.tag, partition_count)]
+        wanted = min(first.limit, page)
+        share = min(wanted, 2 * wanted // len(partitions) + _PAGE_MARGIN)
+        self._next = {
+            partition: _resumed(first._replace(partition=partition, limit=share), cursor)
+            for partition in partitions
+        }
+        """The next request for each partition that may have more events."""
+        self._bounds: dict[int, _Key] = {}
+        """For those of them that have responded: no event of their later pages has a lower key."""
+        self._ends: dict[int, int] = {}
+        self._waiting: list[tuple[_Key, Event]] = []
+        """Fetched events that an event of a later page may precede."""
+        self._waiting_counts = dict.fromkeys(partitions, 0)
+
+    def questions(self) -> list[FindEvents]:
+        """The requests to send now; empty when the search is complete or has reached its limit."""
+        if not self._left:
+            return []
+        return [read for partition, read in self._next.items() if not self._waiting_counts[partition]]
+
+    def answered(self, read: FindEvents, found: Found) -> None:
+        """Add the result of one of the `questions`."""
+        partition = read.partition
+        self.is_restricted |= found.is_restricted
+        for event in found.events:
+            key = self._key(event.timestamp_us, partition, self._number_of(event))
+            if self._start is None or key >= self._start:
+                self._waiting.append((key, event))
+                self._waiting_counts[partition] += 1
+        end = self._ends.setdefault(partition, found.last_number)
+        if 0 < found.next_from <= end:
+            limit = min(2 * read.limit, self._page, self._left)
+            self._next[partition] = read._replace(from_number=found.next_from, limit=limit)
+            self._bounds[partition] = self._key(found.next_us, partition, found.next_from)
+        else:
+            del self._next[partition]
+            self._bounds.pop(partition, None)
+
+    def take(self) -> list[Event]:
+        """Remove and return the events that come next. All `questions` must have been answered."""
+        waiting = self._waiting
+        waiting.sort(key=itemgetter(0))
+        bound = min(self._bounds.values(), default=None)
+        count = len(waiting) if bound is None else bisect_left(waiting, bound, key=itemgetter(0))
+        events = [event for _, event in waiting[: min(count, self._left)]]
+        del waiting[: len(events)]
+        self._left -= len(events)
+        for event in events:
+            self._waiting_counts[event.partition] -= 1
+        return events
+
+    @property
+    def cursor(self) -> FindCursor | None:
+        """Where another search continues after the last `take`. None if no event is left."""
+        keys: Iterable[_Key] = [*self._bounds.values(), *(key for key, _ in self._waiting[:1])]
+        key = min(keys, default=None)
+        return None if key is None else FindCursor(*self._key(*max(key, self._start or key)))
+
+    def _number_of(self, event: Event) -> int:
+        return event.tag_number if self._has_tag else event.position
+
+    def _key(self, time_us: int, partition: int, number: int) -> _Key:
+        return self._sign * time_us, self._sign * partition, self._sign * number
+
+
+def _resumed(read: FindEvents, cursor: FindCursor | None) -> FindEvents:
+    """The read of one partition from the cursor on."""
+    if cursor is None:
+        return read
+    time_us, partition, number = cursor
+    if read.partition == partition:
+        return read._replace(from_number=number)
+    if read.forward:
+        since_us = time_us + 1 if read.partition < partition else time_us
+        return read._replace(since_us=max(read.since_us, since_us))
+    until_us = max(1, time_us - 1 if read.partition > partition else time_us)
+    return read._replace(until_us=min(read.until_us or until_us, until_us))

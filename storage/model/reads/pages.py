@@ -1,0 +1,421 @@
+"""Reads of events, and the pages that they return.
+
+A page holds slices of stored chunks, which stay packed until a reader asks for the events. The read engine
+(`storage.reading`) builds the pages, and the native protocol sends both reads and pages unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from functools import cached_property, partial
+from typing import Annotated, NamedTuple
+
+from msgspec import DecodeError, Meta, Raw, msgpack
+
+from allsource.config import compat
+from allsource.storage import kernels
+from allsource.storage.kernels.twins import UNREADABLE
+from allsource.storage.model.answers import Removals
+from allsource.storage.model.batches import RowOrigin, StoredBatch
+from allsource.storage.model.chunks import (
+    COMPRESS_FROM,
+    PLAIN,
+    Chunk,
+    PackedEvent,
+    decode_chunk,
+    unpack_chunk,
+)
+from allsource.storage.model.events import Event
+from allsource.storage.model.history import HISTORY_MAX
+from allsource.storage.model.labels import Labels, Query
+from allsource.storage.model.packing import Natural, new_tuple, pack
+from allsource.storage.model.partition import partition_of, partition_of_tag
+from allsource.storage.model.stream_names.prefixes import Prefix, Prefixes, prefix_fields
+
+TYPES_MAX = 256
+"""Event types that one read may name in `types`, and in `not_types`."""
+ROWS_MAX = 131_072
+"""The most items in an array of a result."""
+
+Types = Annotated[tuple[str, ...], Meta(max_length=TYPES_MAX)]
+_History = Annotated[int, Meta(ge=0, le=HISTORY_MAX)]
+_OptionalQuery = Query | None
+
+
+class ReadStream(NamedTuple):
+    """Read a stream from a version. A `limit` of 0 returns only the stream's metadata.
+
+    * `from_version`: 0 starts at the first event, or at the newest if the read is backward.
+    * `types`, `not_types`: only events of these types, and none of those; empty for no filter.
+    * `until_us`: only events up to this time; 0 for no limit.
+    * `local`: read one replica without consulting the others.
+    * `token`: a consistency token, or empty. The replica waits until it has that append.
+    * `waits`: long poll, for a local forward read. If there is no event at or after `from_version`, respond
+      when one arrives, or shortly before the deadline. This also waits for a stream that does not exist,
+      and reports it with version 0.
+    * `history`: the history that a subscription follows, in place of a `token`. The read fails with
+      `HistoryChanged` unless it is the partition's current one.
+    """
+
+    stream: str
+    from_version: Natural = 0
+    limit: Natural = 100
+    forward: bool = True
+    types: Types = ()
+    not_types: Types = ()
+    until_us: Natural = 0
+    local: bool = False
+    token: str = ""
+    waits: bool = False
+    history: _History | None = None
+
+
+class ReadPartition(NamedTuple):
+    """Read a partition's committed events by position.
+
+    A `from_position` of 0 starts at the first event, or at the newest if the read is backward. `prefix`
+    selects streams by the start of their names, and `since_us` events from this time on. With `notices`, a
+    filtered read also returns the deletion records of the streams with the prefix. `prefixes` narrows
+    `prefix` to several alternatives. The other fields are as in `ReadStream`.
+    """
+
+    partition: Natural
+    from_position: Natural = 0
+    limit: Natural = 1000
+    forward: bool = True
+    prefix: str = ""
+    types: Types = ()
+    not_types: Types = ()
+    since_us: Natural = 0
+    until_us: Natural = 0
+    local: bool = False
+    token: str = ""
+    waits: bool = False
+    history: _History | None = None
+    notices: bool = False
+    prefixes: Prefixes = ()
+    ordered: bool = False
+    """Whether an ordered reader asks. The page then has `reached_us`, and the read is refused while a
+    member of the cluster does not order timestamps."""
+
+    def among(self, prefix: Prefix) -> ReadPartition:
+        """The same read, of the streams with one prefix or with any of several."""
+        common, prefixes = prefix_fields(prefix)
+        return self._replace(prefix=common, prefixes=prefixes)
+
+
+class ReadTag(NamedTuple):
+    """Read the committed events of all streams with a `{tag}`, by tag number.
+
+    A `from_number` of 0 starts at the first event, or at the newest if the read is backward. A `query`
+    selects the events that match it, and an empty one all that are not erased. The other fields are as in
+    `ReadStream`.
+    """
+
+    tag: str
+    from_number: Natural = 0
+    limit: Natural = 100
+    forward: bool = True
+    types: Types = ()
+    not_types: Types = ()
+    local: bool = False
+    token: str = ""
+    waits: bool = False
+    history: _History | None = None
+    query: _OptionalQuery = None
+
+
+PageRead = ReadStream | ReadPartition | ReadTag
+"""The reads of events, which can be long polls."""
+
+
+class ChunkSlice(NamedTuple):
+    """A slice of a stored chunk of one stream's events: `take` events after the first `skip`.
+
+    `first_version`, `first_position` and `first_tag_number` (0 without a tag) are those of the chunk's
+    first event, even if that one is skipped.
+    """
+
+    stream: str
+    first_version: Natural
+    first_position: Natural
+    first_tag_number: Natural
+    timestamp_us: Natural
+    skip: Natural
+    take: Natural
+    chunk: Chunk
+
+    def events(self, partition: int) -> list[Event]:
+        """The slice's events, in ascending order."""
+        stream, first_version, first_position, first_tag_number, timestamp_us, skip, take, chunk = self
+        return decode_chunk(
+            chunk,
+            stream=stream,
+            partition=partition,
+            first_version=first_version,
+            first_position=first_position,
+            first_tag_number=first_tag_number,
+            timestamp_us=timestamp_us,
+            skip=skip,
+            take=take,
+        )
+
+
+class CachedSlices(tuple[ChunkSlice, ...]):
+    """Runs that many responses share, so that they are encoded only once."""
+
+    @cached_property
+    def packed(self) -> Raw:
+        """The slices as msgpack."""
+        return Raw(pack(tuple(self)))
+
+
+Slices = Annotated[tuple[ChunkSlice, ...], Meta(max_length=ROWS_MAX)]
+SliceLabels = Annotated[tuple[tuple[Natural, Labels], ...], Meta(max_length=ROWS_MAX)]
+"""The `first_position` and the labels of each slice of a page that has labels."""
+
+
+class StreamPage(NamedTuple):
+    """A stream's metadata and a page of its events.
+
+    `slices` are in reading order: newest first for a backward read, though the events within a slice always
+    ascend. After a read with a type filter they may also contain other types, which `of_types` removes.
+    `next_from` is 0 if there is no next page.
+    """
+
+    stream: str
+    partition: Natural
+    current_version: Natural
+    created_us: Natural
+    updated_us: Natural
+    next_from: Natural
+    forward: bool
+    slices: Slices
+    deleted: Natural = 0
+    """How many deleted events lie between the requested start and the end of this page."""
+    first_version: Natural = 1
+    """The version at which the stream begins. It is 1 unless the stream was truncated or reopened."""
+    removals: Removals | None = None
+    """What was removed from the stream. Only a read with a `limit` of 0 reports it."""
+    labels: SliceLabels = ()
+
+    def events(self) -> list[Event]:
+        """The page's events in reading order (descending if the read was backward)."""
+        return events_in(self.slices, self.partition, self.forward, self.labels)
+
+
+class PackedStreamPage(NamedTuple):
+    """A `StreamPage` as a client receives it: its slices are still msgpack, and not validated."""
+
+    stream: str
+    partition: Natural
+    current_version: Natural
+    created_us: Natural
+    updated_us: Natural
+    next_from: Natural
+    forward: bool
+    slices: Raw
+    deleted: Natural = 0
+    first_version: Natural = 1
+    removals: Removals | None = None
+    labels: SliceLabels = ()
+
+    def decoded(self) -> StreamPage:
+        """Raises one of `UNREADABLE`."""
+        page: StreamPage = new_tuple(StreamPage, (*self[:7], _decode_slices(self.slices), *self[8:]))
+        return page
+
+
+_decode_slices = msgpack.Decoder(Slices).decode
+
+
+class PartitionPage(NamedTuple):
+    """A page of a partition's events by position; `last_position` is the newest committed one.
+
+    `slices` as in `StreamPage`.
+    """
+
+    partition: Natural
+    last_position: Natural
+    next_from: Natural
+    """Where the next page starts; no matching event lies between this page and that position. At the end of
+    the partition, or at `until_us`, it is `last_position + 1` for a forward read and 0 for a backward one.
+    """
+    forward: bool
+    slices: Slices
+    deleted: Natural = 0
+    """As in `StreamPage`. With a filter, it may include events that the filter would have excluded."""
+    reached_us: Natural = 0
+    """For an `ordered` read, the timestamp of the last entry that it examined, even if that did not
+    match."""
+    labels: SliceLabels = ()
+
+    def events(self) -> list[Event]:
+        """The page's events in reading order (descending if the read was backward)."""
+        return events_in(self.slices, self.partition, self.forward, self.labels)
+
+    def batch(self) -> StoredBatch:
+        """The same events as columns, without an object for each event."""
+        if not self.forward:
+            return StoredBatch.of_events(self.events())
+        fields: list[object] = []  # flat, because the garbage collector would scan each row
+        for _, _, _, _, _, skip, take, chunk in self.slices:
+            for row in unpack_chunk(chunk)[skip : skip + take]:
+                fields += row
+        return StoredBatch(tuple(fields), partial(_origins, self.slices, self.partition, self.labels))
+
+    @property
+    def runs(self) -> tuple[ChunkSlice, ...]:
+        """A released name of `slices`."""
+        return self.slices
+
+    @property
+    def chunks(self) -> tuple[ChunkSlice, ...]:
+        """Deprecated: `slices`."""
+        compat.warn("page_chunks")
+        return self.slices
+
+
+class TagPage(NamedTuple):
+    """A page of a tag's events by number; `last_number` is the newest committed one.
+
+    `slices`, `next_from` and `deleted` as in `StreamPage`. `history` is the one in which the page was read
+    (`model.history`), or None if the node does not say.
+    """
+
+    tag: str
+    partition: Natural
+    last_number: Natural
+    next_from: Natural
+    forward: bool
+    slices: Slices
+    deleted: Natural = 0
+    labels: SliceLabels = ()
+    history: Natural | None = None
+
+    def events(self) -> list[Event]:
+        """The events of its slices in reading order (descending if the read was backward)."""
+        return events_in(self.slices, self.partition, self.forward, self.labels)
+
+
+def _origins(slices: Sequence[ChunkSlice], partition: int, labels: SliceLabels) -> list[RowOrigin]:
+    labels_at = dict(labels)
+    return [
+        RowOrigin(
+            take,
+            stream,
+            version + skip,
+            partition,
+            position + skip,
+            time_us,
+            number and number + skip,
+            labels_at.get(position, ()),
+        )
+        for stream, version, position, number, time_us, skip, take, _ in slices
+    ]
+
+
+_KERNEL_FROM = 10
+"""Fewer slices are decoded as fast without packing them."""
+_decode_one = msgpack.Decoder(tuple[PackedEvent]).decode
+
+
+def events_in(
+    slices: Sequence[ChunkSlice], partition: int, forward: bool, labels: SliceLabels = ()
+) -> list[Event]:
+    """The events of a page's slices, in reading order. Raises `Corrupt`."""
+    collected = _of_small_chunks(slices, partition, forward) or _of_each_chunk(slices, partition, forward)
+    if labels:
+        labels_at, start = dict(labels), 0
+        for piece in slices:
+            if shared := labels_at.get(piece.first_position):
+                for at in range(start, start + piece.take):
+                    collected[at] = collected[at].with_labels(shared)
+            start += piece.take
+    return collected
+
+
+def _of_small_chunks(slices: Sequence[ChunkSlice], partition: int, forward: bool) -> list[Event] | None:
+    """The events by one call of the kernel, if that is worth packing the slices. None leaves them, and any
+    error, to `_of_each_chunk`."""
+    if (
+        len(slices) < _KERNEL_FROM
+        or not kernels.IS_NATIVE
+        or max(slices[0].chunk.raw_size, slices[-1].chunk.raw_size) >= COMPRESS_FROM
+    ):
+        return None
+    try:
+        return kernels.page_events(Event, pack(slices), partition, forward)
+    except UNREADABLE:
+        return None
+
+
+def _of_each_chunk(slices: Sequence[ChunkSlice], partition: int, forward: bool) -> list[Event]:
+    collected: list[Event] = []
+    for piece in slices:
+        stream, version, position, number, time_us, _, take, (count, _, codec, packed) = piece
+        if count == take == 1 and codec == PLAIN:  # the common case: an append of one small event
+            try:
+                ((id_, type_, data, meta, encoding),) = _decode_one(packed)
+            except (DecodeError, UnicodeDecodeError):
+                pass  # `ChunkSlice.events` reports it
+            else:
+                row = (
+                    stream,
+                    version,
+                    partition,
+                    position,
+                    time_us,
+                    id_,
+                    type_,
+                    data,
+                    meta,
+                    encoding,
+                    number,
+                )
+                collected.append(new_tuple(Event, row))
+                continue
+        events = piece.events(partition)
+        collected += events if forward else reversed(events)
+    return collected
+
+
+Page = StreamPage | PartitionPage | TagPage
+
+
+def newest_of(page: Page) -> int:
+    """The number of the newest event of a page's stream, tag or partition, as of the page."""
+    if isinstance(page, StreamPage):
+        return page.current_version
+    return page.last_number if isinstance(page, TagPage) else page.last_position
+
+
+def addressed_partition(read: PageRead, partition_count: int) -> int:
+    """The partition that holds the stream or tag of a read, or that the read names."""
+    if isinstance(read, ReadStream):
+        return partition_of(read.stream, partition_count)
+    return partition_of_tag(read.tag, partition_count) if isinstance(read, ReadTag) else read.partition
+
+
+def read_from(read: PageRead, number: int) -> PageRead:
+    """The same read, starting at another version, position or tag number."""
+    if isinstance(read, ReadStream):
+        return read._replace(from_version=number)
+    if isinstance(read, ReadTag):
+        return read._replace(from_number=number)
+    return read._replace(from_position=number)
+
+
+def until_of(time_us: int | None) -> int:
+    """Convert a time to `until_us`, where 0 means no limit. Time 0 becomes 1; no event is that old."""
+    return 0 if time_us is None else max(1, time_us)
+
+
+def of_types(events: list[Event], types: Collection[str], not_types: Collection[str]) -> list[Event]:
+    """Apply a read's type filter to a page's events. A page may contain other types, because chunks are
+    sent as they are stored."""
+    if types:
+        events = [event for event in events if event.type in types]
+    if not_types:
+        events = [event for event in events if event.type not in not_types]
+    return events

@@ -1,0 +1,243 @@
+"""Where a restore ends each partition's log, and what it does to consumer groups.
+
+With a consistent cut, every log ends at the cut, and the result is a state that the cluster really had.
+
+Without one, every log ends at its last committed entry, so the logs end at different times. A group's
+position can then be newer than the output of its handler in another partition. The restore therefore finds
+a *horizon*, a time up to which all logs are complete, and moves each position back to where it was then.
+This relies on timestamps. It cannot remove an effect whose cause is lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.clock import AHEAD_MAX_US
+from allsource.storage.model.entry import Append, Entry, Mark, NewAppend
+from allsource.storage.model.log import PartitionState, PartitionWrite
+from allsource.storage.model.recovery.forced import committed_append
+from allsource.storage.model.stream_names.groups import (
+    deleted_mark,
+    mark_of_group,
+    owner_of_mark,
+    sets_position,
+)
+from allsource.storage.model.timer_state.timer_records import COUNT_MARK, timers_in
+
+MARGIN_US = 2_000_000
+"""Allowed for each of: the difference between the nodes' clocks, the lag of a follower, and the time
+between a checkpoint's snapshot and its timestamp."""
+_AHEAD_MARKS = "clock:ahead/"
+
+
+class LogSummary(NamedTuple):
+    """One partition's log in one checkpoint."""
+
+    commit: int
+    commit_us: int
+    """The timestamp of the last committed entry."""
+    events: int
+    """How many are committed."""
+    last_index: int
+    voters: int
+
+
+class RestoreSource(NamedTuple):
+    """One checkpoint."""
+
+    node: str
+    name: str
+    """Checkpoints of one name are one backup, even if several commands made them."""
+    cut: Sequence[int] | None
+    taken_us: int
+    newest_us: int
+    """The newest timestamp in any of its logs."""
+    logs: Mapping[int, LogSummary]
+    """By partition; only those of which something is committed."""
+
+    @property
+    def snapshot_us(self) -> int:
+        """The checkpoint shows the node as it was at this time or later."""
+        return max(self.unless_ahead(self.newest_us), self.taken_us - MARGIN_US)
+
+    def unless_ahead(self, timestamp_us: int) -> int:
+        """A timestamp of its logs, or 0 if that is later than the checkpoint, and so proves nothing."""
+        return 0 if 0 < self.taken_us < timestamp_us - MARGIN_US else timestamp_us
+
+
+class RestorePoint(NamedTuple):
+    """What to restore."""
+
+    ends: tuple[int, ...]
+    """The last log index of each partition."""
+    no_cut: str = ""
+    """Why the ends are not a consistent cut; empty if they are."""
+    horizon_us: int | None = None
+    """Consumer groups return to this time. None: they keep their positions."""
+
+
+def choose_restore_point(
+    sources: Sequence[RestoreSource], partitions: int, *, all_events: bool
+) -> RestorePoint:
+    """The newest cut of the newest backup, if it is usable and `all_events` is not set; else the longest
+    logs. Each partition must be in at least one source."""
+    longest = tuple(
+        max(source.logs[p].commit for source in sources if p in source.logs) for p in range(partitions)
+    )
+    # Cuts are states of one cluster at different instants, so their sums order them.
+    cuts = sorted(
+        (sum(candidate.cut), candidate.name, tuple(candidate.cut))
+        for candidate in sources
+        if candidate.cut and len(candidate.cut) == partitions
+    )
+    name = cuts[-1][1] if cuts else ""
+    usable = [cut for _, of, cut in cuts if of == name and all(map(int.__le__, cut, longest))]
+    if usable and usable[-1] == longest:
+        return RestorePoint(longest)
+    if not cuts:
+        no_cut = "the checkpoints contain no cut"
+    elif not usable:
+        short = ", ".join(str(p) for p, index in enumerate(cuts[-1][2]) if index > longest[p])
+        no_cut = f"no checkpoint reaches the cut of {name!r} in partition {short}; name one of every node"
+    elif all_events:
+        no_cut = "all events were asked for"
+    elif newer := [
+        candidate.name
+        for candidate in sources
+        if candidate.name != name and _exceeds(candidate, usable[-1])
+    ]:
+        no_cut = (
+            f"the checkpoint {min(newer)!r} has events after the cut of {name!r}; omit it to use the cut"
+        )
+    else:
+        return RestorePoint(usable[-1])
+    return RestorePoint(longest, no_cut, _horizon(sources, longest))
+
+
+def _exceeds(source: RestoreSource, cut: Sequence[int]) -> bool:
+    return any(log.commit > cut[partition] for partition, log in source.logs.items())
+
+
+def _horizon(sources: Sequence[RestoreSource], ends: Sequence[int]) -> int | None:
+    """None if nothing was written after the time up to which all logs are complete."""
+    complete_us = min(_complete_until(sources, partition, end) for partition, end in enumerate(ends))
+    newest_us = max(log.commit_us for source in sources for log in source.logs.values())
+    return complete_us - MARGIN_US if newest_us > complete_us else None
+
+
+def _complete_until(sources: Sequence[RestoreSource], partition: int, end: int) -> int:
+    """A time before which the partition committed nothing after the index `end`."""
+    copies = [(source, source.logs[partition]) for source in sources if partition in source.logs]
+    longest = [(source, log) for source, log in copies if log.commit == end]
+    quorum = max(log.voters for _, log in longest) // 2 + 1
+    # No later entry was committed while a quorum of the logs ended here.
+    ended: dict[str, int] = {}
+    for source, log in copies:
+        if log.last_index <= end:
+            ended[source.node] = max(source.snapshot_us, ended.get(source.node, 0))
+    if len(ended) >= quorum:
+        until_us = sorted(ended.values())[-quorum]
+    else:
+        until_us = min(source.snapshot_us for source, _ in longest) - MARGIN_US
+    return max(until_us, *(source.unless_ahead(log.commit_us) for source, log in longest))
+
+
+def ahead_mark(newest_us: int, now_us: int) -> Mark | None:
+    """The mark for a partition whose newest timestamp is too far ahead of the clock, or else None."""
+    if newest_us <= now_us + AHEAD_MAX_US:
+        return None
+    return Mark(f"{_AHEAD_MARKS}{newest_us // 1_000_000}", max(now_us, 1), 0)
+
+
+def periods_ahead(entries: Iterable[Entry]) -> Iterator[tuple[int, int]]:
+    """The clock's time and the log's timestamp at each `ahead_mark`. A mark also stands for the later
+    timestamps of its second."""
+    for entry in entries:
+        for append in entry.appends:
+            for mark in append.marks:
+                if mark.name.startswith(_AHEAD_MARKS):
+                    yield mark.position, (entry.timestamp_us // 1_000_000 + 1) * 1_000_000
+
+
+class GroupRewind:
+    """Reads one partition's log, and finds the marks that return its consumer groups to the horizon."""
+
+    def __init__(self, horizon_us: int | None) -> None:
+        self._horizon_us = horizon_us
+        self._groups: dict[str, tuple[int, Mark]] = {}
+        """By group: its lowest position since the horizon, and its newest mark."""
+        self._is_scavenged = False
+
+    def read(self, entries: Sequence[Entry]) -> None:
+        """Take the next entries."""
+        if self._horizon_us is not None:
+            for entry in entries:
+                self._is_scavenged |= entry.needs_deletions
+                for append in entry.appends:
+                    self._moved(append.marks, is_late=entry.timestamp_us > self._horizon_us)
+
+    def _moved(self, marks: Sequence[Mark], *, is_late: bool) -> None:
+        for mark in marks:
+            group = owner_of_mark(mark.name)
+            if mark.name != mark_of_group(group):
+                continue
+            if any(other.name == deleted_mark(group) for other in marks):
+                self._groups.pop(group, None)  # the group has no position until it begins
+            elif is_late and group in self._groups:
+                self._groups[group] = min(self._groups[group][0], mark.position), mark
+            elif is_late and self._is_scavenged and not sets_position(marks):
+                self._groups[group] = 0, mark  # release 0.3 pruned all earlier moves
+            else:
+                self._groups[group] = mark.position, mark
+
+    def positions(self) -> dict[str, int]:
+        """By group, the position from which it continues."""
+        return {group: position for group, (position, _) in self._groups.items()}
+
+    def marks(self) -> dict[str, Mark]:
+        """By group, the mark to append. A mark moves back only with a higher generation."""
+        return {
+            group: Mark(newest.name, position, min(newest.generation + 1, NUMBER_MAX))
+            for group, (position, newest) in sorted(self._groups.items())
+            if position < newest.position
+        }
+
+
+class RestoredTimers:
+    """Reads one partition's log, and counts its pending timers. Scavenging may have removed the mark that
+    counted them at the restore point, because a later one superseded it."""
+
+    def __init__(self) -> None:
+        self._pending: dict[str, int] = {}
+        """By the mark of each stream that has any."""
+        self._counted = Mark(COUNT_MARK, 0, 0)
+
+    @property
+    def pending(self) -> int:
+        """How many timers are pending."""
+        return sum(self._pending.values())
+
+    def read(self, entries: Sequence[Entry]) -> None:
+        """Take the next entries. Raises `Corrupt`."""
+        self.add(append for entry in entries if entry.needs_deletions for append in entry.appends)
+
+    def add(self, appends: Iterable[Append]) -> None:
+        """Take the next appends. Raises `Corrupt`."""
+        for append in appends:
+            for name, content in append.timers:
+                self._pending.pop(name, None)
+                if count := len(timers_in(content).pending):
+                    self._pending[name] = count
+            self._counted = next((mark for mark in append.marks if mark.name == COUNT_MARK), self._counted)
+
+    def marks(self) -> tuple[Mark, ...]:
+        """The mark to append, if the log has another count."""
+        _, count, generation = self._counted
+        return () if count == self.pending else (Mark(COUNT_MARK, self.pending, generation + 1),)
+
+
+def moving_marks(state: PartitionState, marks: tuple[Mark, ...]) -> PartitionWrite:
+    """The write that appends and commits these marks, in a log that no node has open."""
+    return committed_append(state, NewAppend(Append((), marks), ()))

@@ -1,0 +1,141 @@
+"""The filter that is stored with a consumer group, and what it allows a member to do.
+
+A member passes over the events that its filter excludes, and the group's position moves with it. So only a
+member whose filter covers the stored one may hold partitions. A wider filter replaces the stored one at
+once. Any other replaces it only while no member is at work, and never if the group was widened from it: the
+restart of an old worker must not undo a deployment.
+
+A group also stores whether it is ordered. It becomes ordered only while no member is at work, and stays so
+until its filter is reset.
+
+The definition is the data of the newest `CREATED` event in the group's stream.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from allsource.storage.model.events import Event
+from allsource.storage.model.stream_names.groups import CREATED
+from allsource.storage.model.stream_names.prefixes import each_prefix
+
+WIDENINGS_MAX = 16
+"""How many narrower filters a definition remembers."""
+
+
+class GroupFilter(msgspec.Struct, frozen=True):
+    """The events that a group handles, as the arguments of `consumer` select them."""
+
+    prefix: str = ""
+    types: tuple[str, ...] = ()
+    not_types: tuple[str, ...] = ()
+    notices: bool = False
+    prefixes: tuple[str, ...] = ()
+    """The prefixes of a group that has several. `prefix` is then what they have in common."""
+
+    def matches_type(self, event_type: str) -> bool:
+        """Whether events of this type pass."""
+        return (not self.types or event_type in self.types) and event_type not in self.not_types
+
+    def covers(self, other: GroupFilter) -> bool:
+        """Whether every event that passes `other` passes this filter."""
+        if other.types:
+            has_types = all(map(self.matches_type, filter(other.matches_type, other.types)))
+        else:
+            has_types = not self.types and set(self.not_types) <= set(other.not_types)
+        theirs = each_prefix(other.prefixes or other.prefix)
+        has_streams = all(prefix.startswith(self.prefixes or self.prefix) for prefix in theirs)
+        return has_types and has_streams and self.notices >= other.notices
+
+    def __str__(self) -> str:
+        given = msgspec.json.decode(msgspec.json.encode(self))
+        given["prefix"] = given.pop("prefixes") or self.prefix
+        return ", ".join(f"{name}={value!r}" for name, value in given.items() if value) or "all events"
+
+
+EVERYTHING = GroupFilter(notices=True)
+"""The widest filter, which stands in for one that is not stored."""
+
+
+class Definition(msgspec.Struct, frozen=True):
+    """What a group stores about itself."""
+
+    by: str = ""
+    """The member that stored it."""
+    filter: GroupFilter | None = None
+    """None after `reset_filter`, and in a group that only members of 0.3 or earlier have joined."""
+    widened_from: tuple[GroupFilter, ...] = ()
+    ordered: bool = False
+
+    def admits(self, wanted: GroupFilter, *, is_ordered: bool) -> bool:
+        """Whether a member with this filter and order may handle events."""
+        return self.filter is None or (wanted.covers(self.filter) and is_ordered == self.ordered)
+
+
+def definition_in(events: Iterable[Event]) -> Definition:
+    """The definition in the first of these events. It is empty if that event holds none."""
+    for event in events:
+        try:
+            return msgspec.json.decode(event.data if event.type == CREATED else b"{}", type=Definition)
+        except ValueError:  # any consumer of the group may append to its stream
+            break
+    return Definition()
+
+
+class FilterDecision(NamedTuple):
+    """What a member does about the stored definition."""
+
+    action: Literal["work", "wait", "conflict", "order_conflict", "superseded"]
+    """`superseded`: it waits, and no member with the stored filter is left."""
+    definition: Definition | None = None
+    """What it must store before it works."""
+
+
+Activity = Literal["busy", "vacant", "unknown"]
+"""Whether other members hold partitions. It is unknown in a paused group, and soon after a failover."""
+
+
+def decide_filter(
+    stored: Definition,
+    member: str,
+    wanted: GroupFilter,
+    others: Activity,
+    *,
+    is_waiting: bool,
+    is_ordered: bool,
+) -> FilterDecision:
+    """`is_waiting`: the member has met a wider filter, whose members may still be at work."""
+    changes_order = stored.filter is not None and stored.ordered != is_ordered
+    if changes_order and (stored.ordered or others == "busy"):
+        return FilterDecision("order_conflict")
+    if changes_order and others != "vacant":
+        return FilterDecision("wait")
+    action, new = _decide_by_filter(stored, member, wanted, others, is_waiting)
+    if changes_order and action == "work":
+        new = new or Definition(member, wanted, stored.widened_from)
+    return FilterDecision(action, new and msgspec.structs.replace(new, ordered=is_ordered))
+
+
+def _decide_by_filter(
+    stored: Definition, member: str, wanted: GroupFilter, others: Activity, is_waiting: bool
+) -> FilterDecision:
+    current = stored.filter
+    if current is None:
+        must_wait = is_waiting and others != "vacant"
+        return FilterDecision("wait") if must_wait else FilterDecision("work", Definition(member, wanted))
+    if wanted.covers(current):
+        if current.covers(wanted):
+            return FilterDecision("work")
+        return FilterDecision(
+            "work", Definition(member, wanted, (*stored.widened_from, current)[-WIDENINGS_MAX:])
+        )
+    if others == "busy" and not current.covers(wanted):
+        return FilterDecision("conflict")
+    if others != "vacant":
+        return FilterDecision("wait")
+    if any(wanted.covers(old) and old.covers(wanted) for old in stored.widened_from):
+        return FilterDecision("superseded")
+    return FilterDecision("work", Definition(member, wanted))

@@ -1,0 +1,238 @@
+"""`allsource rebuild` and `allsource groups wait`, and the guide that uses them."""
+
+import ast
+import asyncio
+import sqlite3
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from allsource.cli.app import run
+from allsource.cli.consumers import group_waits
+from allsource.client import NewEvent
+from allsource.client.consuming import consumer
+from allsource.node.consumer_groups import coordinator
+from allsource.testing.node import MemoryNode
+from tests.examples import fenced, page, replaced
+from tests.waiting import until
+
+APPLICATION = """
+import os, sqlite3
+from allsource import Backoff, BlockingClient, Client, Park, SqliteTable
+
+def connect(kind):
+    return kind(os.environ["NODE"], secret=os.environ["ALLSOURCE_SECRET"], timeout_s=60)
+
+def opened():
+    db = sqlite3.connect("seen.db", check_same_thread=False)
+    db.execute("CREATE TABLE IF NOT EXISTS seen (amount)")
+    return db, SqliteTable(db)
+
+def record(db, table, event, context):
+    if (amount := event.json()["amount"]) <= 0:
+        raise ValueError("negative") if amount else Park("zero")
+    with db:
+        table.advance(context)
+        db.execute("INSERT INTO seen VALUES (?)", [amount])
+
+def options():
+    return {"retry": Backoff(1), "on_deleted": os.environ.get("ON_DELETED", "skip")}
+
+def blocking():
+    db, table = opened()
+    types = os.environ.get("TYPES", "").split()
+    seen = connect(BlockingClient).consumer("seen", types=types, table=table, **options())
+    try:
+        yield seen(lambda event, context: record(db, table, event, context))
+    finally:
+        db.close()
+
+async def several():
+    db, table = opened()
+    async def handle(event, context):
+        record(db, table, event, context)
+    try:
+        async with connect(Client) as client:
+            seen = client.consumer("seen", table=table, **options())
+            yield [client.consumer("mail")(handle), seen(handle)]
+    finally:
+        db.close()
+
+def clear(connection):
+    connection.execute("DELETE FROM seen")
+
+def broken(connection):
+    clear(connection)
+    raise KeyError("no such tenant")
+"""
+TARGETS = ["shop:blocking", "shop:several --group seen"]
+
+
+@pytest.fixture
+def node(monkeypatch, tmp_path):
+    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
+    monkeypatch.setattr(coordinator, "SETTLING_US", 50_000)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.chdir(tmp_path)
+    Path("shop.py").write_text(APPLICATION)
+    with MemoryNode(partitions=2) as node:
+        monkeypatch.setenv("NODE", node.address)
+        monkeypatch.setenv("ALLSOURCE_SECRET", node.secret)
+        pay(node, 1, 2, 3)
+        yield node
+    sys.modules.pop("shop", None)
+
+
+@pytest.fixture
+def allsource(node, capsys):
+    def allsource(line, status=0):
+        words = line.removeprefix("allsource ").split()
+        found = run([*words, "--node", node.address] if words[0] == "groups" else words)
+        said = capsys.readouterr()
+        assert found == status, said
+        return said.out + said.err
+
+    return allsource
+
+
+def pay(node, *amounts):
+    with node.blocking_client(timeout_s=60) as client:
+        for amount in amounts:
+            client.append(f"order-{amount}", NewEvent.json("OrderPaid", {"amount": amount}))
+
+
+def query(sql, file="seen.db"):
+    with closing(sqlite3.connect(file)) as db, db:
+        return sorted(db.execute(sql))
+
+
+@pytest.mark.parametrize("target", TARGETS)
+def test_a_rebuild_replaces_the_rows(allsource, target):
+    command = f"rebuild {target} --clear shop:clear"
+    allsource(f"{command} --yes")
+    query("UPDATE seen SET amount = 9")
+    allsource(f"{command} --dry-run")
+    assert "no such tenant" in allsource(f"rebuild {target} --clear shop:broken --yes", 1)
+    assert query("SELECT * FROM seen") == [(9,)] * 3
+    allsource(f"{command} --yes")
+    assert query("SELECT * FROM seen") == [(1,), (2,), (3,)]
+    allsource("groups wait seen")
+
+
+@pytest.mark.parametrize("target", TARGETS)
+def test_a_parked_event_and_a_failed_handler_fail_the_commands(node, allsource, target):
+    command = f"rebuild {target} --clear shop:clear --yes"
+    pay(node, 0)
+    assert "event_not_handled" in allsource(command, 1)
+    assert "event_not_handled" in allsource("groups wait seen", 1)
+    pay(node, -1)
+    assert "handler_failed" in allsource(command, 1)
+
+
+@pytest.mark.parametrize("types", ["OrderPaid", "Rare OrderPaid"])
+def test_a_rebuild_waits_for_the_events_of_a_new_filter(allsource, monkeypatch, types):
+    for each in ("Rare", types):
+        monkeypatch.setenv("TYPES", each)
+        allsource("rebuild shop:blocking --clear shop:clear --yes")
+    assert query("SELECT * FROM seen") == [(1,), (2,), (3,)]
+
+
+def test_deleted_events_need_a_flag(node, allsource):
+    with node.blocking_client(timeout_s=60) as client:
+        client.delete("order-2")
+    for flag in ("--dry-run", "--yes"):
+        assert "--skip-deleted" in allsource(f"rebuild shop:blocking --clear shop:clear {flag}", 1)
+    allsource("rebuild shop:blocking --clear shop:clear --yes --skip-deleted")
+    assert query("SELECT * FROM seen") == [(1,), (3,)]
+
+
+@pytest.mark.parametrize("target", TARGETS)
+def test_the_flag_overrides_a_consumer_that_stops_at_deleted_events(node, allsource, monkeypatch, target):
+    monkeypatch.setenv("ON_DELETED", "raise")
+    rebuild = f"rebuild {target} --clear shop:clear --yes"
+    allsource(rebuild)
+
+    @contextmanager
+    def worker():
+        with (
+            contextmanager(sys.modules["shop"].blocking)() as member,
+            member._client,
+            ThreadPoolExecutor(1) as thread,
+        ):
+            running = thread.submit(member.run)
+            try:
+                asyncio.run(until(lambda: running.done() or len(member.partitions) == 2))
+                yield
+            finally:
+                member.stop()
+                running.result()
+
+    with node.blocking_client(timeout_s=60) as client:
+        with worker():
+            client.delete("order-3")
+            assert "Stop the workers" in allsource(f"{rebuild} --skip-deleted", 1)
+        assert sorted(query("SELECT * FROM seen")) == [(1,), (2,), (3,)]
+        allsource(f"{rebuild} --skip-deleted")
+        assert sorted(query("SELECT * FROM seen")) == [(1,), (2,)]
+        client.append("order-3", NewEvent.json("OrderPaid", {"amount": 4}))
+        with worker():
+            client.group("seen").caught_up(timeout_s=60)
+    assert sorted(query("SELECT * FROM seen")) == [(1,), (2,), (4,)]
+
+
+def test_wrong_arguments_change_nothing(node, allsource):
+    for arguments, hint in {
+        "shop:blocking --yes": "--clear",
+        "shop:blocking --clear shop:clear": "--yes",
+        "shop:blocking --clear shop:missing --yes": "missing",
+        "shop:blocking --clear shop:os --yes": "function",
+        "shop:several --clear shop:clear --yes": "mail, seen",
+        "shop:several --clear shop:clear --group mail --yes": "no table",
+    }.items():
+        assert hint in allsource(f"rebuild {arguments}", 2)
+    assert "seen" not in allsource("groups list")
+
+
+def test_a_gate_reports_progress_until_its_time_is_up(allsource, monkeypatch):
+    monkeypatch.setattr(group_waits, "FIRST_REPORT_S", 0)
+    said = allsource("groups wait seen --within 1s", 1)
+    assert "3 events behind" in said
+    assert "wait_timeout" in said
+
+
+def test_the_guide(node, allsource, capsys):
+    guide = page("guides/rebuilding")
+    module, wait, rebuild = fenced(guide, "python")
+    work, gate, delete_old, rebuild_in_place = fenced(guide, "sh")
+    Path("totals_v2.py").write_text(replaced(module, {"127.0.0.1:7101": node.address}))
+
+    def forget_module():
+        if loaded := sys.modules.pop("totals_v2", None):
+            loaded.db.close()
+
+    def check(step):
+        try:
+            step()
+        finally:
+            forget_module()
+        assert query("SELECT * FROM totals_v2", "totals.db") == [("EUR", 6)]
+        query("UPDATE totals_v2 SET paid = 0", "totals.db")
+
+    def run_snippet(snippet):
+        asyncio.run(eval(compile(snippet, "snippet", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), {}))
+
+    sys.path.insert(0, str(Path.cwd()))
+    with subprocess.Popen([sys.executable, "-m", *work.split()]) as worker:
+        try:
+            allsource(replaced(gate, {"30m": "60s"}))
+            check(lambda: run_snippet(wait))
+            assert capsys.readouterr().out == "[('EUR', 6)]\n"
+            check(lambda: allsource(rebuild_in_place))
+            check(lambda: run_snippet(replaced(rebuild, {"1800": "60"})))
+        finally:
+            worker.terminate()
+    allsource(replaced(delete_old, {"totals": "totals-v2"}))

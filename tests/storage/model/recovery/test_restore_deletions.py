@@ -1,0 +1,118 @@
+"""A restore to a random point of a log with deletions, of which a backup copied a part after scavenging."""
+
+from itertools import count
+
+import pytest
+
+from allsource.config.schema import Limits
+from allsource.storage.memory import MemoryStorage
+from allsource.storage.model.deletion.deletions import state_at
+from allsource.storage.model.entry import EVENTS, GAP, make_entry, make_gap
+from allsource.storage.model.errors import NotFound, StreamDeleted
+from allsource.storage.model.log import HardState, PartitionWrite
+from allsource.storage.model.reads.pages import ReadPartition, ReadStream, ReadTag
+from allsource.storage.model.recovery.restore_deletions import LaterDeletions
+from allsource.storage.reading.entries import RecentEntries
+from allsource.storage.reading.reader import LogReader
+from tests.storage.contract import PARTITIONS, P
+from tests.storage.scavenge_contract import ALWAYS, NEVER, STREAMS, TAG, Writer
+
+pytestmark = pytest.mark.long
+
+
+def new_writer(seed):
+    return Writer(MemoryStorage(cluster_id="c", node_id="n1", partition_count=PARTITIONS), seed)
+
+
+def act(writer, times):
+    for _ in range(times):
+        writer.act()
+
+
+def numbers(storage):
+    """The version of each stream, and the newest number of the tag."""
+    heads = {stream: storage.head(P, stream) for stream in STREAMS}
+    tag = storage.tag_head(P, TAG)
+    return {stream: head.version for stream, head in heads.items() if head} | {
+        TAG: tag.number if tag else 0
+    }
+
+
+def readable(writer):
+    """The events with data. Reads by stream, by tag and by position must agree."""
+    reader = LogReader(writer.storage, RecentEntries(writer.storage), Limits())
+    page = reader.read_partition(ReadPartition(P), writer.last)
+    events = {(one.stream, one.version): one for one in page.events() if one.stream in STREAMS}
+    for stream in STREAMS:
+        try:
+            page = reader.read_stream(ReadStream(stream, 1, 1000), P, writer.last)
+        except (NotFound, StreamDeleted):
+            continue
+        assert page.events() == [one for one in events.values() if one.stream == stream]
+        assert [one.version for one in page.events()] == [
+            *range(page.first_version, page.current_version + 1)
+        ]
+        erased = state_at(writer.storage, P, stream)[0]
+        assert all(one.erased == erased.blanks(one.version, one.version) for one in page.events())
+    tagged = reader.read_tag(ReadTag(TAG, 1, 1000), P, writer.last)
+    assert tagged.events() == [one for one in events.values() if one.tag_number]
+    assert len(tagged.events()) + tagged.deleted == tagged.last_number
+    return {key: event.data for key, event in events.items() if event.data}
+
+
+def restore(log, point, *, undelete):
+    """The writer of the restored log, and the versions that the restore names as missing."""
+    later, new = LaterDeletions(P, PARTITIONS, undelete=undelete), new_writer(0)
+    kept = [entry for entry in log if entry.first_index <= point]
+    for entry in log[len(kept) :]:
+        later.read_later(entry, is_same_backup=True)
+    for entry in kept:
+        later.read_restored(entry)
+    new.term = kept[-1].term
+    for append in later.appends(b"restored%8d" % number for number in count()):
+        end = kept[-1]
+        kept.append(
+            make_entry(
+                partition=P,
+                index=end.index + 1,
+                term=end.term,
+                kind=EVENTS,
+                first_position=end.next_position,
+                timestamp_us=end.timestamp_us,
+                appends=[append],
+                rewritten=not append.data,
+            )
+        )
+    new.storage.write([PartitionWrite(P, HardState(new.term, "", kept[-1].index), None, kept)])
+    spans = [(one.stream, span) for one in later.missing() for span in (one.deleted, *one.erased) if span]
+    return new, {(stream, version) for stream, (low, high) in spans for version in range(low, high + 1)}
+
+
+@pytest.mark.parametrize("undelete", [False, True])
+@pytest.mark.parametrize("seed", range(20))
+def test_every_event_from_before_the_point_is_readable_or_named(seed, undelete):
+    old = new_writer(seed)
+    act(old, old.random.choice((1, 20)))
+    log = old.entries()  # an earlier backup of the chain
+    act(old, 20)
+    point, before, reached = old.last, readable(old), numbers(old.storage)
+    act(old, 25)
+    old.scavenge(old.random.choice((NEVER, ALWAYS)))
+    for entry in old.entries():
+        if entry.index > (end := log[-1]).index:
+            log.append(make_gap(entry, end.index + 1, end.next_position) if entry.kind == GAP else entry)
+
+    new, missing = restore(log, point, undelete=undelete)
+    restored = readable(new)
+    assert {key: data for key, data in before.items() if key not in missing}.items() <= restored.items()
+    assert not missing & restored.keys()
+    if not undelete:
+        assert restored.keys() == before.keys() & old.live().keys()
+    assert all(numbers(new.storage)[name] >= number for name, number in reached.items())
+    assert not list(new.storage.verify(P))
+    new.scavenge(ALWAYS)
+    assert readable(new) == restored
+    act(new, 10)
+    new.scavenge(ALWAYS)
+    readable(new)
+    assert not list(new.storage.verify(P))
