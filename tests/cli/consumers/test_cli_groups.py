@@ -292,5 +292,5 @@ async def test_status_estimates_lags_before_its_time_is_over(monkeypatch):
 
     monkeypatch.setattr(ask, "states_of_groups", states_of_groups)
     with MemoryNode(partitions=1) as node:
-        _, (counting_s,) = await ask._status(SimpleNamespace(connect=node.client), 60)
+        _, (counting_s,) = await ask._status(SimpleNamespace(connect=node.client), 60, security=False)
     assert 0 < counting_s < 60
