@@ -11,7 +11,6 @@ Until the first policy is set, a node with a replica of the policies' partition 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from typing import NamedTuple
@@ -37,13 +36,17 @@ from allsource.storage.groups.group_records import apply_link, parked_event
 from allsource.storage.interface import Storage
 from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.cleanup.retention_plan import Effect as Effect
 from allsource.storage.model.cleanup.retention_plan import (
     Expired,
     GroupPosition,
+    Holds,
     RetentionPlanner,
+    may_need_more,
     policies_at,
     position_in,
 )
+from allsource.storage.model.cleanup.retention_plan import Hold as Hold
 from allsource.storage.model.cleanup.retention_sizes import RetentionLog
 from allsource.storage.model.deletion.deletions import truncation
 from allsource.storage.model.deletion.retention import Policies, StoredPolicies, policy_for
@@ -77,30 +80,6 @@ CATCH_UP_US = 2_000_000
 
 _STEP = 1024
 """How many parked events are indexed in one step."""
-
-
-class Hold(NamedTuple):
-    """A consumer group keeps `events` expired events of the policy for `prefix` from being deleted. Of
-    these, `by_parked` are parked or follow a parked event of their stream."""
-
-    group: str
-    prefix: str
-    events: int
-    by_parked: int = 0
-
-
-class Effect(NamedTuple):
-    """What the policy for `prefix` would delete now, and how many events groups would hold back."""
-
-    prefix: str
-    streams: int = 0
-    events: int = 0
-    held: int = 0
-    held_by_parked: int = 0
-
-    def plus(self, other: Effect) -> Effect:
-        """The sum of two effects of one policy."""
-        return Effect(self.prefix, *map(int.__add__, self[1:], other[1:]))
 
 
 async def existing_groups(submit: SubmitSystem, partitions: int) -> list[str]:
@@ -156,11 +135,8 @@ class GroupPositions:
     ) -> bool:
         """Whether a group that follows the stream was created, reset or claimed again since `read` returned
         `planned`. Uncommitted entries count, because they precede any truncation that is submitted now."""
-        generations = {position.group: position.generation for position in planned}
-        return any(
-            now.generation != generations.get(now.group) and now.follows(stream)
-            for now in (self._position(partition, name, NUMBER_MAX) for name in groups)
-        )
+        current = (self._position(partition, name, NUMBER_MAX) for name in groups)
+        return may_need_more(stream, planned, current)
 
     def _position(self, partition: int, group: str, bound: int) -> GroupPosition:
         return position_in(lambda name: self._store.mark(partition, name, index_max=bound), group)
@@ -318,13 +294,7 @@ class Retention:
         async with aclosing(self._plan(run, self._timestamp_us, hosted, exact=True)) as plan:
             async for expired in plan:
                 if expired.stream.startswith(under):
-                    effect = Effect(
-                        expired.prefix,
-                        expired.events > 0,
-                        expired.events,
-                        expired.held,
-                        expired.held * expired.is_parked,
-                    )
+                    effect = expired.effect
                     sums = effects[expired.partition]
                     sums[expired.prefix] = sums.get(expired.prefix, Effect(expired.prefix)).plus(effect)
         return {partition: list(sums.values()) for partition, sums in effects.items()}
@@ -383,17 +353,16 @@ class Retention:
         self._last = run = _PlannerRun(planner, progress, hosted, names, {})
         # Followers plan too if a group can hold events back, so that every node's status names the group.
         partitions = [p for p in hosted if names or self._replica.is_leader(p)]
-        held: dict[tuple[str, str], Counter[bool]] = defaultdict(Counter)
+        holds = Holds()
         batch: list[Expired] = []
         async with aclosing(self._plan(run, self._earliest_us, partitions, exact=exact or is_new)) as plan:
             async for expired in plan:
-                if expired.held:
-                    held[expired.held_by, expired.prefix][expired.is_parked] += expired.held
+                holds.add(expired)
                 if expired.events and self._replica.is_leader(expired.partition):
                     batch.append(expired)
                 if len(batch) == BATCH and not await self._truncate(run, batch, stored.version):
                     return False
-        self.holds = [Hold(*key, counts.total(), counts[True]) for key, counts in sorted(held.items())]
+        self.holds = holds.listed()
         return not batch or await self._truncate(run, batch, stored.version)
 
     async def _truncate(self, run: _PlannerRun, batch: list[Expired], version: int) -> bool:

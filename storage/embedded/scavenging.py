@@ -85,6 +85,8 @@ class ScavengeScheduler:
         self._policies = policies
         self._clock_us = clock_us
         self._window_us = int(window_s * 1_000_000)
+        self.is_due: Callable[[], Awaitable[bool]] | None = None
+        """If processes share the store: whether this one should make the next background run."""
         self._is_open = False
         self._task: asyncio.Task[None] | None = None
         self._lock = asyncio.Lock()
@@ -146,7 +148,8 @@ class ScavengeScheduler:
             self._due_s = self._due_s or monotonic() + INTERVAL_S
             await asyncio.sleep(self._due_s - monotonic())
             try:
-                await self._run(is_thorough=False)
+                if self.is_due is None or await self.is_due():
+                    await self._run(is_thorough=False)
             except AllsourceError as error:
                 _log.warning("scavenging failed, and is repeated in %g s: %s", INTERVAL_S, error)
             finally:

@@ -17,6 +17,8 @@ Modules of the repository
     repository     `PostgresEventStreamRepository`, which many processes can share
     appending      one append as one transaction
     scavenging     applies retention, forgets the ids of deleted events, and purges
+    group_positions  reads how far the consumer groups are, for retention
+    stored_errors  removes the errors that groups have stored about removed events
     timers         the table of timers
     pool           the connection pool
 

@@ -43,8 +43,9 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.history import ORIGIN
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.partition import ARCHIVE_MARKS, DELETIONS, tag_of
+from allsource.storage.model.partition import ARCHIVE_MARKS, DELETIONS, GROUPS, tag_of
 from allsource.storage.model.reads.pages import ReadTag
+from allsource.storage.model.stream_names.groups import PARKED
 from allsource.storage.model.timer_rules.timed_append import timed_streams, with_timers
 from allsource.storage.model.timer_state.timer_records import COUNT_MARK, NOWHERE, StreamTimers
 from allsource.storage.model.times import time_of_append
@@ -52,6 +53,7 @@ from allsource.storage.postgres import deleting, timers
 from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.migrate import HAS_LABEL_TABLES
 from allsource.storage.postgres.searching import search
+from allsource.storage.postgres.stored_errors import remove_from_links
 from allsource.storage.postgres.tables import APPEND_AT_END, EVENT_COLUMNS, Recording, events_of, rows_of
 
 _LOOK = "SELECT * FROM lock_for_append($1, $2, $3, $4, $5)"
@@ -154,6 +156,8 @@ class Appending:
     """The id of the schema's history."""
     server_us: int = 0
     """The server's time. A delay counts from it if this process's clock is behind."""
+    checks_links: bool = True
+    """Whether a deletion removes the errors of parked events. Retention does that once for each run."""
 
     async def run(self, connection: Any) -> AppendResult:
         """Run the append in the connection's open transaction. If it raises a rejection or `LostRace`, the
@@ -161,7 +165,7 @@ class Appending:
         parts = self.request.parts
         try:
             usual = is_plain(self.request) and not tag_of(parts[0].stream)
-            usual = usual and not self.decides_first and not parts[0].stream.startswith(DELETIONS)
+            usual = usual and not self.decides_first and not parts[0].stream.startswith((DELETIONS, GROUPS))
             if usual and (result := await self._write_then_decide(connection)):
                 return result
             return await self._decide_then_write(connection)
@@ -253,7 +257,14 @@ class Appending:
                 await self._write(connection, decided, new.first_position, timestamp_us)
                 if decided.append.timers:
                     await timers.store(connection, decided.append.timers, timestamp_us, new.first_position)
+                await self._remove_errors(connection, command, new)
                 return result_of(new, duplicate=False)
+
+    async def _remove_errors(self, connection: Any, command: Deletion | None, new: StoredAppend) -> None:
+        if command is not None and self.checks_links:
+            await remove_from_links(connection, self.partition, stream=command.stream)
+        elif any(PARKED in part.types for part in new.parts):
+            await remove_from_links(connection, self.partition, after=new.first_position - 1)
 
     async def _delete(self, connection: Any, command: Deletion, log: _Log, timestamp_us: int) -> None:
         before = log.records[command.stream]

@@ -27,7 +27,7 @@ TAG_MARKS = "$tag/"
 FORGOTTEN_AT_ONCE = 5000
 
 
-def _at(table: str, columns: str, partition: str, position: str) -> str:
+def row_at(table: str, columns: str, partition: str, position: str) -> str:
     """A subquery for the row at a position. `lookups` explains its form."""
     return f"""(
         SELECT {columns} FROM {table} found
@@ -35,12 +35,14 @@ def _at(table: str, columns: str, partition: str, position: str) -> str:
         ORDER BY found.position LIMIT 1)"""
 
 
+HAS_CONTENT = "octet_length(data) + octet_length(metadata_bytes) + encoding > 0"
+"""The condition that a row of `events` is not erased."""
 HAS_DELETIONS = f"""(
     SELECT starts_with(stream_id, '{DELETIONS}') FROM event_streams WHERE stream_id > '{DELETIONS}'
     ORDER BY stream_id LIMIT 1)"""
 STREAM_STATES = f"""
     event_streams s LEFT JOIN LATERAL (
-        SELECT {_at("events", "metadata_bytes", "m.partition_id", "m.append_position")} AS state
+        SELECT {row_at("events", "metadata_bytes", "m.partition_id", "m.append_position")} AS state
         FROM marks m
         WHERE {HAS_DELETIONS} AND m.partition_id = s.partition_id AND m.name =
             '{DELETION_MARKS}' || left(encode(sha256(convert_to(s.stream_id, 'UTF8')), 'hex'), 32)
@@ -51,7 +53,7 @@ IS_LIVE = "current_version > coalesce((convert_from(state, 'UTF8')::jsonb ->> 'd
 """The condition that a row of `STREAM_STATES` is a stream that exists."""
 
 _RECORDS = f"""
-    SELECT m.append_position, {_at("events", "metadata_bytes", "w.partition", "m.append_position")}
+    SELECT m.append_position, {row_at("events", "metadata_bytes", "w.partition", "m.append_position")}
     FROM unnest($1::integer[], $2::text[]) WITH ORDINALITY AS w (partition, name, number)
     LEFT JOIN LATERAL (
         SELECT append_position FROM marks WHERE partition_id = w.partition AND name = w.name LIMIT 1
@@ -66,11 +68,11 @@ _ROWS = """ctid = ANY (ARRAY(
 _DELETE = f"DELETE FROM events WHERE {_ROWS}"
 _ERASE = f"""
     UPDATE events SET data = '', metadata_bytes = '', payload = NULL, metadata = NULL, encoding = {JSON}
-    WHERE {_ROWS} AND octet_length(data) + octet_length(metadata_bytes) + encoding > 0
+    WHERE {_ROWS} AND {HAS_CONTENT}
 """
 _DELETE_AT = f"""
     DELETE FROM events WHERE ctid = ANY (ARRAY(
-        SELECT {_at("events", "ctid", "w.partition", "w.position")}
+        SELECT {row_at("events", "ctid", "w.partition", "w.position")}
         FROM unnest($1::integer[], $2::bigint[]) AS w (partition, position)))
 """
 _DELETE_IDS = """
@@ -85,7 +87,7 @@ _PART = "partition_id, position, id, stream_id, version, part_count, tag_number,
 _DELETED_PARTS = f"""(
     (SELECT {_PART} FROM events
      WHERE stream_id = $1 AND version BETWEEN $2 AND $3 AND part_count > 0 ORDER BY version)
-    UNION ALL {_at("events", _PART, "$4", "$5")}) AS parts
+    UNION ALL {row_at("events", _PART, "$4", "$5")}) AS parts
 """
 _KEEP_PARTS = f"INSERT INTO deleted_parts SELECT *, $6::bigint FROM {_DELETED_PARTS}"
 _KEEP_PARTS_WITH_TYPES = f"""

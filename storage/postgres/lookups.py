@@ -25,12 +25,12 @@ def prefix_end(prefix: str) -> str:
     return prefix + _HIGHEST
 
 
-def last_until(key: str, number: str, moment: str) -> str:
+def last_until(key: str, number: str, moment: str, column: str = "timestamp") -> str:
     """A subquery for the highest `number` (a position or a version) of the events that match `key` and
     whose timestamp matches `moment`, such as `<= $2`; 0 if there is none.
 
     Timestamps never decrease within a partition, so it is a binary search. A deleted number has the time of
-    the next event.
+    the next event. `column` can name another one that never decreases.
     """
     return f"""(
         WITH RECURSIVE search (low, high) AS (
@@ -39,7 +39,7 @@ def last_until(key: str, number: str, moment: str) -> str:
             SELECT CASE WHEN matches THEN middle ELSE low END,
                    CASE WHEN matches THEN high ELSE middle - 1 END
             FROM search, LATERAL (
-                SELECT (low + high + 1) / 2 AS middle, timestamp {moment} AS matches FROM events
+                SELECT (low + high + 1) / 2 AS middle, {column} {moment} AS matches FROM events
                 WHERE {key} AND {number} >= (low + high + 1) / 2 ORDER BY {number} LIMIT 1) AS probe
             WHERE low < high)
         SELECT max(low) FROM search)"""

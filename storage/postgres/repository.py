@@ -36,14 +36,13 @@ from allsource.storage.embedded.append_order import PartitionTurns
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, ScavengeResult
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
-from allsource.storage.model.appends.append import AppendRequest, check_append, deletion_request
+from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.appends.append_fields import options_in
 from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.chunks import CheckedEvents
-from allsource.storage.model.deletion.deletions import truncation
 from allsource.storage.model.errors import CheckpointsUnsupported, NotFound, Overloaded, StreamDeleted
-from allsource.storage.model.events import Event, new_event_id
+from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import (
@@ -52,7 +51,6 @@ from allsource.storage.model.partition import (
     POLICY_STREAM,
     SYSTEM_PREFIX,
     EntityId,
-    partition_of,
 )
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.reads.finding import Found, Search
@@ -61,7 +59,7 @@ from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.timer_state.timer_records import listed
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.model.times import as_datetime, as_microseconds
-from allsource.storage.postgres import deleting, timers
+from allsource.storage.postgres import timers
 from allsource.storage.postgres.appending import Appending, LongSearch, LostRace
 from allsource.storage.postgres.deleting import IS_LIVE, STREAM_STATES, state_in
 from allsource.storage.postgres.driver import NO_CHECKPOINTS
@@ -77,7 +75,7 @@ from allsource.storage.postgres.migrate import (
     repository_lineage,
 )
 from allsource.storage.postgres.pool import Pool
-from allsource.storage.postgres.scavenging import IS_NEEDED, Scavenging
+from allsource.storage.postgres.scavenging import MAY_SCAVENGE, Scavenging
 from allsource.storage.postgres.searching import LAST_NUMBER, LAST_POSITION, search
 from allsource.storage.postgres.stored_ids import ids_page
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
@@ -149,7 +147,10 @@ class PostgresEventStreamRepository(EventStreamRepository):
             statement_timeout_s=statement_timeout_s,
             durability=durability,
         )
-        self._scavenging = Scavenging(self._pool, self.target, self._policies, self._expire)
+        self._scavenging = Scavenging(
+            self._pool, self.target, self._policies, self._transact, clock_us, self._appends.notify
+        )
+        self._scavenger.is_due = self._scavenging.is_due
         self._turns, self._turn_timeout_s = PartitionTurns(), acquire_timeout_s
         """Connections reach a partition's lock in any order, so this process's appends queue here."""
         self._founding: Lineage = ()
@@ -163,7 +164,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         async def open_schema(connection: Any) -> None:
             nonlocal is_needed, may_fire
             await prepare(connection, self.target, SchemaOwner(REPOSITORY, PARTITION_COUNT))
-            is_needed = await connection.fetchval(IS_NEEDED)
+            is_needed = await connection.fetchval(MAY_SCAVENGE)
             may_fire = await connection.fetchval(f"SELECT {timers.MAY_FIRE}")
             self._has_label_tables = await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}")
             self._founding = await repository_lineage(connection)
@@ -288,25 +289,6 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     async def _scavenge(self, run: Run) -> ScavengeResult:
         return await self._scavenging.run(run)
-
-    async def _expire(self, stream: str, before: int) -> int:
-        """Truncate a stream, unless another process has. Returns how many events that deleted."""
-        partition = partition_of(stream, PARTITION_COUNT)
-        request = deletion_request(truncation(stream, before), new_event_id(), PARTITION_COUNT)
-        appending = Appending(partition, request, check_append(request, Limits()), self._clock_us)
-
-        async def truncate(connection: Any) -> int:
-            await allow_deletions(connection, self.target)
-            await connection.execute(f"{LAST_POSITION} FOR NO KEY UPDATE", partition)
-            (record,) = await deleting.records(connection, [(partition, stream)])
-            count = max(0, before - record.state.first_version)
-            if count:
-                await appending.run(connection)
-            return count
-
-        count = await self._transact(truncate)
-        self._appends.notify()
-        return count
 
     # -- reading
 

@@ -1,44 +1,67 @@
-"""One scavenging run of a repository: retention, forgetting ids, and purging the files.
+"""One scavenging run of a repository: retention, stored errors, forgetting ids, and purging the files.
 
 Any number of processes may run it at once. A truncation is skipped, under its partition's lock, if another
-process has made it. Background runs also take turns, so that their cost does not grow with the processes.
+process has made it, or if a consumer group may need the events again. Background runs take turns, so that
+their cost does not grow with the processes, and use one connection of the pool at a time.
 """
 
 from __future__ import annotations
 
+import asyncio
 import heapq
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+from allsource.config.schema import Limits
 from allsource.storage.embedded import scavenging
 from allsource.storage.embedded.scavenging import Run, ScavengeResult
-from allsource.storage.model.cleanup.retention_plan import is_age_due, is_excess_due
-from allsource.storage.model.deletion.deletions import DeletionState
+from allsource.storage.model.appends.append import check_append, deletion_request
+from allsource.storage.model.cleanup.retention_plan import (
+    Expired,
+    GroupPosition,
+    held_back,
+    is_age_due,
+    is_excess_due,
+    may_need_more,
+    slowest_follower,
+)
+from allsource.storage.model.deletion.deletions import DeletionState, truncation
 from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, policy_for
-from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
+from allsource.storage.model.events import new_event_id
+from allsource.storage.model.partition import DELETIONS, PARTITION_COUNT, POLICY_STREAM
 from allsource.storage.model.times import as_datetime, as_microseconds
-from allsource.storage.postgres import deleting, purging
+from allsource.storage.postgres import deleting, group_positions, purging
+from allsource.storage.postgres.appending import Appending
 from allsource.storage.postgres.deleting import STREAM_STATES, state_in
 from allsource.storage.postgres.driver import dial, session_settings, watched
 from allsource.storage.postgres.failures import connection_errors, explain
 from allsource.storage.postgres.lookups import last_until, prefix_end
+from allsource.storage.postgres.migrate import allow_deletions
 from allsource.storage.postgres.pool import Pool
+from allsource.storage.postgres.searching import LAST_POSITION
+from allsource.storage.postgres.stored_errors import UNPURGED, StoredErrors
 from allsource.storage.postgres.target import Target
 
 TRUNCATED_AT_ONCE = 20_000
 """The most events that retention deletes in one transaction, which holds the partition's lock."""
 _ROUNDS_MAX = 3
 _POLICIES_CHECKED_EVERY = 64
+_IDLE_AFTER, _IDLE_EVERY = 3, 6
+"""After the first number of intervals without a new event, a process runs once in the second number."""
 
-IS_NEEDED = f"""
+MAY_SCAVENGE = """
     SELECT has_table_privilege('events', 'DELETE') AND current_setting('transaction_read_only') = 'off'
-       AND (coalesce({deleting.HAS_DELETIONS}, false)
-            OR EXISTS (SELECT FROM event_streams WHERE stream_id = '{POLICY_STREAM}'))
 """
-"""Whether this session has something to scavenge, and may do so."""
+_EVENTS_IF_NEEDED = f"""
+    SELECT sum(last_position)::bigint FROM partitions
+    WHERE {deleting.HAS_DELETIONS} OR (
+        SELECT true FROM event_streams WHERE stream_id BETWEEN '{POLICY_STREAM}' AND '{POLICY_STREAM}'
+        ORDER BY stream_id LIMIT 1)
+"""
+"""How many events were ever stored; NULL if the store never had a deletion or a policy."""
 _TAKE_TURN = """
     INSERT INTO meta AS m VALUES ('scavenged at', convert_to(now()::text, 'UTF8'))
     ON CONFLICT (name) DO UPDATE SET value = excluded.value
@@ -53,7 +76,27 @@ _RECORDS = """
 """
 """How many deletion records were ever stored, and how many of them are purged."""
 _PURGED = "INSERT INTO meta VALUES ('purged', $1) ON CONFLICT (name) DO UPDATE SET value = excluded.value"
+_UNPURGED_ERRORS = f"SELECT (SELECT value FROM meta WHERE name = '{UNPURGED}')"
+_ERRORS_PURGED = f"DELETE FROM meta WHERE name = '{UNPURGED}' AND value = $1"
 _TABLE_SIZE = "SELECT pg_total_relation_size('events')"
+
+
+_Fetch = Callable[..., Awaitable[list[Any]]]
+
+
+async def unpurged(fetch: _Fetch) -> int:
+    """How many deletions have happened since the last purge."""
+    ((records, purged),) = await fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
+    return int(records) - int(purged or 0)
+
+
+async def preview(fetch: _Fetch, policies: Policies, now_us: int) -> list[Expired]:
+    """What the policies would delete now. It is an upper bound for a policy with both `max_count` and
+    `max_bytes`, because a run measures the size after it has applied the count."""
+    by_stream: dict[str, Expired] = {}
+    async for expired in Planner(fetch).expired(Run(policies, now_us, 0, True, partial(asyncio.sleep, 0))):
+        by_stream[expired.stream] = max(expired, by_stream.get(expired.stream, expired))
+    return list(by_stream.values())
 
 
 class Scavenging:
@@ -64,14 +107,32 @@ class Scavenging:
         pool: Pool,
         target: Target,
         policies: Callable[[], Awaitable[Policies]],
-        truncate: Callable[[str, int], Awaitable[int]],
+        transact: Callable[[Callable[[Any], Awaitable[int]]], Awaitable[int]],
+        clock_us: Callable[[], int],
+        notify: Callable[[], None],
     ) -> None:
-        """`truncate(stream, before)` returns how many events it deleted, and stores nothing if none."""
+        """`transact` runs an append's transaction, and `notify` wakes the subscriptions after one."""
         self._pool = pool
         self._target = target
         self._policies = policies
-        self._truncate = truncate
+        self._transact = transact
+        self._clock_us = clock_us
+        self._notify = notify
         self._planner = Planner(pool.fetch)
+        self._errors = StoredErrors(pool)
+        self._events = self._idle_intervals = 0
+
+    async def is_due(self) -> bool:
+        """Whether this process makes the background run of this interval. Any process can store the first
+        policy or deletion, so each keeps asking."""
+        ((events,),) = await self._pool.fetch(_EVENTS_IF_NEEDED)
+        if events is None:
+            return False
+        self._idle_intervals = self._idle_intervals + 1 if events == self._events else 0
+        self._events = events
+        if self._idle_intervals >= _IDLE_AFTER and self._idle_intervals % _IDLE_EVERY:
+            return False
+        return bool(await self._pool.fetch(_TAKE_TURN, scavenging.INTERVAL_S / 2))
 
     async def run(self, run: Run) -> ScavengeResult:
         """Raises `Overloaded`, `Unavailable`, `DiskFull` or `StorageFault`."""
@@ -81,20 +142,23 @@ class Scavenging:
             raise explain(error, self._target) from error
 
     async def _run(self, run: Run) -> ScavengeResult:
-        if not run.is_thorough and not await self._pool.fetch(_TAKE_TURN, scavenging.INTERVAL_S / 2):
-            return ScavengeResult(0, 0)
         expired = await self._expire(run)
         ((records, purged),) = await self._pool.fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
         if not records:
             return ScavengeResult(expired, 0)
+        await self._errors.remove(records, run.pause, is_thorough=run.is_thorough)
         forget = partial(deleting.forget, until_us=run.forget_until_us, now_us=run.now_us)
         while await self._pool.transaction(forget) == deleting.FORGOTTEN_AT_ONCE:
             await run.pause()
-        if not run.is_thorough or records == int(purged or 0):
+        if not run.is_thorough:
+            return ScavengeResult(expired, 0)
+        ((errors,),) = await self._pool.fetch(_UNPURGED_ERRORS)
+        if records == int(purged or 0) and errors is None:
             return ScavengeResult(expired, 0)
         ((before,),) = await self._pool.fetch(_TABLE_SIZE)
         await self._purge()
         await self._pool.fetch(_PURGED, b"%d" % records)
+        await self._pool.fetch(_ERRORS_PURGED, errors)
         ((after,),) = await self._pool.fetch(_TABLE_SIZE)
         return ScavengeResult(expired, max(0, before - after))
 
@@ -103,20 +167,50 @@ class Scavenging:
         count = streams = 0
         for _ in range(_ROUNDS_MAX):
             with suppress(Overtaken):
-                async for stream, before in self._planner.expired(run):
+                async for expired in self._planner.expired(run):
+                    if not expired.events:
+                        continue
                     if streams % _POLICIES_CHECKED_EVERY == 0 and await self._policies() != run.policies:
                         break
                     streams += 1
-                    count += await self._truncate_in_steps(stream, before, run)
+                    count += await self._truncate_in_steps(expired, run)
                 break
         return count
 
-    async def _truncate_in_steps(self, stream: Stream, before: int, run: Run) -> int:
-        count, first = 0, stream.state.first_version
-        while first < before:
-            first = min(before, first + TRUNCATED_AT_ONCE)
-            count += await self._truncate(stream.name, first)
+    async def _truncate_in_steps(self, expired: Expired, run: Run) -> int:
+        policy = policy_for(run.policies, expired.stream)
+        assert policy is not None
+        planned = await self._planner.groups(expired.partition, run) if policy.wait_for_groups else None
+        count, first = 0, expired.before - expired.events
+        while first < expired.before:
+            first = min(expired.before, first + TRUNCATED_AT_ONCE)
+            count += await self._truncate(expired.partition, expired.stream, first, planned)
             await run.pause()
+        return count
+
+    async def _truncate(
+        self, partition: int, stream: str, before: int, planned: Sequence[GroupPosition] | None
+    ) -> int:
+        """Returns how many events it deleted. `planned` is None if the policy ignores the groups."""
+        request = deletion_request(truncation(stream, before), new_event_id(), PARTITION_COUNT)
+        checked = check_append(request, Limits())
+        appending = Appending(partition, request, checked, self._clock_us, checks_links=False)
+
+        async def truncate(connection: Any) -> int:
+            await allow_deletions(connection, self._target)
+            await connection.execute(f"{LAST_POSITION} FOR NO KEY UPDATE", partition)
+            if planned is not None:  # a claim or a reset needs the same lock
+                current = await group_positions.positions(connection.fetch, [partition])
+                if may_need_more(stream, planned, current[partition]):
+                    return 0
+            (record,) = await deleting.records(connection, [(partition, stream)])
+            count = max(0, before - record.state.first_version)
+            if count:
+                await appending.run(connection)
+            return count
+
+        count = await self._transact(truncate)
+        self._notify()
         return count
 
     async def _purge(self) -> None:
@@ -141,7 +235,7 @@ class Scavenging:
 
 STREAMS_AT_ONCE = 256
 EVENTS_AT_ONCE = 10_000
-_SIZE = """CASE WHEN octet_length(data) + octet_length(metadata_bytes) + encoding > 0
+_SIZE = f"""CASE WHEN {deleting.HAS_CONTENT}
     THEN octet_length(data) + octet_length(metadata_bytes) + octet_length(event_type) + 26 ELSE 0 END"""
 """About what the event takes in a chunk before compression. An erased event does not count."""
 _STREAMS = f"""
@@ -153,6 +247,7 @@ _STREAMS = f"""
     WHERE stream_id > $1 AND stream_id >= $2 AND stream_id <= $3 ORDER BY stream_id LIMIT $4
 """
 _LAST_EXPIRED = f"SELECT {last_until('stream_id = $1', 'version', '<= $2')}"
+_LAST_HANDLED = f"SELECT {last_until('stream_id = $1', 'version', '<= $2', 'position')}"
 _SIZES = f"""
     SELECT w.stream, (
         SELECT coalesce(sum(size), 0)::bigint FROM (
@@ -181,13 +276,16 @@ class Stream(NamedTuple):
 class Planner:
     """Plans the rounds of one repository."""
 
-    def __init__(self, fetch: Callable[..., Awaitable[list[Any]]]) -> None:
+    def __init__(self, fetch: _Fetch) -> None:
         self._fetch = fetch
+        self._groups: dict[int, list[GroupPosition]] = {}
         self._sizes: dict[str, dict[str, tuple[DeletionState, int, int]]] = {}
         """By prefix and stream: the state and version at which the stream was measured, and its size."""
 
-    async def expired(self, run: Run) -> AsyncIterator[tuple[Stream, int]]:
-        """Yield each stream to truncate, with the first version that stays."""
+    async def expired(self, run: Run) -> AsyncIterator[Expired]:
+        """Yield what has expired. A stream comes again if it also exceeds `max_bytes`. Only a thorough run
+        reports the streams of which groups hold back all events."""
+        self._groups = {}
         self._sizes = {
             sized.prefix: self._sizes.get(sized.prefix, {}) for sized in run.policies if sized.size
         }
@@ -195,11 +293,36 @@ class Planner:
             if policy.age_us or policy.max_count:
                 async for stream in self._streams(policy, run):
                     if (before := await self._first_to_keep(stream, policy, run)) is not None:
-                        yield stream, before
+                        yield await self._allowed(stream, before, policy, run)
             if policy.size:
                 streams = [stream async for stream in self._streams(policy, run)]
-                for cut in await self._cuts(streams, policy, run):
-                    yield cut
+                for stream, before in await self._cuts(streams, policy, run):
+                    yield await self._allowed(stream, before, policy, run)
+
+    async def groups(self, partition: int, run: Run) -> list[GroupPosition]:
+        """The groups on which this round's plan is based. They are read when an event has expired."""
+        self._groups = self._groups or await group_positions.progress(self._fetch, run.pause)
+        return self._groups[partition]
+
+    async def _allowed(self, stream: Stream, before: int, policy: RetentionPolicy, run: Run) -> Expired:
+        """As much of a truncation as the groups allow."""
+        first = stream.state.first_version
+        groups = await self.groups(stream.partition, run) if policy.wait_for_groups else []
+        slowest, unhandled = slowest_follower(groups, stream.name), before
+        if slowest and slowest.position < stream.position:
+            unhandled = first
+        elif slowest and before > first + 1:
+            ((handled,),) = await self._fetch(_LAST_HANDLED, stream.name, slowest.position)
+            unhandled = max(first, handled + 1)
+        return held_back(
+            Expired(stream.partition, stream.name, policy.prefix, before, before - first), groups, unhandled
+        )
+
+    async def _is_held(self, stream: Stream, policy: RetentionPolicy, run: Run) -> bool:
+        """Whether a background run can pass over the stream, because a group needs its oldest event. That
+        takes no statement, so a stopped group does not make the runs expensive."""
+        oldest_only = stream.state.first_version + 1
+        return not run.is_thorough and not (await self._allowed(stream, oldest_only, policy, run)).events
 
     async def _streams(self, policy: RetentionPolicy, run: Run) -> AsyncIterator[Stream]:
         prefix, after = policy.prefix, ""
@@ -210,6 +333,8 @@ class Planner:
                     times = as_microseconds(updated), as_microseconds(oldest)
                     yield Stream(name, partition, version, state_in(state), *times, position)
             await run.pause()
+            if len(rows) < STREAMS_AT_ONCE:
+                return
 
     async def _first_to_keep(self, stream: Stream, policy: RetentionPolicy, run: Run) -> int | None:
         first = before = stream.state.first_version
@@ -217,14 +342,14 @@ class Planner:
         if policy.max_count and count > policy.max_count:
             before = stream.version + 1 - policy.max_count
             is_due = run.is_thorough or is_excess_due(count, policy.max_count, *times, run.now_us)
-        if policy.age_us and stream.oldest_us <= run.now_us - policy.age_us:
-            is_due |= run.is_thorough or is_age_due(policy.age_us, *times, run.now_us)
-            if is_due:
-                rows = await self._fetch(
-                    _LAST_EXPIRED, stream.name, as_datetime(run.now_us - policy.age_us)
-                )
-                before = max(before, rows[0][0] + 1)
-        return before if is_due and before > first else None
+        is_old = 0 < policy.age_us <= run.now_us - stream.oldest_us
+        is_due |= is_old and (run.is_thorough or is_age_due(policy.age_us, *times, run.now_us))
+        if not is_due or await self._is_held(stream, policy, run):
+            return None
+        if is_old:
+            rows = await self._fetch(_LAST_EXPIRED, stream.name, as_datetime(run.now_us - policy.age_us))
+            before = max(before, rows[0][0] + 1)
+        return before if before > first else None
 
     async def _cuts(
         self, streams: list[Stream], policy: RetentionPolicy, run: Run
@@ -238,6 +363,8 @@ class Planner:
             max(candidate.updated_us for candidate in streams),
         )
         if not (run.is_thorough or is_excess_due(total, policy.size, *times, run.now_us)):
+            return []
+        if all([await self._is_held(stream, policy, run) for stream in streams]):
             return []
         # Merge the streams by the time of their next event.
         waiting = [

@@ -19,6 +19,7 @@ from allsource.storage.model.deletion.deletions import (
     command_in,
     record_of,
 )
+from allsource.storage.model.deletion.stored_errors import without_error
 from allsource.storage.model.entry import (
     Part,
     StoredAppend,
@@ -41,6 +42,7 @@ from allsource.storage.model.part_labels import (
 )
 from allsource.storage.model.partition import (
     DELETIONS,
+    GROUPS,
     tag_of,
 )
 
@@ -207,6 +209,8 @@ def _is_stored_as(stream: str, event: PackedEvent, stored: PackedEvent, compares
         return event[0] == stored[0] and command.as_recorded() == record_of(stored[2], stored[3])[0]
     if compares_data and event[:3] == stored[:3] and event[4] == stored[4]:
         return True
+    if stream.startswith(GROUPS) and stored[2] != event[2]:  # its error may have been removed
+        event = event[0], event[1], without_error(event[1], event[2]), event[3], event[4]
     return stored in (event, (event[0], event[1], b"", b"", JSON))
 
 

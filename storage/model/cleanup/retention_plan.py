@@ -11,7 +11,9 @@ paused. An `exact` round does not wait.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -87,6 +89,77 @@ class Expired(NamedTuple):
     def command(self) -> Deletion | None:
         """The truncation, or None if a group holds back all the events."""
         return truncation(self.stream, self.before) if self.events else None
+
+    @property
+    def effect(self) -> Effect:
+        """Its share of the policy's effect."""
+        return Effect(self.prefix, int(self.events > 0), self.events, self.held, self.held * self.is_parked)
+
+
+class Hold(NamedTuple):
+    """A consumer group keeps `events` expired events of the policy for `prefix` from being deleted. Of
+    these, `by_parked` are parked or follow a parked event of their stream."""
+
+    group: str
+    prefix: str
+    events: int
+    by_parked: int = 0
+
+
+class Effect(NamedTuple):
+    """What the policy for `prefix` would delete now, and how many events groups would hold back."""
+
+    prefix: str
+    streams: int = 0
+    events: int = 0
+    held: int = 0
+    held_by_parked: int = 0
+
+    def plus(self, other: Effect) -> Effect:
+        """The sum of two effects of one policy."""
+        return Effect(self.prefix, *map(int.__add__, self[1:], other[1:]))
+
+
+class Holds:
+    """Sums up what groups hold back."""
+
+    def __init__(self) -> None:
+        self._counts: dict[tuple[str, str], Counter[bool]] = defaultdict(Counter)
+
+    def add(self, expired: Expired) -> None:
+        """Count the held events of a stream."""
+        if expired.held:
+            self._counts[expired.held_by, expired.prefix][expired.is_parked] += expired.held
+
+    def listed(self) -> list[Hold]:
+        """The sums, by group and prefix."""
+        return [Hold(*key, counts.total(), counts[True]) for key, counts in sorted(self._counts.items())]
+
+
+def slowest_follower(groups: Iterable[GroupPosition], stream: str) -> GroupPosition | None:
+    """Of the groups that follow a stream, the one with the lowest position."""
+    return min((each for each in groups if each.follows(stream)), key=attrgetter("position"), default=None)
+
+
+def held_back(expired: Expired, groups: Sequence[GroupPosition], unhandled: int) -> Expired:
+    """The truncation without the events that the groups need. `unhandled` is the stream's first version
+    after the position of its `slowest_follower`."""
+    first = expired.before - expired.events
+    allowed, held_by, is_parked = expired.before, "", False
+    for group in groups:
+        versions = group.parked.get(expired.stream, ())
+        at = bisect_left(versions, first)
+        if at < len(versions) and versions[at] < allowed:
+            allowed, held_by, is_parked = versions[at], group.group, True
+    if unhandled < allowed and (slowest := slowest_follower(groups, expired.stream)):
+        allowed, held_by, is_parked = unhandled, slowest.group, False
+    return Expired(*expired[:3], allowed, allowed - first, expired.before - allowed, held_by, is_parked)
+
+
+def may_need_more(stream: str, planned: Iterable[GroupPosition], current: Iterable[GroupPosition]) -> bool:
+    """Whether a group that follows the stream was created, reset or claimed again since the plan."""
+    generations = {position.group: position.generation for position in planned}
+    return any(now.generation != generations.get(now.group) and now.follows(stream) for now in current)
 
 
 def policies_at(store: RetentionLog, bound: int = NUMBER_MAX) -> StoredPolicies:
@@ -238,17 +311,10 @@ class _LiveVersions:
             before, is_due = max(before, beyond), True
         if before == first or not is_due:
             return None
-        allowed, held_by, is_parked = before, "", False
-        for group in limits.groups:
-            versions = group.parked.get(self._name, ())
-            at = bisect_left(versions, first)
-            if at < len(versions) and versions[at] < allowed:
-                allowed, held_by, is_parked = versions[at], group.group, True
-        slowest = next((group for group in limits.groups if group.follows(self._name)), None)
-        if slowest and (unhandled := self._first_after(slowest.position, allowed)) < allowed:
-            allowed, held_by, is_parked = unhandled, slowest.group, False
-        events, held = allowed - first, before - allowed
-        return Expired(self._partition, self._name, prefix, allowed, events, held, held_by, is_parked)
+        slowest = slowest_follower(limits.groups, self._name)
+        unhandled = self._first_after(slowest.position, before) if slowest else before
+        expired = Expired(self._partition, self._name, prefix, before, before - first)
+        return held_back(expired, limits.groups, unhandled)
 
     def _first_where(self, holds: Callable[[StreamSlice], bool], end: int) -> int:
         """The first version below `end` whose slice satisfies a monotonic condition, or `end`."""

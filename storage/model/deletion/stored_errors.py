@@ -2,7 +2,8 @@
 
 Such an error goes when its event is erased or deleted. The record around it stays, because members of every
 release must be able to read it. An erasure in a group's stream therefore removes only errors
-(`DeletionState.errors_only`), and the node submits it (`node.retention.stored_errors`).
+(`DeletionState.errors_only`), and the node submits it (`node.retention.stored_errors`). A repository in
+PostgreSQL rewrites the row instead (`postgres.stored_errors`).
 
 A link to a parked event is in that event's partition, so readers omit its error without waiting for that.
 
@@ -73,7 +74,7 @@ def erased_as_of(metadata: bytes) -> int:
 
 
 def is_outdated(link: StoredError, metadata: bytes, removed: Removed) -> bool:
-    """Whether the error of a link must go."""
+    """Whether an error must go. `metadata` is that of its record."""
     if not removed.is_removed(link.stream, link.version):
         return False
     position = erased_as_of(metadata)

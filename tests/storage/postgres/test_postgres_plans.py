@@ -20,7 +20,7 @@ from allsource.storage.model.reads.finding import FindEvents, Search
 from allsource.storage.model.reads.pages import ReadTag
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.times import as_datetime
-from allsource.storage.postgres import deleting, log_indexes, log_tables, scavenging
+from allsource.storage.postgres import deleting, group_positions, log_indexes, log_tables, scavenging
 from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
 from allsource.storage.postgres.overlay import Layer, Rewritten
@@ -267,6 +267,10 @@ async def test_a_repository_with_deletions(
         "id that is used again": lambda: deleting.delete_first_ids(connection, [(PARTITION, b"\x80" * 16)]),
         "retention: streams": fetch(scavenging._STREAMS, name(ROWS // 2), "m", "n", 3),
         "retention: age": fetch(scavenging._LAST_EXPIRED, LONG, middle),
+        "retention: handled": fetch(scavenging._LAST_HANDLED, LONG, ROWS // 2),
+        "retention: groups": fetch(group_positions._GROUPS, "$group/", "$group0"),
+        "retention: marks": fetch(group_positions._MARKS, [PARTITION], "group/", "group0"),
+        "retention: links": fetch(group_positions._LINKS, LONG, ROWS // 2, "z", 3),
         "retention: sizes": fetch(scavenging._SIZES, [LONG], [ROWS // 2], [ROWS // 2 + 3]),
         "retention: oldest": fetch(scavenging._OLDEST, LONG, ROWS // 2, ROWS, 3),
     }

@@ -1,0 +1,87 @@
+"""Reads from a repository's tables how far its consumer groups are, for retention."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+from allsource.storage.groups.group_records import apply_link, parked_event
+from allsource.storage.model.cleanup.retention_plan import GroupPosition, position_in
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.partition import GROUPS, PARTITION_COUNT
+from allsource.storage.model.stream_names.groups import (
+    group_exists,
+    group_of_stream,
+    mark_of_group,
+    parked_stream,
+)
+from allsource.storage.postgres.lookups import prefix_end
+from allsource.storage.postgres.tables import EVENT_COLUMNS, events_of
+
+LINKS_AT_ONCE = 1000
+
+_Fetch = Callable[..., Awaitable[list[Any]]]
+
+# `lookups` explains the form of the statements.
+_GROUPS = """
+    SELECT stream_id,
+           (SELECT event_type FROM events WHERE stream_id = s.stream_id ORDER BY version DESC LIMIT 1)
+    FROM event_streams s WHERE stream_id BETWEEN $1 AND $2 AND stream_id NOT LIKE '%/%/%' ORDER BY stream_id
+"""
+_MARKS = """
+    SELECT found.* FROM unnest($1::integer[]) AS wanted, LATERAL (
+        SELECT partition_id, name, position, generation FROM marks
+        WHERE partition_id = wanted AND name BETWEEN $2 AND $3 ORDER BY name) AS found
+"""
+_LINKS = f"""
+    SELECT {EVENT_COLUMNS} FROM events WHERE (stream_id, version) > ($1, $2) AND stream_id <= $3
+    ORDER BY stream_id, version LIMIT $4
+"""
+
+
+async def positions(fetch: _Fetch, partitions: Sequence[int]) -> dict[int, list[GroupPosition]]:
+    """The existing groups in each of these partitions, without their parked events."""
+    streams = await fetch(_GROUPS, GROUPS, prefix_end(GROUPS))
+    names = [group_of_stream(stream) for stream, newest in streams if group_exists(newest)]
+    marks: dict[int, dict[str, Mark]] = {partition: {} for partition in partitions}
+    if names:
+        prefix = mark_of_group("")
+        for partition, name, *value in await fetch(_MARKS, list(partitions), prefix, prefix_end(prefix)):
+            marks[partition][name] = Mark(name, *value)
+    return {each: [position_in(marks[each].get, name) for name in names] for each in partitions}
+
+
+async def progress(fetch: _Fetch, pause: Callable[[], Awaitable[None]]) -> dict[int, list[GroupPosition]]:
+    """The groups in each partition, with their parked events. One append parks an event and moves the
+    position past it, so the positions are read first."""
+    found = await positions(fetch, range(PARTITION_COUNT))
+    parked = {each.group: await _parked(fetch, each.group, pause) for each in found[0]}
+    return {
+        partition: [each._replace(parked=parked[each.group]) for each in groups]
+        for partition, groups in found.items()
+    }
+
+
+async def _parked(fetch: _Fetch, group: str, pause: Callable[[], Awaitable[None]]) -> dict[str, list[int]]:
+    """`GroupPosition.parked`, for all partitions."""
+    events: dict[str, dict[int, tuple[str, int]]] = {
+        parked_stream(group, partition, PARTITION_COUNT): {} for partition in range(PARTITION_COUNT)
+    }
+    after = min(events), 0
+    while True:
+        links = events_of(await fetch(_LINKS, *after, max(events), LINKS_AT_ONCE))
+        for link in links:
+            event = parked_event(link)
+            apply_link(
+                events.get(link.stream, {}), link, (event.stream, event.version) if event else ("", 0)
+            )
+        if len(links) < LINKS_AT_ONCE:
+            break
+        after = links[-1].stream, links[-1].version
+        await pause()
+    versions = defaultdict(list)
+    for by_position in events.values():
+        for stream, version in sorted(by_position.values()):
+            versions[stream].append(version)
+    return dict(versions)
