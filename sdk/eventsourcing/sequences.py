@@ -31,7 +31,7 @@ from eventsourcing.persistence import StoredEvent
 from allsource.eventsourcing.library import IntegrityError
 from allsource.eventsourcing.mapping import behind, new_event, versions_of
 from allsource.eventsourcing.notification_ids import NotificationIds
-from allsource.storage.embedded.stream_repository import feed_of
+from allsource.storage.embedded.stream_repository import feed_of, history_after
 from allsource.storage.model.answers import AppendResult, Removals, StreamAppend, removals_of
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -156,13 +156,13 @@ class Sequences:
 
     async def _ids_of(self, events: EventStreamRepository, result: AppendResult, count: int) -> list[int]:
         """The ids of an append's events. It has committed, so this raises no error."""
-        if result.history != self._appended_in:
+        if (history := history_after(events, result)) != self._appended_in:
             try:
                 await self.notification_ids(events)
             except AllsourceError as error:
                 _log.warning("events of %s are recorded, but their ids are unknown: %s", self.tag, error)
                 return []
-            self._appended_in = result.history
+            self._appended_in = history
         return [self._ids.id_of(result.tag_number - later) for later in reversed(range(count))]
 
     async def _head(self, events: EventStreamRepository, first: _New, *, read: bool) -> OriginatorHead:

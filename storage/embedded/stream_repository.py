@@ -94,7 +94,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
-from allsource.storage.model.history import Lineage
+from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import (
@@ -944,7 +944,13 @@ class EventStreamRepository(ABC):
     def _feed(self, prefix: Prefix) -> Feed:
         """The source of a subscription to streams with this prefix."""
         sources = Sources(
-            lambda: self.partition_count, self._read_source, self._newest, self._lineage, self._may_lag
+            lambda: self.partition_count,
+            self._read_source,
+            self._newest,
+            self._history_of,
+            self._lineage_of,
+            self._refresh_history,
+            self._may_lag,
         )
         return RepositoryFeed(sources, self._appends, self._poll_every_s)
 
@@ -967,6 +973,17 @@ class EventStreamRepository(ABC):
     def _lineage(self, source: EventSource) -> Lineage:
         """The forks of a source, by its own numbers."""
         return ()
+
+    # A backend whose history can change while it is open overrides these three instead.
+
+    async def _lineage_of(self, source: EventSource) -> Lineage:
+        return self._lineage(source)
+
+    def _history_of(self, source: EventSource) -> int:
+        return current_history(self._lineage(source))
+
+    async def _refresh_history(self) -> None:
+        return
 
     def read_all(
         self, *, types: Types = (), since: datetime | None = None, until: datetime | None = None
@@ -1117,6 +1134,13 @@ class EventStreamRepository(ABC):
 
     @abstractmethod
     async def _partition_stats(self, partition: int) -> PartitionStats: ...
+
+
+def history_after(events: EventStreamRepository, appended: AppendResult) -> int:
+    """The history of an append that has just returned. Without a log, its result does not name one."""
+    if appended.index:
+        return appended.history
+    return events._history_of(EventSource("partition", appended.partition))
 
 
 def feed_of(events: EventStreamRepository) -> Feed:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import dropwhile
 from typing import Any, NamedTuple
 
 ORIGIN = 0
@@ -111,7 +112,11 @@ def common_end(seen: Lineage, number: int, lineage: Lineage) -> int | None:
     """How much of a sequence that was read up to `number` under the lineage `seen` exists under `lineage`:
     `number` if all of it does, the last number before the fork if not, and None if that is unknown."""
     history = history_at(seen, number)
-    return number if history_at(lineage, number) == history else end_of(lineage, history)
+    if history_at(lineage, number) == history:
+        return number
+    # In PostgreSQL, a deletion can move the start of a stream's history past the number.
+    own = list(dropwhile(lambda fork: fork.history != history, lineage))
+    return number if own and all(number <= fork.after for fork in own) else end_of(lineage, history)
 
 
 def stamped(index: int, history: int) -> int:

@@ -19,8 +19,11 @@ Modules of the repository
     scavenging     applies retention, forgets the ids of deleted events, and purges
     group_positions  reads how far the consumer groups are, for retention
     stored_errors  removes the errors that groups have stored about removed events
+    skipping       the versions that an import skips, because their events are deleted
+    moving         makes the store read-only for `allsource move`
     timers         the table of timers
     pool           the connection pool
+    histories      starts a new history after a failover, a restore or a crash
 
 Modules of a node's storage
     storage        `PostgresStorage`, the implementation of `Storage`

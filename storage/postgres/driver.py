@@ -34,6 +34,8 @@ _SOCKET_OPTIONS = {
     "keepalives_count": "TCP_KEEPCNT",
     "tcp_user_timeout": "TCP_USER_TIMEOUT",
 }
+_GSSENC_REQUEST = bytes.fromhex("00000008 04d21630")
+"""A message to which a server responds with one byte, before any authentication."""
 IS_WRITABLE = "current_setting('transaction_read_only') = 'off'"
 
 
@@ -86,7 +88,7 @@ def set_statement(settings: Mapping[str, str], *, local: bool = False) -> str:
     """SQL that applies the settings to the session, or with `local` to the transaction. It skips those that
     the server does not have, such as `transaction_timeout` before PostgreSQL 17, and one that only a
     superuser may set (`migrate` checks its value)."""
-    rows = ", ".join(f"('{name}', {_literal(value)})" for name, value in settings.items())
+    rows = ", ".join(f"('{name}', {literal(value)})" for name, value in settings.items())
     return (
         f"SELECT set_config(name, value, {local}) FROM (VALUES {rows}) AS wanted (name, value)"
         " WHERE current_setting(name, true) IS NOT NULL"
@@ -94,12 +96,14 @@ def set_statement(settings: Mapping[str, str], *, local: bool = False) -> str:
     )
 
 
-def begin_statement(settings: Mapping[str, str]) -> str:
-    """SQL that begins a transaction with the settings, whichever session a pooler lends to it."""
-    return f"BEGIN ISOLATION LEVEL READ COMMITTED; {set_statement(settings, local=True)}"
+def begin_statement(settings: Mapping[str, str], condition: str = "true") -> str:
+    """SQL that begins a transaction with the settings, whichever session a pooler lends to it. Its status
+    is `SELECT 0` unless the condition holds."""
+    return f"BEGIN ISOLATION LEVEL READ COMMITTED; {set_statement(settings, local=True)} AND {condition}"
 
 
-def _literal(text: str) -> str:
+def literal(text: str) -> str:
+    """A string as SQL writes it."""
     return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
@@ -222,16 +226,28 @@ async def _require_own_session(connection: Any, target: Target) -> None:
         other.terminate()
 
 
+async def _probe(family: int, address: Any) -> None:
+    """Wait for any response of a server. It starts no session, so no connection limit counts it."""
+    loop = asyncio.get_running_loop()
+    with socket.socket(family) as sock:
+        sock.setblocking(False)
+        await loop.sock_connect(sock, address)
+        await loop.sock_sendall(sock, _GSSENC_REQUEST)
+        await loop.sock_recv(sock, 1)
+
+
 async def watched(target: Target, connection: Any, work: Awaitable[T]) -> T:
     """Await work that has no time limit, such as a migration, while the server responds. Aborts the work's
     connection once a new one gets no response."""
+    transport = connection._transport
+    family, address = transport.get_extra_info("socket").family, transport.get_extra_info("peername")
 
     async def watch() -> None:
         while True:
             await asyncio.sleep(WATCH_EVERY_S)
             try:
                 async with asyncio.timeout(target.number("connect_timeout")):
-                    (await _open(target, target.servers[0], {})).terminate()
+                    await _probe(family, address)
             except TimeoutError:
                 connection.terminate()
                 return

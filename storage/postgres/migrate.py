@@ -18,19 +18,27 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib import resources
 from typing import Any
 from uuid import uuid4
 
 from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS, FORMAT_WITH_LABELS
-from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory, FormatTooNew, StorageFault
+from allsource.storage.model.errors import (
+    DirectoryInUse,
+    ForeignDirectory,
+    FormatTooNew,
+    Overloaded,
+    StorageFault,
+)
 from allsource.storage.model.history import FOUNDED, Fork, Lineage, history_id
 from allsource.storage.model.identity import Identity
 from allsource.storage.postgres import format1, planner_statistics
 from allsource.storage.postgres.deleting import HAS_TYPES
 from allsource.storage.postgres.driver import quoted
-from allsource.storage.postgres.failures import driver
+from allsource.storage.postgres.failures import driver, explain
 from allsource.storage.postgres.log_tables import RAISE_FORMAT, STORED_FORMAT_MAX
 from allsource.storage.postgres.target import Target
 
@@ -268,12 +276,22 @@ async def allow_deletions(connection: Any, target: Target) -> None:
             " tables can do; nothing was removed. Delete once as that role"
         )
     # Appends wait for this lock, and this transaction must not keep them waiting for a long query.
-    await connection.execute("SET LOCAL lock_timeout = '2s'; LOCK TABLE partitions IN EXCLUSIVE MODE")
-    if await connection.fetchval("SELECT min(version) FROM allsource_migrations") > -REVISION:
-        await _apply_revision(connection)
-    await _migrate(connection, DELETION_VERSION)
-    await connection.execute(_ADD_TYPES)
-    await connection.execute(RAISE_FORMAT)
+    with _without_retry(target):
+        await connection.execute("SET LOCAL lock_timeout = '2s'; LOCK TABLE partitions IN EXCLUSIVE MODE")
+        if await connection.fetchval("SELECT min(version) FROM allsource_migrations") > -REVISION:
+            await _apply_revision(connection)
+        await _migrate(connection, DELETION_VERSION)
+        await connection.execute(_ADD_TYPES)
+        await connection.execute(RAISE_FORMAT)
+
+
+@contextmanager
+def _without_retry(target: Target) -> Iterator[None]:
+    """Raise `Overloaded` for a lock timeout, after which the pool would otherwise wait again."""
+    try:
+        yield
+    except driver().LockNotAvailableError as error:
+        raise explain(error, target) from error
 
 
 async def allow_labels(connection: Any, target: Target) -> None:
@@ -290,7 +308,8 @@ async def allow_labels(connection: Any, target: Target) -> None:
         script = resources.files("allsource.storage.postgres") / "labels.sql"
         # Appends wait for this transaction, which must not keep them waiting for a long query.
         await connection.execute("SET LOCAL lock_timeout = '1s'")
-        await connection.execute(script.read_text(encoding="utf-8"))
+        with _without_retry(target):
+            await connection.execute(script.read_text(encoding="utf-8"))
         await connection.execute("SET LOCAL lock_timeout = 0")
 
 
@@ -346,6 +365,7 @@ def _postponing(*more: type[Exception]) -> tuple[type[Exception], ...]:
         asyncpg.ReadOnlySQLTransactionError,
         asyncpg.LockNotAvailableError,
         asyncpg.DeadlockDetectedError,
+        Overloaded,
         *more,
     )
 
@@ -421,9 +441,7 @@ async def _owner(connection: Any, target: Target, wanted: SchemaOwner) -> Identi
 
 
 async def repository_lineage(connection: Any) -> Lineage:
-    """The lineage of every track of a repository. It is empty if an earlier release created the schema."""
-    if not await connection.fetchval("SELECT has_table_privilege('meta', 'SELECT')"):
-        return ()  # earlier releases did not need this privilege
+    """The fork with which a repository begins. It is empty if an earlier release created the schema."""
     history = await connection.fetchval("SELECT value FROM meta WHERE name = $1", _HISTORY)
     return () if history is None else (Fork(0, int(history), FOUNDED),)
 

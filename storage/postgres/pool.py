@@ -2,6 +2,13 @@
 
 Behind a connection pooler, no session can be relied on. Every call is then a transaction that brings its
 own settings, and no statement is prepared by name.
+
+Every result belongs to the current history (`histories`). A connection that turns out to be in another one
+is replaced, like one that was closed.
+
+The server ends a frozen process's transaction only between two statements. No timeout covers the wait
+between Parse and Bind, or for a client to take its rows. So a call waits for a lock in several attempts,
+and ends such sessions between them.
 """
 
 from __future__ import annotations
@@ -11,17 +18,24 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
+from functools import cache, partial
+from time import monotonic
 from typing import Any, TypeVar
 
 from allsource.storage.model.errors import InvalidRequest, OutcomeUnknown, Overloaded, StorageFault
 from allsource.storage.postgres.driver import (
+    SILENCE_S,
     begin_statement,
     dial,
+    holds,
+    literal,
+    quoted,
     session_settings,
     set_statement,
     watched,
 )
 from allsource.storage.postgres.failures import connection_errors, driver, explain, is_lost, is_read_only
+from allsource.storage.postgres.histories import Histories, load_histories
 from allsource.storage.postgres.target import Target
 
 T = TypeVar("T")
@@ -30,6 +44,17 @@ IDLE_S = 300.0
 """The maximum idle time of a connection. It occupies a server slot, and a firewall may drop it."""
 RESPONSE_S = 5.0
 """How long an unresponsive server is waited for, beyond the statement timeout or when closing."""
+LOCK_ATTEMPTS = 5
+"""How many attempts to get a lock fit into the time for which a frozen process may hold it."""
+_NO_TIMEOUT_S = 1e8
+
+_END_FROZEN = """
+    SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+    WHERE datname = current_database() AND state = 'active' AND wait_event IN ('ClientRead', 'ClientWrite')
+      AND backend_xid IS NOT NULL AND state_change < clock_timestamp() - interval '{seconds:f} s'
+      AND pid IN (
+          SELECT pid FROM pg_locks WHERE relation = to_regclass({table}) AND mode <> 'AccessShareLock')
+"""
 
 _waiting: ContextVar[asyncio.Timeout] = ContextVar("waiting")
 """The limit on the current task's wait for a free connection."""
@@ -46,21 +71,27 @@ class Pool:
         acquire_timeout_s: float,
         statement_timeout_s: float,
         durability: str,
+        frozen_s: float = SILENCE_S,
     ) -> None:
         self._target = target
         self._size = size
         self._acquire_timeout_s = acquire_timeout_s
         self._statement_timeout_s = statement_timeout_s
-        milliseconds = str(int(statement_timeout_s * 1000))
+        attempt_s = min(frozen_s, statement_timeout_s or frozen_s) / LOCK_ATTEMPTS
+        self._end_frozen = _END_FROZEN.format(
+            seconds=frozen_s - attempt_s, table=literal(f"{quoted(target.schema)}.partitions")
+        )
         self._settings = session_settings(
             target,
-            statement_timeout=milliseconds,
-            lock_timeout=milliseconds,
+            statement_timeout=str(int(statement_timeout_s * 1000)),
+            lock_timeout=str(int(attempt_s * 1000)),
+            idle_in_transaction_session_timeout=str(int(frozen_s * 1000)),
             synchronous_commit="on" if durability == "fsync" else "off",
         )
         self._is_pooled = False
         """Whether any connection has led through a pooler."""
-        self._begin = "BEGIN"
+        self.histories = Histories()
+        """Up to date with every call that has returned, and with a transaction whose work has begun."""
         self._opened_in = 0
         """The id of the process that owns the connections."""
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -84,6 +115,7 @@ class Pool:
             async with connection.transaction(isolation="read_committed"):
                 await connection.execute(set_statement(settings, local=True))
                 await prepare(connection)
+                self.histories = await load_histories(connection, self._target)
 
         try:
             await watched(self._target, connection, run())
@@ -103,12 +135,31 @@ class Pool:
     async def _connect(self, *_: Any, **__: Any) -> Any:
         if (waiting := _waiting.get(None)) is not None and not waiting.expired():
             waiting.reschedule(None)  # the caller has its place, and `connect_timeout` applies from here
+        connection, histories = await self._dial(), self.histories
+        try:
+            if not await holds(connection, histories.condition):
+                await connection.execute(begin_statement({**self._settings, "lock_timeout": "0"}))
+                histories = await load_histories(connection, self._target)
+                await connection.execute("COMMIT")
+                self.histories = histories
+        except BaseException as error:
+            connection.terminate()
+            if isinstance(error, TimeoutError):  # `_acquire` would take it for its own
+                raise explain(error, self._target) from error
+            raise
+        is_checked = self._is_pooled or not histories.is_final
+        connection.histories = histories
+        connection.begin = begin_statement(self._settings, histories.condition) if is_checked else "BEGIN"
+        return connection
+
+    async def _dial(self) -> Any:
         while True:
             expected = self._is_pooled
             connection, is_pooled = await dial(
                 self._target,
                 self._settings,
                 writable=self._target.wants_primary,
+                connection_class=_connection_class(),
                 # The server enforces the statement timeout. This one covers an unresponsive server.
                 command_timeout=self._statement_timeout_s + RESPONSE_S,
                 **({"statement_cache_size": 0} if expected else {}),
@@ -116,7 +167,7 @@ class Pool:
             if expected or not is_pooled:
                 return connection
             connection.terminate()
-            self._is_pooled, self._begin = True, begin_statement(self._settings)
+            self._is_pooled = True
 
     async def close(self) -> None:
         """Wait for operations in flight, then close every connection. A forked child leaves its parent's
@@ -217,17 +268,31 @@ class Pool:
 
     async def fetch(self, query: str, *arguments: Any) -> list[Any]:
         """Run a query and return its rows. Retries once on another connection if the first is lost."""
+
+        async def read(connection: Any) -> list[Any]:
+            histories = _opened(connection).histories
+            rows: list[Any]
+            if self._is_pooled:
+                async with self._begun(connection):
+                    rows = await connection.fetch(query, *arguments)
+            else:
+                rows = await connection.fetch(query, *arguments)
+            if not histories.is_final and not await holds(connection, histories.condition):
+                raise _OtherHistory
+            if self._is_pooled:
+                await connection.execute("COMMIT")
+            return rows
+
         for left in (1, 0):
             try:
                 async with self.connection() as connection:
-                    rows: list[Any]
-                    if not self._is_pooled:
-                        rows = await connection.fetch(query, *arguments)
-                        return rows
-                    async with self._begun(connection):
-                        rows = await connection.fetch(query, *arguments)
-                    await connection.execute("COMMIT")
-                    return rows
+                    history = _opened(connection).histories.current
+                    rows = await self._waiting_for_locks(connection, read)
+                    self._require_current(history)
+                self._require_current(
+                    history
+                )  # again, because releasing the connection lets other calls run
+                return rows
             except connection_errors() as error:
                 if left == 0 or not _was_closed(error):
                     raise explain(error, self._target) from error
@@ -235,27 +300,65 @@ class Pool:
 
     async def transaction(self, work: Callable[[Any], Awaitable[T]]) -> T:
         """Run `work` in one transaction. Every error except `OutcomeUnknown` means that it had no
-        effect. If the first connection turns out to be closed, it tries another."""
+        effect. If the first connection turns out to be closed, it tries another. After a lock timeout,
+        it runs `work` again."""
+        has_begun = False
+
+        async def attempt(connection: Any) -> T:
+            nonlocal has_begun
+            async with self._begun(connection):
+                has_begun = True
+                done = await work(connection)
+            await self._commit(connection)
+            return done
+
         for left in (1, 0):
-            has_begun = False
             try:
                 async with self.connection() as connection:
-                    async with self._begun(connection):
-                        has_begun = True
-                        done = await work(connection)
-                    await self._commit(connection)
-                    return done
+                    return await self._waiting_for_locks(connection, attempt)
             except connection_errors() as error:
                 if left == 0 or has_begun or not _was_closed(error):
                     raise
         raise AssertionError("the last attempt returns or raises")
+
+    async def without_time_limit(self, work: Callable[[Any, bool], Awaitable[T]]) -> T:
+        """Call `work` with a connection that has no timeouts, and with whether that leads through a pooler.
+        It may change the session, which ends afterwards."""
+        async with self.connection() as connection:
+            try:
+                if not self._is_pooled:
+                    await connection.execute(set_statement(session_settings(self._target)))
+                return await watched(
+                    self._target, connection, work(_Unlimited(connection), self._is_pooled)
+                )
+            finally:
+                _drop(connection)
+
+    async def _waiting_for_locks(self, connection: Any, attempt: Callable[[Any], Awaitable[T]]) -> T:
+        """Repeat an attempt after each lock timeout, until the statement timeout has passed."""
+        deadline = monotonic() + self._statement_timeout_s
+        while True:
+            try:
+                return await attempt(connection)
+            except driver().LockNotAvailableError:
+                with suppress(driver().InsufficientPrivilegeError):  # the session is another role's
+                    await connection.execute(self._end_frozen)
+                if monotonic() >= deadline:
+                    raise
+
+    def _require_current(self, history: int) -> None:
+        if history != self.histories.current:
+            raise _OtherHistory
 
     @asynccontextmanager
     async def _begun(self, connection: Any) -> AsyncIterator[None]:
         """Begin a transaction, and roll it back if the block fails. `connection` drops a connection that is
         lost, or whose caller is cancelled."""
         try:
-            await connection.execute(self._begin)
+            history = _opened(connection).histories.current
+            if await connection.execute(connection.begin) == "SELECT 0":
+                raise _OtherHistory
+            self._require_current(history)
             yield
         except Exception as error:
             if not is_lost(error):
@@ -277,6 +380,37 @@ class Pool:
         except BaseException:
             _drop(connection)
             raise
+
+
+class _OtherHistory(ConnectionError):
+    """The connection may not be in the current history. A new one finds out which that is."""
+
+    def __str__(self) -> str:
+        return "it was restarted, restored or replaced"
+
+
+class _Unlimited:
+    """A connection whose statements are exempt from the driver's timeout."""
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(self._connection, name)
+        return partial(found, timeout=_NO_TIMEOUT_S) if name.startswith(("execute", "fetch")) else found
+
+
+@cache
+def _connection_class() -> type:
+    """Unlike the driver's own class, it accepts the attributes that `Pool._connect` sets."""
+    return type("Connection", (driver().Connection,), {})
+
+
+def _opened(connection: Any) -> Any:
+    """The connection, unless it has broken. The driver's pool then takes it back, with its attributes."""
+    if not hasattr(connection, "histories"):
+        raise ConnectionResetError("the connection is closed")
+    return connection
 
 
 def _was_closed(error: BaseException) -> bool:

@@ -43,7 +43,7 @@ from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.errors import CheckpointsUnsupported, NotFound, Overloaded, StreamDeleted
 from allsource.storage.model.events import Event
-from allsource.storage.model.history import Lineage, current_history
+from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import (
     DELETIONS,
@@ -62,7 +62,7 @@ from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres import timers
 from allsource.storage.postgres.appending import Appending, LongSearch, LostRace
 from allsource.storage.postgres.deleting import IS_LIVE, STREAM_STATES, state_in
-from allsource.storage.postgres.driver import NO_CHECKPOINTS
+from allsource.storage.postgres.driver import NO_CHECKPOINTS, SILENCE_S
 from allsource.storage.postgres.failures import connection_errors, explain, is_transient
 from allsource.storage.postgres.lookups import last_until, prefix_end
 from allsource.storage.postgres.migrate import (
@@ -72,7 +72,6 @@ from allsource.storage.postgres.migrate import (
     allow_deletions,
     allow_labels,
     prepare,
-    repository_lineage,
 )
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.scavenging import MAY_SCAVENGE, Scavenging
@@ -118,6 +117,8 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     _compresses = False
     _poll_every_s = 0.25
+    _frozen_s: float = SILENCE_S
+    """How long a process that is frozen during a write may hold its partition's lock."""
 
     def __init__(
         self,
@@ -132,7 +133,8 @@ class PostgresEventStreamRepository(EventStreamRepository):
         clock_us: Callable[[], int] = lambda: time_ns() // 1000,
         deduplication_window_s: float = DEDUPLICATION_WINDOW_S,
     ) -> None:
-        """`url` is `postgresql://user:password@host/database`; its `?schema=` overrides `schema`.
+        """`url` is `postgresql://user:password@host/database`. Its parameters `schema` and `pool_size`
+        override the arguments.
 
         `pool_size` is the maximum number of connections. With `durability="os"`, an append returns before
         the server has synced it. A retried append is recognized for at least `deduplication_window_s` after
@@ -142,10 +144,11 @@ class PostgresEventStreamRepository(EventStreamRepository):
         self.target = parse_target(url, schema)
         self._pool = Pool(
             self.target,
-            size=pool_size,
+            size=int(self.target.parameters.get("pool_size", pool_size)),
             acquire_timeout_s=acquire_timeout_s,
             statement_timeout_s=statement_timeout_s,
             durability=durability,
+            frozen_s=self._frozen_s,
         )
         self._scavenging = Scavenging(
             self._pool, self.target, self._policies, self._transact, clock_us, self._appends.notify
@@ -153,7 +156,6 @@ class PostgresEventStreamRepository(EventStreamRepository):
         self._scavenger.is_due = self._scavenging.is_due
         self._turns, self._turn_timeout_s = PartitionTurns(), acquire_timeout_s
         """Connections reach a partition's lock in any order, so this process's appends queue here."""
-        self._founding: Lineage = ()
         self._has_label_tables = False
         """Whether the schema is known to have them. Another process may add them at any time."""
 
@@ -167,7 +169,6 @@ class PostgresEventStreamRepository(EventStreamRepository):
             is_needed = await connection.fetchval(MAY_SCAVENGE)
             may_fire = await connection.fetchval(f"SELECT {timers.MAY_FIRE}")
             self._has_label_tables = await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}")
-            self._founding = await repository_lineage(connection)
             self._may_lag = await connection.fetchval("SELECT pg_is_in_recovery()")
 
         await self._pool.open(open_schema)
@@ -214,19 +215,23 @@ class PostgresEventStreamRepository(EventStreamRepository):
             await self._transact(partial(allow_labels, target=self.target))
             self._has_label_tables = True
         appending.has_label_tables = self._has_label_tables
-        appending.history = current_history(self._founding)
         if request.timestamp_us is None and any(timer.is_delay for timer in request.timers):
             appending.server_us = await self._server_us()
 
+        async def run(connection: Any) -> AppendResult:
+            if appending.history != self._history:
+                appending.history, appending.checked_to = self._history, 0
+            return await appending.run(connection)
+
         async def delete(connection: Any) -> AppendResult:
             await allow_deletions(connection, self.target)  # a rejection rolls the migration back too
-            return await appending.run(connection)
+            return await run(connection)
 
         if request.parts and request.parts[0].stream.startswith(DELETIONS):
             return await self._transact(delete)
         while True:
             try:
-                appended = await self._transact(appending.run)
+                appended = await self._transact(run)
             except LongSearch:
                 await appending.catch_up(self._pool)
             else:
@@ -292,8 +297,28 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     # -- reading
 
-    def _lineage(self, source: EventSource) -> Lineage:
-        return self._founding
+    @property
+    def _history(self) -> int:
+        """The current history. It is up to date with every statement that the pool has completed."""
+        return self._pool.histories.current
+
+    @property
+    def _founding(self) -> Lineage:
+        return self._pool.histories.founding
+
+    def _history_of(self, source: EventSource) -> int:
+        return self._history
+
+    async def _refresh_history(self) -> None:
+        await self._pool.fetch("SELECT")
+
+    async def _lineage_of(self, source: EventSource) -> Lineage:
+        """The forks of a source up to `_history`, by its own numbers."""
+        while True:
+            histories = self._pool.histories
+            lineage = await histories.lineage(source, self._pool.fetch, self._newest)
+            if histories.current == self._history:
+                return lineage
 
     async def _newest(self, source: EventSource) -> int:
         kind, partition, name = source
@@ -352,11 +377,14 @@ class PostgresEventStreamRepository(EventStreamRepository):
         return self._seen(labelled_events_of(rows))
 
     async def _search(self, read: Search) -> Found:
+        history = self._history
         found = await self._with_labels(
             lambda has_tables: search(self._pool, read, has_label_tables=has_tables)
         )
+        if history != self._history:  # its statements may have read different histories
+            return await self._search(read)
         self._seen(found.events)
-        return found._replace(history=current_history(self._founding))
+        return found._replace(history=history)
 
     async def _with_labels(self, read: Callable[[bool], Awaitable[T]]) -> T:
         """Call `read` with whether the schema has the tables for labels. Another process may add them at

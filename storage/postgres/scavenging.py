@@ -36,7 +36,6 @@ from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres import deleting, group_positions, purging
 from allsource.storage.postgres.appending import Appending
 from allsource.storage.postgres.deleting import STREAM_STATES, state_in
-from allsource.storage.postgres.driver import dial, session_settings, watched
 from allsource.storage.postgres.failures import connection_errors, explain
 from allsource.storage.postgres.lookups import last_until, prefix_end
 from allsource.storage.postgres.migrate import allow_deletions
@@ -156,7 +155,7 @@ class Scavenging:
         if records == int(purged or 0) and errors is None:
             return ScavengeResult(expired, 0)
         ((before,),) = await self._pool.fetch(_TABLE_SIZE)
-        await self._purge()
+        await self._pool.without_time_limit(self._purge)
         await self._pool.fetch(_PURGED, b"%d" % records)
         await self._pool.fetch(_ERRORS_PURGED, errors)
         ((after,),) = await self._pool.fetch(_TABLE_SIZE)
@@ -213,19 +212,9 @@ class Scavenging:
         self._notify()
         return count
 
-    async def _purge(self) -> None:
-        """Use a connection of its own, because a purge has no time limit."""
-        target = self._target
-        connection, is_pooled = await dial(target, session_settings(target), statement_cache_size=0)
-
-        async def purge(connection: Any) -> None:
-            await purging.check_may_purge(connection, target)
-            await purging.purge_events(connection, target, is_pooled=is_pooled)
-
-        try:
-            await watched(target, connection, purge(connection))
-        finally:
-            connection.terminate()
+    async def _purge(self, connection: Any, is_pooled: bool) -> None:
+        await purging.check_may_purge(connection, self._target)
+        await purging.purge_events(connection, self._target, is_pooled=is_pooled)
 
 
 # -- the events that exceed the retention policies

@@ -16,6 +16,7 @@ from allsource.storage.model.errors import StorageFault
 
 SCHEMA = "allsource"
 SCHEMA_BYTES_MAX = 63
+POOL_SIZE_MAX = 10_000
 
 _NUMBERS = {
     "connect_timeout": 10,
@@ -29,6 +30,7 @@ _NUMBERS = {
 _NOT_FOR_THE_DRIVER = frozenset(
     (
         *_NUMBERS,
+        "pool_size",
         *("host", "hostaddr", "target_session_attrs", "fallback_application_name", "requiressl", "ssl"),
         # These have no effect here.
         *("client_encoding", "gssdelegation", "load_balance_hosts", "sslcompression", "sslkeylogfile"),
@@ -153,6 +155,10 @@ def _check_parameters(given: dict[str, str]) -> None:
             raise ValueError(f"remove {name}={value}: {_RESTRICTED[name][1]}")
         if name in _NUMBERS and not (value.removeprefix("-").isdecimal() and int(value) < 1 << 31):
             raise ValueError(f"{name} must be a whole number")
+    if "pool_size" in given and not (
+        given["pool_size"].isdecimal() and 0 < int(given["pool_size"]) <= POOL_SIZE_MAX
+    ):
+        raise ValueError(f"pool_size must be a whole number from 1 to {POOL_SIZE_MAX}")
     verifies_name = given.get("sslmode") == "verify-full" or given.get("sslrootcert") == "system"
     if verifies_name and "hostaddr" in given and "host" in given:
         raise ValueError("remove hostaddr: the driver verifies the name that it connects to")

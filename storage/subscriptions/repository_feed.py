@@ -16,7 +16,7 @@ from typing import NamedTuple
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import HistoryChanged, NotFound, Unavailable
 from allsource.storage.model.events import Event
-from allsource.storage.model.history import Lineage, current_history
+from allsource.storage.model.history import Lineage, current_history, lineage_details
 from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.reads.subscriptions import EventSource, Selection, Span
 
@@ -54,8 +54,12 @@ class Sources(NamedTuple):
     Deletion records count as events."""
     newest: Callable[[EventSource], Awaitable[int]]
     """The newest number, even if that event is deleted."""
-    lineage: Callable[[EventSource], Lineage]
+    history: Callable[[EventSource], int]
+    """A source's current history, as of the last read."""
+    lineage: Callable[[EventSource], Awaitable[Lineage]]
     """The forks of a source, by its own numbers."""
+    refresh: Callable[[], Awaitable[None]]
+    """Brings `history` and `lineage` up to date without a read."""
     may_lag: bool = False
     """Whether the repository reads a copy that may lack acknowledged appends."""
 
@@ -88,14 +92,15 @@ class RepositoryFeed:
         loop = asyncio.get_running_loop()
         end = loop.time() + (WAIT_S if waits else 0.0)
         while (newest := await self.newest(source)) < first and loop.time() < end:
+            await self._check_history(source, history)
             await self._appends.wait(self._poll_every_s)
-        if history != current_history(self._sources.lineage(source)):
-            raise HistoryChanged(f"{source} continues in another history")
+        await self._check_history(source, history)
         if newest + 1 < first and self._sources.may_lag:
             raise Unavailable(f"this standby has {source} up to event {newest}, and not yet {first - 1}")
         if newest < first:  # the subscriber must learn if the source ends before `first`
             return Span(first, first, newest, [])
         events = await self._sources.read(source, first, limit, False)
+        await self._check_history(source, history)
         last = source.number_of(events[-1]) if events else 0
         newest = max(newest, last)
         following = (newest if len(events) < limit else last) + 1
@@ -109,15 +114,22 @@ class RepositoryFeed:
         return await self._sources.newest(source)
 
     async def lineage(self, source: EventSource, known: Lineage = ()) -> Lineage:
-        return self._sources.lineage(source)
+        await self._sources.refresh()
+        if known and current_history(known) == self._sources.history(source):
+            return known
+        return await self._sources.lineage(source)
+
+    async def _check_history(self, source: EventSource, history: int) -> None:
+        if history != self._sources.history(source):
+            details = lineage_details(await self._sources.lineage(source))
+            raise HistoryChanged(f"{source} continues in another history", **details)
 
     async def deletion_records(
         self, partition: int, version: int, limit: int, history: int
     ) -> tuple[list[Event], int]:
         source = EventSource("stream", partition, deletions_stream(partition, self.partition_count))
         records = await self._sources.read(source, version, limit, True)
-        if history != current_history(self._sources.lineage(EventSource("partition", partition))):
-            raise HistoryChanged(f"{source} continues in another history")
+        await self._check_history(EventSource("partition", partition), history)
         if not (records or version):
             raise NotFound(f"partition {partition} has no deletion records")
         return records, records[-1].version - 1 if len(records) == limit else 0

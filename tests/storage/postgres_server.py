@@ -114,6 +114,18 @@ class PostgresServer:
         standby._run("pg_basebackup", "-d", self.dsn, "-D", "data", "-R", "-N", "-c", "fast")
         return standby
 
+    def take_data_of(self, other: PostgresServer) -> None:
+        """Crash, and restart at the same address with the data of a stopped server, which is removed."""
+        self.stop(gently=False)
+        shutil.rmtree(self.directory / "data")
+        (other.directory / "data").rename(self.directory / "data")
+        other.remove()
+        self.start()
+
+    def dump(self, schema: str) -> str:
+        """A script for `psql` that replaces the schema with its current contents."""
+        return f"DROP SCHEMA {schema} CASCADE;\n" + self._run("pg_dump", "-n", schema, self.dsn)
+
     def psql(self, script: str) -> str:
         """Run a script as an administrator would, and return the rows that it prints."""
         return self._run("psql", "-XAtq", "-v", "ON_ERROR_STOP=1", self.dsn, stdin=script)

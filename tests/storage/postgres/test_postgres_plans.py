@@ -22,6 +22,7 @@ from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.times import as_datetime
 from allsource.storage.postgres import deleting, group_positions, log_indexes, log_tables, scavenging
 from allsource.storage.postgres.driver import connect
+from allsource.storage.postgres.histories import Histories
 from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
 from allsource.storage.postgres.overlay import Layer, Rewritten
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
@@ -86,6 +87,7 @@ class OneConnection:
 
     def __init__(self, connection: Any) -> None:
         self.fetch = connection.fetch
+        self.histories = Histories()
         self._connection = connection
 
     async def transaction(self, work: Callable[[Any], Awaitable[Any]]) -> Any:

@@ -1,0 +1,187 @@
+"""Starts a new history (`model.history`) when a repository's database may have lost commits.
+
+A row of `meta` records the identity of the data: which tables hold it, and which run of which server. A
+process compares that identity before it uses a connection. After a failover, a restore or a crash, the
+first process records a fork at the partitions' ends. It needs no lock on them, because every process waits
+for that record before it appends. A clean restart loses nothing, and only updates the identity.
+
+A connection that cannot write the record stays in the recorded history. That is correct until another
+process records the fork, so such a connection compares the record again with every call.
+
+Releases up to 0.6 ignore the row, and stay in the founding history.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from hashlib import sha256
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+import msgspec
+
+from allsource.storage.model.errors import Corrupt, Unavailable
+from allsource.storage.model.history import CONTINUED, Fork, Lineage, current_history, history_id
+from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.postgres.driver import IS_WRITABLE, literal, quoted
+from allsource.storage.postgres.failures import driver
+from allsource.storage.postgres.lookups import last_until
+from allsource.storage.postgres.migrate import repository_lineage
+from allsource.storage.postgres.target import Target
+
+_log = logging.getLogger("allsource.storage")
+_UNDETECTED = "%s works, but this role cannot detect lost commits; grant it %s"
+
+_ROW = "forks"
+_DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())"
+_STARTED = "extract(epoch FROM pg_postmaster_start_time())::text"
+_RECOVERED = "extract(epoch FROM (pg_stat_get_archiver()).stats_reset)::text"
+_TIMELINE = "left(pg_walfile_name(pg_current_wal_lsn()), 8)"
+_ENDS = """
+    SELECT ends
+    FROM store, (SELECT ARRAY(SELECT last_position FROM partitions ORDER BY partition_id)) AS p (ends)
+    WHERE cardinality(ends) >= store.partitions
+"""
+_REPLACE = f"""
+    INSERT INTO meta AS m VALUES ('{_ROW}', $2)
+    ON CONFLICT (name) DO UPDATE SET value = CASE WHEN m.value = $1 THEN $2 ELSE m.value END RETURNING value
+"""
+"""Replaces the record unless another process was first, and returns the one that is stored."""
+
+
+class DataIdentity(msgspec.Struct, frozen=True):
+    """Tells copies of a schema apart. A value is empty if the server does not reveal it."""
+
+    tables: str
+    """The object ids of the database and of one table. A restore from a dump creates new objects."""
+    started: str
+    """When the server started."""
+    recovered: str
+    """When its statistics were reset. Crash recovery does that, as does the start from a base backup."""
+    timeline: str
+    """A promotion starts a new one."""
+
+    def continues(self, earlier: DataIdentity) -> bool:
+        """Whether a server that has started since `earlier` is known to have all its commits."""
+        return (
+            self.tables == earlier.tables
+            and self.recovered == earlier.recovered != ""
+            and self.timeline == earlier.timeline
+        )
+
+
+class RecordedFork(msgspec.Struct, frozen=True):
+    """A history, and for each partition the position after which it begins."""
+
+    history: int
+    ends: tuple[int, ...]
+
+
+class _Record(msgspec.Struct, frozen=True):
+    identity: DataIdentity
+    forks: tuple[RecordedFork, ...] = ()
+
+
+class Histories(NamedTuple):
+    """The histories of a schema, as one connection has found them."""
+
+    founding: Lineage = ()
+    forks: tuple[RecordedFork, ...] = ()
+    condition: str = "true"
+    """SQL that is true while they are up to date. It does not depend on the session's settings."""
+    is_final: bool = True
+    """Whether they stay up to date for as long as the server's session lasts."""
+
+    @property
+    def current(self) -> int:
+        """The id of the history in which the schema continues."""
+        return self.forks[-1].history if self.forks else current_history(self.founding)
+
+    async def lineage(
+        self,
+        source: EventSource,
+        fetch: Callable[..., Awaitable[list[Any]]],
+        newest: Callable[[EventSource], Awaitable[int]],
+    ) -> Lineage:
+        """The forks of a source, by its own numbers. Deleted events have no position any more, so those
+        next to a fork of a stream or tag count as before it."""
+        ends = [fork.ends[source.partition] for fork in self.forks]
+        if ends and source.kind != "partition":
+            last = await newest(source)
+            key, number = (
+                ("tag = $1", "tag_number") if source.kind == "tag" else ("stream_id = $1", "version")
+            )
+            query = f"""
+                SELECT (SELECT {number} - 1 FROM events
+                        WHERE {key} AND {number} > {last_until(key, number, "<= fork.last", "position")}
+                        ORDER BY {number} LIMIT 1)
+                FROM unnest($2::bigint[]) WITH ORDINALITY AS fork (last, place) ORDER BY place"""
+            ends = [last if end is None else end for (end,) in await fetch(query, source.name, ends)]
+        forks = zip(ends, self.forks, strict=True)
+        return (*self.founding, *[Fork(end, fork.history, CONTINUED) for end, fork in forks])
+
+
+async def load_histories(connection: Any, target: Target) -> Histories:
+    """Read the histories in the open transaction, and record a fork if one is due. They are valid once the
+    transaction has committed."""
+    if not await connection.fetchval("SELECT has_table_privilege('meta', 'SELECT')"):
+        _log.warning(_UNDETECTED, target.description, "SELECT, INSERT and UPDATE on the table meta")
+        return Histories()  # the first releases did not need this privilege
+    meta = f"{quoted(target.schema)}.meta"
+    record_sql = f"coalesce((SELECT value FROM {meta} WHERE name = '{_ROW}'), '')"
+    tables_sql = f"{_DATABASE} || '/' || {literal(meta)}::regclass::oid"
+    may_record_sql = " AND ".join(
+        [IS_WRITABLE, *[f"has_table_privilege({literal(meta)}, '{each}')" for each in ("INSERT", "UPDATE")]]
+    )
+    founding, started = await repository_lineage(connection), await _if_revealed(connection, _STARTED)
+    stored, tables, may_record = await connection.fetchrow(
+        f"SELECT {record_sql}, {tables_sql}, {may_record_sql}"
+    )
+    record = _decode(stored, target)
+    is_final = record is not None and (record.identity.tables, record.identity.started) == (tables, started)
+    if may_record and started and not is_final:
+        recovered, timeline = [await _if_revealed(connection, sql) for sql in (_RECOVERED, _TIMELINE)]
+        if (ends := await connection.fetchval(_ENDS)) is None:
+            raise Unavailable(f"{target.description} is incomplete, as during a restore; nothing happened")
+        identity = DataIdentity(tables, started, recovered, timeline)
+        updated = _updated(record, identity, RecordedFork(history_id(uuid4().bytes), tuple(ends)))
+        stored = await connection.fetchval(_REPLACE, stored, msgspec.json.encode(updated))
+        record, is_final = _decode(stored, target), True
+    condition = f"encode(sha256({record_sql}), 'hex') = '{sha256(stored).hexdigest()}'"
+    if is_final:
+        condition = f"{tables_sql} = '{tables}' AND {_STARTED} = '{started}'"
+    elif started:
+        condition += f" AND NOT ({may_record_sql})"  # a session outlasts its server's promotion
+    else:
+        _log.warning(_UNDETECTED, target.description, "EXECUTE on pg_postmaster_start_time()")
+    return Histories(founding, record.forks if record else (), condition, is_final)
+
+
+def _updated(record: _Record | None, identity: DataIdentity, fork: RecordedFork) -> _Record:
+    if record is None:
+        return _Record(identity)
+    return _Record(identity, record.forks if identity.continues(record.identity) else (*record.forks, fork))
+
+
+def _decode(stored: bytes, target: Target) -> _Record | None:
+    try:
+        return msgspec.json.decode(stored, type=_Record) if stored else None
+    except msgspec.DecodeError as error:
+        raise Corrupt(f"{target.description}: the row {_ROW!r} of `meta` is unreadable: {error}") from error
+
+
+async def _if_revealed(connection: Any, expression: str) -> str:
+    """The value of an expression; empty if a managed server lacks or forbids its function."""
+    asyncpg = driver()
+    await connection.execute("SAVEPOINT probe")
+    try:
+        return await connection.fetchval(f"SELECT {expression}") or ""
+    except (
+        asyncpg.SyntaxOrAccessError,
+        asyncpg.FeatureNotSupportedError,
+        asyncpg.ObjectNotInPrerequisiteStateError,
+        asyncpg.InternalServerError,
+    ):
+        await connection.execute("ROLLBACK TO probe")
+        return ""
