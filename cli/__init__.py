@@ -13,6 +13,7 @@ Shared code:
 - `app` dispatches and reports errors; `loop` runs the event loop; `__main__` starts the command
 - `options` has the conventions that all commands follow; `config_file` finds the config file
 - `targets` and `web` connect to a cluster, and `admin` calls its HTTP API
+- `database` queries a store in PostgreSQL; `database_rules` says which commands work on one
 - `control` runs nodes as local processes
 - `output` and `numbers` format output; `atomic_file` writes files
 - `event_text` parses and formats events

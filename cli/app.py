@@ -12,11 +12,13 @@ import importlib
 import os
 import sys
 from collections.abc import Sequence
+from functools import partial
 from itertools import takewhile
 from typing import Any
 
 import click
 
+from allsource.cli.database_rules import check_command, without_passwords
 from allsource.cli.output import echo, note
 from allsource.config.load import ConfigFault
 from allsource.config.version import VERSION
@@ -59,6 +61,7 @@ _SECTIONS = {
     "Export and import": {
         "export": "transfer.exporter.export:export",
         "import": "transfer.importer.load:load",
+        "move": "transfer.move.command:move",
     },
     "Delete events": {
         "truncate": "deletion.remove:truncate",
@@ -102,6 +105,8 @@ class _LazyGroup(click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if args[:1] == ["help"]:
             args = [*takewhile(lambda word: not word.startswith("-"), args[1:]), "--help"]
+        if args:
+            check_command(args[0], args[1:])
         return super().parse_args(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -147,6 +152,7 @@ def cli() -> None:
 def run(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit status. Errors are reported on standard error."""
     _escape_unencodable_output()
+    report = partial(_report_error, sys.argv[1:] if arguments is None else arguments)
     try:
         result: Any = cli.main(args=arguments, prog_name="allsource", standalone_mode=False)
         _flush()
@@ -160,23 +166,23 @@ def run(arguments: Sequence[str] | None = None) -> int:
         note(help_page.ctx.get_help())
         return USAGE
     except click.ClickException as error:
-        return _report_error(error.format_message(), error.exit_code)
+        return report(error.format_message(), error.exit_code)
     except ConfigFault as error:
-        return _report_error(str(error), USAGE)
+        return report(str(error), USAGE)
     except InvalidRequest as error:  # invalid input, whether the client or a node detected it
-        return _report_error(f"{error.message} [{error.code}]", USAGE)
+        return report(f"{error.message} [{error.code}]", USAGE)
     except AllsourceError as error:
-        return _report_error(f"{error.message} [{error.code}]", FAILED)
+        return report(f"{error.message} [{error.code}]", FAILED)
     except OSError as error:
-        return _report_error(str(error), FAILED)
+        return report(str(error), FAILED)
     except Exception as error:  # a bug: print one line and how to get the traceback
         if isinstance(error, ModuleNotFoundError) and (error.name or "").startswith("cryptography"):
-            return _report_error(_NO_CRYPTOGRAPHY, FAILED)
+            return report(_NO_CRYPTOGRAPHY, FAILED)
         if os.environ.get(TRACEBACK_VARIABLE):
             raise
         what = " ".join(str(error).split())
         hint = f"this is a bug; set {TRACEBACK_VARIABLE}=1 to see the traceback"
-        return _report_error(f"internal error: {type(error).__name__}: {what} ({hint})", DEFECT)
+        return report(f"internal error: {type(error).__name__}: {what} ({hint})", DEFECT)
 
 
 def _escape_unencodable_output() -> None:
@@ -186,9 +192,9 @@ def _escape_unencodable_output() -> None:
             stream.reconfigure(errors="backslashreplace")  # type: ignore[union-attr]
 
 
-def _report_error(message: str, status: int) -> int:
+def _report_error(arguments: Sequence[str], message: str, status: int) -> int:
     with contextlib.suppress(OSError):  # standard error may be closed; the status still reports it
-        note(f"allsource: {message}")
+        note(f"allsource: {without_passwords(message, arguments)}")
     return status
 
 

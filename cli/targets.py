@@ -1,7 +1,7 @@
 """The options that select a cluster and the credentials for it.
 
 `--config FILE` selects the cluster by its config file, and `--node HOST:PORT` by a node's peer port. The
-default is the file that `config_file` finds.
+default is the file that `config_file` finds. `--node postgresql://...` selects a database instead.
 
 The caller authenticates with an access token or the client secret (from `--secret-file` or the
 environment), or with a certificate. Without these, the secrets in the config file are used.
@@ -22,8 +22,12 @@ import click
 
 from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE, find_config, require_config
 from allsource.cli.config_file import DEFAULT_CONFIG as DEFAULT_CONFIG
+from allsource.cli.database_rules import CREATE_A_STORE
+from allsource.cli.loop import run_loop
 from allsource.cli.web import PLAIN, Web, web_of
 from allsource.client import Client, tls_context
+from allsource.client.arguments import database_of
+from allsource.client.client import without_maintenance
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.config.text_file import NotText, read_text_file, trimmed
@@ -86,8 +90,15 @@ class Target:
     http_addresses: tuple[str, ...] = ()
     """The HTTP ports of those nodes that a config file lists."""
 
+    @property
+    def database(self) -> str:
+        """The connection string if the store is a PostgreSQL database, else "". Never print it."""
+        return database_of(self.addresses)
+
     def connect(self) -> Client:
-        """A client for the cluster; use it as an async context manager."""
+        """A client that fires no timers; use it as an async context manager."""
+        if self.database:
+            return without_maintenance(Client(self.database, timeout_s=self.timeout_s))
         return Client(
             self.addresses,
             secret=self.secret,
@@ -107,7 +118,12 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
     @click.option("--config", type=EXISTING_FILE, help=CONFIG_HELP)
     @click.option(
-        "--node", "nodes", multiple=True, metavar="HOST:PORT", help="A node's peer port; repeatable."
+        "--node",
+        "nodes",
+        multiple=True,
+        metavar="HOST:PORT",
+        help="A node's peer port; repeatable. Or a database, postgresql://USER@HOST/DATABASE, with its"
+        " password in $PGPASSWORD or ~/.pgpass.",
     )
     @click.option(
         "--secret-file",
@@ -144,11 +160,19 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         timeout: float,
         **options: Any,
     ) -> Any:
-        return command(
-            target=find_target(config, nodes, secret_file, timeout, TlsFiles(ca, cert, key)), **options
-        )
+        target = find_target(config, nodes, secret_file, timeout, TlsFiles(ca, cert, key))
+        if target.database and not _may_create_store():
+            from allsource.cli.database import require_store  # other targets need no storage code
+
+            run_loop(require_store(target.database))
+        return command(target=target, **options)
 
     return with_target
+
+
+def _may_create_store() -> bool:
+    context = click.get_current_context()
+    return context.info_name in CREATE_A_STORE and not context.params.get("dry_run")
 
 
 def find_target(
@@ -159,6 +183,15 @@ def find_target(
     tls_files: TlsFiles = NO_TLS_FILES,
 ) -> Target:
     """Resolve the connection options. Raises `UsageError` if something is missing."""
+    if any(map(database_of, nodes)):
+        if len(nodes) > 1:
+            raise click.UsageError("give --node once for a database; a connection string can list hosts")
+        if config or secret_file or any(tls_files):
+            raise click.UsageError(
+                "--config, --secret-file, --ca, --cert and --key are for a cluster; a database takes its"
+                " credentials and TLS settings in the connection string"
+            )
+        return Target(nodes, "", timeout_s=timeout_s)
     given = given_secret(secret_file)
     if config is None and not nodes:
         config = require_config(

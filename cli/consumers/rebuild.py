@@ -17,8 +17,9 @@ from allsource.cli.consumers.group_waits import TIMEOUT_MAX_S, with_progress
 from allsource.cli.loop import run_loop
 from allsource.cli.options import NOTHING_CHANGED, confirm, dry_run_option, yes_option
 from allsource.cli.output import note, say, to_type
-from allsource.client import AllsourceError, Consumer, EventsDeleted
+from allsource.client import AllsourceError, Client, Consumer, EventsDeleted
 from allsource.client.blocking import BlockingConsumer
+from allsource.client.client import without_maintenance
 from allsource.client.read_models.rebuild import check_nothing_deleted, checked_table, store_progress
 from allsource.storage.concurrency.threads import in_own_thread
 from allsource.storage.model.arguments import is_async
@@ -75,7 +76,7 @@ async def _rebuild(
     loaded: list[Job], clear: Any, group: str | None, *, skip_deleted: bool, dry_run: bool
 ) -> None:
     async with AsyncExitStack() as stack:
-        job = _chosen(await start(loaded, stack), group)
+        job = _chosen(await start(loaded, stack, _leave_timers), group)
         assert job.consumer is not None
         checked_table(job.consumer._options, clear)
         is_strict = job.consumer._options.on_deleted == "raise"
@@ -95,6 +96,12 @@ async def _rebuild(
         if skip_deleted and is_strict:
             await _in_loop_of(job.value, store_progress(job.consumer._access, job.consumer._options))
         say(f"group {job.name} is rebuilt")
+
+
+def _leave_timers(job: Job) -> None:
+    """Keep a client that this command opens from firing a database's timers."""
+    if job.consumer is not None and isinstance(client := job.consumer._access.store, Client):
+        without_maintenance(client)
 
 
 async def _check_deleted(given: Any, consumer: Consumer[Any], *, skip_deleted: bool) -> None:

@@ -1,7 +1,7 @@
 """`allsource retention`: lists, changes and resumes the retention policies.
 
-A change is previewed by a dry run over HTTP. It is then stored only if nobody has changed the
-policies in between.
+A change is previewed by a dry run over HTTP, or on the database. It is then stored only if nobody has
+changed the policies in between.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ from allsource.cli.options import (
 from allsource.cli.output import echo_json, echo_table, note, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.cluster.membership.liveness import UP
+from allsource.storage.model.cleanup.retention_plan import Effect
 from allsource.storage.model.deletion.retention import (
+    Policies,
     RetentionPolicy,
     encode_policies,
     policies_of,
@@ -41,6 +43,7 @@ PREVIEW_S = 600.0
 SUSPENSION = (
     "a restore has suspended retention: no policy deletes events until `allsource retention resume`"
 )
+_ON_A_DATABASE = "it applies while an application has a client open, and at `allsource scavenge`"
 
 
 class _NoPreview(click.ClickException):
@@ -50,7 +53,8 @@ class _NoPreview(click.ClickException):
 class _CurrentPolicies(NamedTuple):
     policies: list[RetentionPolicy]
     suspended: bool
-    status: ClusterStatus
+    view: dict[str, Any]
+    """The result of `Client.cluster`."""
 
 
 @click.group()
@@ -149,7 +153,8 @@ def set_(  # noqa: PLR0917
         say(f"replaces the policy {replaced.describe()}")
     say(f"new policy: {policy.describe()}")
     if _change(target, stored, new, [prefix], asks=not yes, dry_run=dry_run):
-        outcome = SUSPENSION if stored.suspended else "the cluster applies it in the background"
+        applies = _ON_A_DATABASE if target.database else "the cluster applies it in the background"
+        outcome = SUSPENSION if stored.suspended else applies
         say(f"the policy for {prefix!r} is set; {outcome}")
     return 0
 
@@ -204,7 +209,7 @@ def _one_prefix(argument: str | None, option: str | None) -> str:
 async def _read(target: Target) -> _CurrentPolicies:
     async with target.connect() as client:
         policies, suspended = await client.retention(), await client.is_retention_suspended()
-        return _CurrentPolicies(policies, suspended, ClusterStatus.read(await client.cluster()))
+        return _CurrentPolicies(policies, suspended, await client.cluster())
 
 
 def _change(
@@ -217,10 +222,15 @@ def _change(
     dry_run: bool,
 ) -> bool:
     """Show the effect of the change, and store it unless this is a dry run. `new` is None to resume."""
-    for warning in scope_warnings(tuple(old.policies if new is None else new), prefixes):
+    policies = tuple(old.policies if new is None else new)
+    for warning in scope_warnings(policies, prefixes):
         say(f"warning: {warning}")
     try:
-        _show(run_loop(_preview(target, old.status, new)), len(old.status.partitions))
+        if target.database:
+            preview = run_loop(_preview_in_database(target.database, policies, tuple(prefixes)))
+        else:
+            preview = run_loop(_preview(target, ClusterStatus.read(old.view), new))
+        _show(preview, len(old.view["partitions"]))
     except _NoPreview as error:
         if asks or dry_run:
             raise
@@ -245,7 +255,7 @@ def _change(
 
 def _show(preview: dict[str, Any], partitions: int) -> None:
     """A node of release 0.3 examines only its own replicas, and reports fewer fields."""
-    effects, examined = preview["effects"], preview["partitions_examined"]
+    effects, examined = preview["effects"], preview.get("partitions_examined", partitions)
     events, streams, held, parked = (
         sum(effect.get(key, 0) for effect in effects)
         for key in ("events", "streams", "held", "held_by_parked")
@@ -261,6 +271,20 @@ def _show(preview: dict[str, Any], partitions: int) -> None:
         say(f"consumer groups hold back {pluralize(held, 'more expired event')}")
     if parked:
         say(f"parked events are the cause for {parked:,}; `allsource groups replay` releases them")
+
+
+async def _preview_in_database(url: str, policies: Policies, under: tuple[str, ...]) -> dict[str, Any]:
+    """The effects on the streams with these prefixes, in the form of a node's dry run."""
+    from allsource.cli.database import expired_under
+
+    sums: dict[str, Effect] = {}
+    for expired in await expired_under(url, policies):
+        if expired.stream.startswith(under):
+            sums[expired.prefix] = sums.get(expired.prefix, Effect(expired.prefix)).plus(expired.effect)
+    return {
+        "effects": [effect._asdict() for effect in sums.values()],
+        "is_upper_bound": any(each.size and each.max_count for each in policies if each.prefix in sums),
+    }
 
 
 async def _preview(

@@ -14,11 +14,13 @@ from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
 from allsource.cli.options import (
+    NOTHING_CHANGED,
     dry_run_option,
     json_option,
 )
 from allsource.cli.output import echo_json, echo_table, note, say
 from allsource.cli.targets import Target, target_options
+from allsource.storage.model.answers import ScavengeResult
 from allsource.storage.model.printable import pluralize
 
 _PATH = "/v1/scavenge"
@@ -48,9 +50,40 @@ def scavenge(target: Target, wait: bool, yes: bool, dry_run: bool, as_json: bool
     With --wait, the exit status is 0 only if no file of any node holds what was deleted before the call.
     Otherwise it is 1, and the report names the nodes and checkpoints that may still hold it. Backups,
     exports and the data directories of removed nodes are outside the cluster, and keep their copies.
+
+    On a database, the command does the work itself, and always waits. It needs the role that owns the
+    tables. All appends and reads wait while PostgreSQL rewrites them.
     """
     if wait and dry_run:
         raise click.UsageError("--dry-run starts nothing, so there is nothing to --wait for")
+    if target.database:
+        run_loop(_on_database(target.database, dry_run=dry_run, as_json=as_json))
+        return 0
+    return _on_nodes(target, wait=wait, dry_run=dry_run, as_json=as_json)
+
+
+async def _on_database(url: str, *, dry_run: bool, as_json: bool) -> None:
+    from allsource.cli.database import store_at
+    from allsource.storage.postgres.scavenging import unpurged
+
+    async with store_at(url) as store:
+        result = ScavengeResult(0, 0) if dry_run else await store.scavenge()
+        pending, name = await unpurged(store.fetch), store.target.description
+    if as_json:
+        echo_json({"ok": True, "database": name, "pending_deletions": pending, **result._asdict()})
+    elif dry_run:
+        say(f"{name} has had {pluralize(pending, 'deletion')} since its files were purged")
+        say(NOTHING_CHANGED)
+    else:
+        say(
+            f"retention deleted {pluralize(result.expired_events, 'event')};"
+            f" {result.removed_bytes / 2**20:,.1f} MiB removed"
+        )
+        say(f"no table file of {name} holds data that was deleted before this scavenge")
+        say("the write-ahead log, its archives, and earlier dumps, backups and exports keep their copies")
+
+
+def _on_nodes(target: Target, *, wait: bool, dry_run: bool, as_json: bool) -> int:
     nodes = run_loop(_run(target, starts=not dry_run, waits=wait))
     checkpoints = [checkpoint for node in nodes for checkpoint in node.report.get("checkpoints", ())]
     has_problems = any(node.problems for node in nodes)

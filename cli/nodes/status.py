@@ -42,6 +42,8 @@ GROUPS_S = 2.0
 people run it on unhealthy clusters."""
 PIPE_COLUMNS = 100
 """The width of the owner map when the output is not a terminal."""
+OVERDUE_S = 5
+"""How late a database's timer must be for a warning. Clients poll for the timers of other processes."""
 RECENT_S = 60
 """A caller that was seen this recently counts as still present."""
 
@@ -68,9 +70,17 @@ def status(target: Target, as_json: bool, security: bool, check: bool) -> int:
 
     The output is the view of the one node that responds. Without --check, the exit status is 0 whenever
     a node responds.
+
+    For a database, it shows the server, overdue timers and the groups. --check then fails if the database
+    accepts no writes.
     """
     is_default = click.get_current_context().get_parameter_source("timeout") is ParameterSource.DEFAULT
     timeout_s = GROUPS_S if is_default else target.timeout_s
+    if target.database:
+        if security:
+            raise click.UsageError("--security asks the nodes of a cluster; in a database, see pg_stat_ssl")
+        _show_database(target, as_json=as_json, check=check)
+        return 0
     view, groups = run_loop(_status(target, timeout_s, security))
     status = ClusterStatus.read(view)
     shows_security = security or bool(status.transition)
@@ -83,9 +93,8 @@ def status(target: Target, as_json: bool, security: bool, check: bool) -> int:
     status = ClusterStatus.read(view)
     members = list(map(_security_of, answers)) if shows_security else None
     if as_json:
-        behind = None if groups is None else {group.name: group.lag for group in groups}
         asked = {} if members is None else {"security": security_json(members)}
-        echo_json({**view, "groups_behind": behind, **asked})
+        echo_json({**view, "groups_behind": _lags(groups), **asked})
     else:
         _show_status(status, view, groups)
         if members is not None:
@@ -93,6 +102,38 @@ def status(target: Target, as_json: bool, security: bool, check: bool) -> int:
     if check:
         check_health(ChangeProgress(status, late=(), silent=()))
     return 0
+
+
+def _lags(groups: list[GroupState] | None) -> dict[str, int] | None:
+    return None if groups is None else {group.name: group.lag for group in groups}
+
+
+def _show_database(target: Target, *, as_json: bool, check: bool) -> None:
+    from allsource.cli.nodes.database_status import database_view
+
+    view, groups = run_loop(_native_status(target, target.timeout_s))
+    view |= run_loop(database_view(target.database, target.timeout_s))
+    if as_json:
+        echo_json({**view, "groups_behind": _lags(groups)})
+    else:
+        say(
+            f"database: {view['database']}; PostgreSQL {view['server_version']};"
+            f" events take {view['events_bytes'] / 2**20:,.1f} MiB"
+        )
+        if view["refuses_writes"]:
+            say(f"NO WRITES: {view['refuses_writes']}")
+        if (late_s := view["timers_late_ms"] // 1000) >= OVERDUE_S:
+            say(f"TIMERS are overdue by {late_s:,} s; they fire while an application has a client open")
+        if view["retention_holds"] is None:
+            say("RETENTION: counting what groups hold back took too long; raise --timeout")
+        for line in _retention_notes(view):
+            say(f"RETENTION: {line}")
+        if groups:
+            echo_groups(groups)
+        else:
+            say(f"consumer groups: {'currently unavailable' if groups is None else 'none'}")
+    if check and view["refuses_writes"]:
+        raise click.ClickException(f"the database accepts no writes: {view['refuses_writes']}")
 
 
 def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[GroupState] | None) -> None:  # noqa: C901
@@ -146,7 +187,7 @@ def _retention_notes(view: dict[str, Any]) -> Iterator[str]:
             f"suspended since a restore{f', with policies for {prefixes}' if prefixes else ''};"
             f" `{to_type('retention', 'resume')}` shows what it would delete, and asks"
         )
-    for hold in view.get("retention_holds", ()):
+    for hold in view.get("retention_holds") or ():
         group, cause = hold["group"], ""
         if by_parked := hold.get("by_parked"):
             cause = (

@@ -52,7 +52,7 @@ def get_client() -> BlockingClient:
     if not shared.lock.acquire(
         timeout=options.get("timeout_s", _OPENING_S)
     ):  # an outage must not queue them
-        raise Unavailable("the cluster cannot be reached: another thread is still trying to connect")
+        raise Unavailable("the store cannot be reached: another thread is still trying to connect")
     try:
         if shared.client is None:
             client = _client_with(options)

@@ -13,6 +13,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
 from allsource.client import Client
+from allsource.client.arguments import database_of
 from allsource.outbox import Outbox
 
 _CLIENT_KEYS = [name.upper() for name in inspect.signature(Client).parameters]
@@ -23,10 +24,12 @@ _NOT_OF_LIBPQ = ("prepare_threshold", "autocommit")
 def client_options() -> dict[str, Any]:
     """The arguments of a client."""
     options = _options(_CLIENT_KEYS)
-    if "addresses" not in options or not ("secret" in options or "tls" in options):
+    if "addresses" not in options or not (
+        "secret" in options or "tls" in options or database_of(options["addresses"])
+    ):
         raise ImproperlyConfigured(
             'set ALLSOURCE = {"ADDRESSES": ["HOST:PORT"], "SECRET": ...}, with the native port of a node,'
-            " and an access token or the client secret"
+            ' and an access token or the client secret; or {"ADDRESSES": "postgresql://USER@HOST/DATABASE"}'
         )
     return {"secret": "", **options}
 

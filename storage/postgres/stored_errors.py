@@ -23,7 +23,7 @@ ERRORS_AT_ONCE = 200
 UNPURGED = "unpurged errors"
 """The row of `meta` that exists while files may hold a removed error. Each removal gives it a new value."""
 
-# `lookups` explains the form of the statements.
+# `lookups` explains the form of the statements. To plan `starts_with`, the server would read an index.
 _NEWEST = """
     SELECT found.* FROM partitions p, unnest($1::text[]) AS wanted, LATERAL (
         SELECT event_type, partition_id, position FROM events
@@ -33,7 +33,7 @@ _NEWEST = """
 _ERRORS = f"""
     SELECT position, data, metadata_bytes FROM events
     WHERE event_type = ANY (ARRAY[$1::text]) AND partition_id = $2 AND position > $3
-      AND starts_with(stream_id, '{GROUPS}') AND coalesce(payload ->> 'stream' = $4, true)
+      AND strpos(stream_id, '{GROUPS}') = 1 AND coalesce(payload ->> 'stream' = $4, true)
     ORDER BY event_type, position LIMIT $5
 """
 _INTACT = f"""

@@ -9,6 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from allsource.client import Client, InvalidRequest
+from allsource.client.client import without_maintenance
 from allsource.django.conf import client_options, database_url
 from allsource.worker.process import STOP_TIMEOUT_S, run_worker
 from allsource.worker.relays import relay_target
@@ -42,7 +43,8 @@ class ProcessCommand(BaseCommand):
         """Run the targets and the relay until they stop. Raises `CommandError` unless that was graceful."""
         try:
             if has_relay:
-                client, url = Client(**client_options()), database_url(options["database"])
+                client = without_maintenance(Client(**client_options()))
+                url = database_url(options["database"])
                 targets = [*targets, relay_target(client, url, once=options.get("once", False))]
             status = run_worker(targets, **{name: options[name] for name in _PROCESS_OPTIONS})
         except InvalidRequest as error:

@@ -1,0 +1,59 @@
+"""Which commands accept `--node postgresql://...`, and how errors avoid repeating its password."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from itertools import pairwise
+
+import click
+
+CREATE_A_STORE = frozenset({"append", "import", "relay"})
+"""The other commands refuse a schema without a store, because its name may be mistyped."""
+
+_NO_PROCESS = "A database needs no node: pass its address to `Client`"
+_DUMP = "Back up a database with pg_dump"
+NEED_NODES = {
+    "init": _NO_PROCESS,
+    "launch": _NO_PROCESS,
+    "node": _NO_PROCESS,
+    "compile": _NO_PROCESS,
+    "cluster": "`allsource status` shows a database, and `allsource move` takes it to a cluster",
+    "config": "A database takes its settings in the connection string",
+    "certs": "For TLS to a database, add sslmode=verify-full to the connection string",
+    "users": "Control access to a database with CREATE ROLE and GRANT",
+    "backup": _DUMP,
+    "checkpoint": _DUMP,
+    "restore": "Restore a database with pg_restore",
+    "verify": "Check a database with pg_amcheck, and its streams with the view stream_health",
+    "unsafe-recover": "To recover a database, promote a standby or use pg_restore",
+    "drill": "To test a database's failover, promote a standby with pg_ctl",
+    "bench": "Measure a database server with pgbench",
+}
+"""The commands that cannot work on a database, each with the alternative."""
+
+_PASSWORDS = re.compile(r"://[^:/]*(:.+@)|(password\s*=\s*(?:'(?:[^'\\]|\\.)*'|\S+))")
+
+
+def check_command(name: str, arguments: Sequence[str]) -> None:
+    """Raise `UsageError` if `--node` names a database for a command that needs nodes."""
+    nodes = [value for option, value in pairwise(arguments) if option == "--node"]
+    nodes += [word.removeprefix("--node=") for word in arguments if word.startswith("--node=")]
+    if name not in NEED_NODES or not nodes:
+        return
+    from allsource.client.arguments import database_of  # a node starts without the client
+
+    if any(map(database_of, nodes)):
+        raise click.UsageError(
+            f"`allsource {name}` is for the nodes of a cluster, and --node names a database."
+            f" {NEED_NODES[name]}"
+        )
+
+
+def without_passwords(message: str, arguments: Sequence[str]) -> str:
+    """The message without the arguments' passwords. click quotes an argument that is in the wrong place."""
+    for argument in arguments:
+        for in_url, parameter in _PASSWORDS.findall(argument):
+            found, hidden = in_url or parameter, ":***@" if in_url else "password=***"
+            message = message.replace(found, hidden).replace(repr(found)[1:-1], hidden)
+    return message
