@@ -27,7 +27,7 @@ def store_at(url: str) -> Store:
 async def require_store(url: str) -> None:
     """Raise `NotFound` if opening the store would create it."""
     target = store_at(url).target
-    connection, _ = await dial(target, {}, writable=target.wants_primary, statement_cache_size=0)
+    connection, _ = await dial(target, {}, statement_cache_size=0)
 
     async def find() -> list[str]:
         async with connection.transaction():  # a pooler must not split the statement

@@ -48,10 +48,9 @@ async def _timers_late_ms(store: Store) -> int:
 
 
 async def _why_no_writes(store: Store) -> str:
-    if rows := await store.fetch("SELECT value FROM meta WHERE name = 'move'"):
-        move = msgspec.json.decode(rows[0][0], type=Move)
-        return (
-            f"`allsource move` {'has taken' if move.stage == 'done' else 'is taking'} it to {move.cluster}"
-        )
-    ((setting,),) = await store.fetch("SELECT current_setting('transaction_read_only')")
-    return "it is a standby, or its transactions are read-only" if setting == "on" else ""
+    """A move is the only reason, because a store does not open on a read-only server."""
+    rows = await store.fetch("SELECT value FROM meta WHERE name = 'move'")
+    if not rows:
+        return ""
+    move = msgspec.json.decode(rows[0][0], type=Move)
+    return f"`allsource move` {'has taken' if move.stage == 'done' else 'is taking'} it to {move.cluster}"

@@ -99,7 +99,8 @@ PAGES = {
         "`manage.py migrate` creates the tables of the "
         "[outbox](../../guides/outbox.md) and of [read models](../../guides/read-models.md). The setting "
         "`ALLSOURCE` is a dict with the arguments of [`Client`](client.md) and [`Outbox`](outbox.md) in "
-        "capitals, of which `ADDRESSES` and `SECRET` are required. The management commands "
+        "capitals, of which `ADDRESSES` is required, and for a cluster also `SECRET`. "
+        "The management commands "
         "`allsource_worker`, `allsource_relay` and `allsource_outbox` work like these "
         "[commands](../cli.md), but take the cluster and the database (`--database ALIAS`) from the "
         "settings.",

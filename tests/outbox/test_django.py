@@ -7,10 +7,12 @@ import subprocess
 import sys
 from pathlib import Path
 from textwrap import dedent
+from types import SimpleNamespace
 from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
+from allsource.storage.postgres.target import with_schema
 from allsource.testing.node import MemoryNode
 from tests.outbox.shop import Shop
 
@@ -518,5 +520,39 @@ def test_a_consumer_without_a_table_waits_for_a_promotion(
             client.append("order-1", NewEvent.json("Placed"))
             mail.run()
         assert attempts == [1, 1]
+        """
+    )
+
+
+def test_a_database_serves_as_the_store_without_a_secret(postgres: Shop, tmp_path: Path) -> None:
+    url = with_schema(postgres.url, "store_of_django")
+    project = Project(tmp_path, SimpleNamespace(address="", secret=""), default=postgres)
+    project.configure(f"ALLSOURCE = dict(ADDRESSES={url!r}, TIMEOUT_S=60)").run(
+        f"""
+        import os, signal
+        from allsource.cli.app import run
+        from allsource.django import new_client
+
+        def place(kind):
+            with transaction.atomic():
+                append("order-1", NewEvent.json(kind))
+
+        seen = []
+
+        @new_client().consumer("mails")
+        def mail(event, context):
+            seen.append(event.type)
+            if event.type == "Sent":
+                os.kill(os.getpid(), signal.SIGTERM)
+
+        call_command("migrate")
+        place("Placed")
+        call_command("allsource_relay", "--once")
+        place("Paid")
+        assert run(["relay", database_url(), "--once", "--node", {url!r}, "--timeout", "60"]) == 0
+        assert len(get_client().read_stream("order-1").events) == 2
+        place("Sent")
+        call_command("allsource_worker", "__main__:mail", "--relay")
+        assert seen == ["Placed", "Paid", "Sent"]
         """
     )
