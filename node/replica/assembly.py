@@ -482,6 +482,7 @@ def _build_requests(
         on_fault=faults.met,
         waiting_bytes_max=settings.limits.held_bytes_max // 4,  # the rest is for other requests
     )
+    remote = context.storage if isinstance(context.storage, Remote) else None
     service = Service(
         router,
         batcher,
@@ -499,6 +500,7 @@ def _build_requests(
         deletion_refusal=context.deletion_refusal,
         ordering_refusal=context.ordering_refusal,
         format_4_refusal=context.format_4_refusal,
+        outage=lambda: None if remote is None else remote.outage,
     )
     return service, batcher
 
