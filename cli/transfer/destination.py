@@ -53,8 +53,8 @@ _PAGE = 1000
 _FIRST_IDS = 16
 """A search for a known id begins with few ids. An older node needs a request for each known one."""
 _IDS_NOT_KEPT = (
-    "allsource: a node may run a release before 0.5, so the cluster will forget the ids of these events"
-    " once they are deleted and the deduplication window has passed"
+    "allsource: the store is a database, or a node may run a release before 0.5. So it will forget the ids"
+    " of these events once they are deleted and the deduplication window has passed"
 )
 
 _Answer = TypeVar("_Answer")

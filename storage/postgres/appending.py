@@ -20,6 +20,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import groupby
 from typing import Any
 from uuid import UUID
@@ -28,17 +29,23 @@ from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.appends.append import (
     STREAMS_MAX,
     AppendRequest,
+    accepts_later_time,
     deletion_in,
     may_change_timers,
 )
 from allsource.storage.model.appends.append_fields import is_plain
 from allsource.storage.model.appends.append_results import result_of, result_of_retry
 from allsource.storage.model.appends.conditions import Matched, Unfinished
-from allsource.storage.model.appends.decision import DuplicateIds, ExpectationFailed, decide
+from allsource.storage.model.appends.decision import (
+    DuplicateIds,
+    ExpectationFailed,
+    decide,
+    skipped_versions,
+)
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
 from allsource.storage.model.deletion.deletions import Deletion, DeletionState, applied
 from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend, filler, with_content
-from allsource.storage.model.errors import EventIdConflict
+from allsource.storage.model.errors import EventIdConflict, UpgradeRequired
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import ORIGIN
 from allsource.storage.model.labels import Match
@@ -53,6 +60,7 @@ from allsource.storage.postgres import deleting, timers
 from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.migrate import HAS_LABEL_TABLES
 from allsource.storage.postgres.searching import search
+from allsource.storage.postgres.skipping import store_skipped
 from allsource.storage.postgres.stored_errors import remove_from_links
 from allsource.storage.postgres.tables import APPEND_AT_END, EVENT_COLUMNS, Recording, events_of, rows_of
 
@@ -101,7 +109,7 @@ class _Log:
     """The result of a step of the condition's search."""
     timer_records: dict[str, tuple[StreamTimers, Place]] = field(default_factory=dict)
     unused_ids: set[bytes] = field(default_factory=set)
-    """The ids to which `known` does not apply. Only a firing needs to tell them apart."""
+    """The ids to which `known` does not apply. Only a firing and an import tell them apart."""
     history_id: int = ORIGIN
     timer_bytes: int = 0
     """Always 0, because the records were read in advance."""
@@ -162,6 +170,8 @@ class Appending:
     async def run(self, connection: Any) -> AppendResult:
         """Run the append in the connection's open transaction. If it raises a rejection or `LostRace`, the
         caller must roll back."""
+        if self.request.keeps_ids:
+            raise UpgradeRequired("only a cluster can keep the ids of deleted events; nothing was written")
         parts = self.request.parts
         try:
             usual = is_plain(self.request) and not tag_of(parts[0].stream)
@@ -220,15 +230,13 @@ class Appending:
 
     async def _decide_then_write(self, connection: Any) -> AppendResult:
         command = deletion_in(self.request)
-        log, position, timestamp_us = await self._look(connection, command)
+        log, position, newest_us = await self._look(connection, command)
         condition = self.request.condition
         if condition is not None and condition.after < log.tags[tag_of(self.request.parts[0].stream)]:
             log = replace(log, match=await self._search(connection))
-        decision = decide(self.request, self.checked, log)
-        newest_us, after_us = timestamp_us, self.request.after_us
+        decision = decide(self.request, self.checked, log, may_skip=True)
         # `with_timers` can turn any decision into a write, so each needs a time.
-        given_us = self.request.timestamp_us if isinstance(decision, NewAppend) else None
-        timestamp_us = time_of_append(self.partition, given_us, newest_us, self.clock_us(), after_us)
+        timestamp_us = self._time_us(newest_us, is_new=isinstance(decision, NewAppend))
         if may_change_timers(self.request):
             now_us = max(timestamp_us, self.server_us)
             decision = with_timers(self.request, decision, log, now_us, sys.maxsize)  # it has no entries
@@ -249,16 +257,40 @@ class Appending:
             case ExpectationFailed(error):
                 raise error
             case NewAppend() as decided:
-                new = StoredAppend(self.partition, 0, position + 1, decided.append.parts, timestamp_us)
                 if command is not None:
                     await self._delete(connection, command, log, timestamp_us)
+                    position = await self._skip(connection, log, position, timestamp_us)
                 elif log.records:
                     await connection.execute(_REOPEN)
+                new = StoredAppend(self.partition, 0, position + 1, decided.append.parts, timestamp_us)
                 await self._write(connection, decided, new.first_position, timestamp_us)
                 if decided.append.timers:
                     await timers.store(connection, decided.append.timers, timestamp_us, new.first_position)
                 await self._remove_errors(connection, command, new)
                 return result_of(new, duplicate=False)
+
+    def _time_us(self, newest_us: int, *, is_new: bool) -> int:
+        request, given_us = self.request, self.request.timestamp_us
+        if given_us is not None and given_us < newest_us and accepts_later_time(request):
+            return newest_us
+        given_us = given_us if is_new or not request.parts else None
+        return time_of_append(self.partition, given_us, newest_us, self.clock_us(), request.after_us)
+
+    async def _skip(self, connection: Any, log: _Log, position: int, timestamp_us: int) -> int:
+        """Store the versions that a deletion skips, and return the partition's last position."""
+        parts = self.request.remembered.parts if self.request.remembered else ()
+        unused = await self._unused(connection, [part.first_id for part in parts])
+        skipped = skipped_versions(self.request, replace(log, known=NOWHERE, unused_ids=unused))
+        if not skipped:
+            return position
+        hollow = [each.append.parts[0] for each in skipped]
+        return await store_skipped(
+            connection, self.partition, position, hollow, timestamp_us, self.clock_us()
+        )
+
+    async def _unused(self, connection: Any, ids: Sequence[bytes]) -> set[bytes]:
+        look = partial(connection.fetchrow, _LOOK, self.partition, [])
+        return {each for each in ids if (await look([UUID(bytes=each)], [], []))[3] is None}
 
     async def _remove_errors(self, connection: Any, command: Deletion | None, new: StoredAppend) -> None:
         if command is not None and self.checks_links:
@@ -271,7 +303,8 @@ class Appending:
         after = applied(command, before.state, abs(log.versions[command.stream]))
         assert isinstance(after, DeletionState), "`decide` accepted the command"
         change = deleting.Change(self.partition, command.stream, before, after)
-        await deleting.remember(connection, change, timestamp_us)
+        from_us = self.request.remembered.from_us if self.request.remembered else 0
+        await deleting.remember(connection, change, max(timestamp_us, from_us))
         await deleting.apply(connection, [change])
 
     async def _look(self, connection: Any, command: Deletion | None) -> tuple[_Log, int, int]:
@@ -302,9 +335,8 @@ class Appending:
             command is None or await timers.may_exist(connection, command)
         ):
             log.timer_records.update(await timers.records_of(connection.fetch, timed_streams(self.request)))
-        for each in ids if known is not None and self.request.firing is not None else ():
-            if (await connection.fetchrow(_LOOK, self.partition, [], [each], [], []))[3] is None:
-                log.unused_ids.add(each.bytes)
+        if known is not None and self.request.firing is not None:
+            log.unused_ids.update(await self._unused(connection, [each.bytes for each in ids]))
         return log, position, timestamp_us
 
     async def _write(self, connection: Any, new: NewAppend, position: int, timestamp_us: int) -> None:

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
-from allsource import NewEvent, NotFound, StreamDeleted
+import pytest
+
+from allsource import BlockingClient, NewEvent, NotFound, StreamDeleted
 from allsource.cli.app import run
+from allsource.client.client import without_maintenance
 from allsource.storage.model.answers import removals_of
+from allsource.storage.repository import open_repository
 from allsource.testing.node import MemoryNode
 from tests.node.users import listed, token_of, write_users
+from tests.support.stores import Database, set_partition_count
 
 
 class Node(MemoryNode):
@@ -32,10 +38,13 @@ class Cluster:
         self.node, self.db, self.file, self._capsys = node, client, directory / "events", capsys
         self.user = ""
 
-    def run(self, *arguments):
+    def _credentials(self):
         key = self.file.with_name("key")
         key.write_text(token_of(self.user).text if self.user else self.node.secret)
-        options = ["--node", self.node.address, "--secret-file", str(key), "--timeout", "60"]
+        return "--secret-file", str(key)
+
+    def run(self, *arguments):
+        options = ["--node", self.node.address, *self._credentials(), "--timeout", "60"]
         status = run([*map(str, arguments), *options])
         printed = self._capsys.readouterr()
         return status, (printed.out + printed.err).strip()
@@ -76,6 +85,35 @@ class Cluster:
 
     def write(self, lines):
         self.file.write_text("".join(json.dumps(one, separators=(",", ":")) + "\n" for one in lines))
+
+
+class _InDatabase(Cluster):
+    def _credentials(self):
+        return ()
+
+    def verify(self):
+        async def with_gaps():
+            async with open_repository(self.node.address) as events:
+                streams = [info.stream for info in await events.list_streams(limit=None)]
+                return [stream for stream in streams if not await events.verify_gapless(stream)]
+
+        return asyncio.run(with_gaps())
+
+
+class _IdleDatabase(Database):
+    def client(self, **options):
+        return without_maintenance(super().client(**options))
+
+
+@contextmanager
+def in_database(url, tmp_path, capsys, partitions=2):
+    """A `Cluster` in a database, whose clients fire no timers."""
+    with pytest.MonkeyPatch.context() as patch:
+        set_partition_count(patch, partitions)
+        client = BlockingClient(url, timeout_s=60)
+        without_maintenance(client._target)
+        with client:
+            yield _InDatabase(_IdleDatabase(url), client, tmp_path, capsys)
 
 
 async def _faults(storage):

@@ -34,6 +34,7 @@ from allsource.node.requests.write.preparation import Preparation
 from allsource.node.requests.write.tag_quota import LIMIT, charge_quota
 from allsource.storage.interface import Refusal, Storage
 from allsource.storage.model.appends.append import (
+    accepts_later_time,
     check_append,
     check_append_in_steps,
     may_change_timers,
@@ -65,7 +66,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.lookups import STEP_WORK, LimitReached
-from allsource.storage.model.partition import DELETIONS, DOT_SEGMENTS, dot_segment_refused
+from allsource.storage.model.partition import DOT_SEGMENTS, dot_segment_refused
 from allsource.storage.model.timer_rules.timed_append import Decision, with_timers
 from allsource.storage.model.timer_state.timer_scan import TimerScan
 from allsource.storage.model.times import time_of_append
@@ -608,10 +609,8 @@ class Batcher:
             self._retry(context)
             return
         newest_us = self._replica.last_timestamp_us(partition)
-        if timestamp_us < newest_us and (
-            not request.parts or request.parts[0].stream.startswith(DELETIONS)
-        ):
-            timestamp_us = newest_us  # an import's marks, deletions and ended timers may follow its events
+        if timestamp_us < newest_us and accepts_later_time(request):
+            timestamp_us = newest_us
         else:
             try:
                 time_of_append(partition, timestamp_us, newest_us, self._timestamp_us)

@@ -249,6 +249,12 @@ def deletion_request(command: Deletion, event_id: bytes, partition_count: int) -
     return AppendRequest((AppendPart(stream, ANY, chunks),))
 
 
+def accepts_later_time(request: AppendRequest) -> bool:
+    """Whether the append takes its partition's time if that is later than its own `timestamp_us`. An
+    import's marks, deletions and ended timers may follow its events."""
+    return not request.parts or request.parts[0].stream.startswith(DELETIONS)
+
+
 def deletion_in(request: AppendRequest) -> Deletion | None:
     """The deletion command that an untrusted append carries, if any. Raises `InvalidRequest`."""
     if not any(part.stream.startswith(DELETIONS) for part in request.parts):

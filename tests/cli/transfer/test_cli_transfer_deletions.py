@@ -8,16 +8,17 @@ import random
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from itertools import product
+from uuid import UUID
 
 import pytest
 
-from allsource import AccessDenied, BlockingClient, NewEvent, RetentionPolicy
+from allsource import AccessDenied, BlockingClient, NewEvent, RetentionPolicy, Timer
 from allsource.cli.event_text import records
 from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.importer import importing, piped
 from allsource.storage.model.partition import deletions_stream
 from tests.node.users import grant, token_of
-from tests.support.transfers import starting
+from tests.support.transfers import in_database, starting
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.long
@@ -80,6 +81,37 @@ def test_a_copy_follows_its_source(start, seed, exporting, importing):
         assert (printed.startswith("0 events imported"), "applied" in printed) == (True, False)
         assert list(map(copy.state, streams)) == list(map(source.state, streams))
         assert copy.verify() == []
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize(("seed", "importing"), [(1, ()), (2, ("--keep-times",))])
+def test_a_database_passes_on_what_it_imports(start, postgres_url, tmp_path, capsys, seed, importing):
+    print(f"seed {seed}")
+    drawn, streams = random.Random(seed), ["{t}0", "{t}1", "a", "b", "c"]
+    source, last, gone = start(), start(), NewEvent.json("T", 0)
+    source.db.append("{t}gone", gone)
+    source.db.delete("{t}gone")
+    with in_database(postgres_url, tmp_path, capsys) as database:
+        for left in (2, 1, 0):
+            for stream in drawn.choices(streams, k=15):
+                change(source, stream, drawn)
+            if not left:
+                source.db.append("timed", [], timers=[Timer("t", timedelta(days=1), NewEvent.json("T", 1))])
+            source.export()
+            database.file, last.file = source.file, tmp_path / "second"
+            database.load(*importing)
+            assert database.load(*importing).startswith("0 events imported")
+            database.file = last.file
+            database.export()
+            last.load()
+        for copy in (database, last):
+            assert list(map(copy.state, streams)) == list(map(source.state, streams))
+            assert copy.db.append("{t}gone", gone).duplicate
+            assert [timer.due for timer in copy.db.timers("timed")] == [source.db.timers("timed")[0].due]
+            assert copy.verify() == []
+        database.write([row | {"id": str(UUID(int=row["data"]))} for row in plain(1, 2)])
+        assert "will forget the ids" in database.load()
+        assert database.data("s") == {1: 1, 2: 2}
 
 
 def change(cluster, stream, drawn):
