@@ -83,6 +83,7 @@ nav:
       - Backups in S3: operating/s3.md
       - Retention: operating/retention.md
       - Scavenging: operating/scavenging.md
+      - Move to a cluster: operating/move-to-a-cluster.md
       - Move a cluster: operating/move-a-cluster.md
       - Import files: operating/import-files.md
       - Upgrade: operating/upgrades.md

@@ -7,6 +7,7 @@ Packages, of which each imports only those above it
     inputs         other programs' files
     precautions    what `import` checks beyond its contract
     importer       the command `import`
+    move           the command `move`
 
 Modules that they share
     destination    the calls to a cluster, repeated until it responds

@@ -12,9 +12,18 @@ from __future__ import annotations
 import importlib
 from types import ModuleType
 
-from allsource.storage.model.errors import AllsourceError, DiskFull, Overloaded, StorageFault, Unavailable
+from allsource.storage.model.errors import (
+    AllsourceError,
+    DiskFull,
+    Overloaded,
+    Rejected,
+    StorageFault,
+    Unavailable,
+)
 from allsource.storage.postgres.target import Target
 
+MOVED = "AS001"
+"""The SQLSTATE of the guard in `moving`."""
 _TRANSACTION_TIMEOUT = "25P04"
 _POOLER_REFUSALS = ("unsupported startup parameter", "no such database", "password authentication failed")
 """PgBouncer gives all its errors the SQLSTATE of a broken connection."""
@@ -80,6 +89,8 @@ def explain(error: BaseException, target: Target) -> AllsourceError:  # noqa: C9
     where, reason = target.description, str(error) or type(error).__name__
     if isinstance(error, TimeoutError) and not str(error):
         reason = "no response in time"
+    if getattr(error, "sqlstate", "") == MOVED:
+        return Rejected(f"{where}: {reason}", reason="moved")
     if is_full(error):
         return DiskFull(f"the disk of the PostgreSQL server is full ({reason}); reads still work")
     if isinstance(error, asyncpg.QueryCanceledError):

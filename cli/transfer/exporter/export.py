@@ -232,11 +232,11 @@ class Export:
 
     async def run(self, target: Target, path: Path) -> None:
         async with target.connect() as client:
+            if str(path) == "-":
+                await self.write_to(client, sys.stdout.buffer)
+                return
             now = await EndPositions.of(client, self._selection)
             header = await self._header(client)
-            if str(path) == "-":
-                await self._start_new(client, now, header, PlainSink(sys.stdout.buffer))
-                return
             with self._opened(path) as file:
                 existing = what_is_in(path, file)
                 if existing is None:
@@ -252,6 +252,11 @@ class Export:
                     self._barriers = existing.mark.timer_barriers
                     sink = ResumedSink(path, file, existing.size)
                     await self._write(client, header, events, now, sink, is_open=existing.mark.continues)
+
+    async def write_to(self, client: Client, file: BinaryIO) -> None:
+        """Write a new, uncompressed export."""
+        now = await EndPositions.of(client, self._selection)
+        await self._start_new(client, now, await self._header(client), PlainSink(file))
 
     async def run_parquet(self, target: Target, path: Path) -> None:
         from allsource.cli.transfer.export_format.parquet import Dataset

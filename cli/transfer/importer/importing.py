@@ -68,7 +68,7 @@ from allsource.cli.transfer.precautions.interface import NO_ASSUMPTIONS, Assumpt
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.stream_state.deletions import InputStreams, Removal
 from allsource.cli.transfer.stream_state.later_lines import LaterLines
-from allsource.cli.transfer.stream_state.timers import InputTimers
+from allsource.cli.transfer.stream_state.timers import TIMER_LINES, InputTimers
 from allsource.client import Client, InvalidRequest
 from allsource.client.client import limits_of
 from allsource.storage.model.deletion.deletions import INTACT
@@ -79,7 +79,7 @@ _HELD_BYTES_MAX = 1 << 30
 """The limit for the lines after a gap that wait for a section end. No section is that large."""
 _PAUSE_S = 1.0
 """If a pipe is silent for this long after a finished export, the export is stored. More runs may follow."""
-_READ_AGAIN = (b'{"deletion":', b'{"deleted_events":', b'{"timer":', b'{"ended_timers":')
+_READ_AGAIN = (b'{"deletion":', b'{"deleted_events":', *TIMER_LINES)
 _MANY_TIMES = 20_000
 _EVENTS_ONLY = (
     "--undelete brings back no timers. To set one again, run `allsource append STREAM --no-event --timer"

@@ -257,6 +257,8 @@ def digest_of(lines: bytes) -> str:
 
 # -- import
 
+TIMER_LINES = (b'{"timer":', b'{"ended_timers":')
+"""How the lines for `InputTimers.add` begin in an export."""
 _decode = msgspec.json.Decoder(TimerLine).decode
 _decode_ended = msgspec.json.Decoder(EndedTimersLine).decode
 

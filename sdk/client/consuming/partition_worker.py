@@ -286,6 +286,9 @@ class PartitionWorker:
             on_deleted=options.on_deleted,
         )
         links_read = await persist(self.parking.load, self._given_up)
+        if self._access.can_move:
+            prepare = partial(self._position.prepare_for_move, self._store, self._claim)
+            await persist(prepare, self._given_up)
         await self._position.open(self._claim, self.parking)
         await self.parking.end_interrupted_replays()
         if self._claim.skipped:
@@ -357,6 +360,8 @@ class PartitionWorker:
         self._shared.histories.setdefault(partition, current_history(self.lineage))
         position = self._shared.positions.for_claim(self._release, self.lineage, self._reports)
         self._position: ClaimPosition = position
+        if not self._access.can_move:
+            await persist(partial(position.convert, self._store, partition), self._given_up)
 
         async def begin() -> int:
             return await first_of(self._feed, self.source, options.start) - 1
@@ -573,6 +578,7 @@ class PartitionWorker:
         marks = list(others)
         if position > self._marked:
             marks.append(Mark(mark_of_group(self._options.group), position, self._claim.generation))
+            marks += self._position.marks_beside(position)
         if not marks:
             return
 

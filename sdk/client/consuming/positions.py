@@ -16,7 +16,8 @@ from allsource.client.consuming.outages import Database
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.release import Release
 from allsource.client.consuming.retry_reports import RetryReports
-from allsource.client.consuming.store import Access
+from allsource.client.consuming.store import Access, ConsumerStore
+from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage
@@ -72,11 +73,17 @@ class ClaimPosition:
 
     # -- the claim
 
+    async def convert(self, store: ConsumerStore, partition: int) -> None:
+        """Convert positions that are from before `allsource move`."""
+
     async def report_missing(self, partition: int, handled: int) -> None:
         """Warn or raise, because `table` lacks the position of a group whose mark is at `handled`."""
 
     async def check_claimed(self, claim: Claim, newest: Callable[[], Awaitable[int]]) -> None:
         """Refuse a position that would skip events. `newest` reads the partition's last position."""
+
+    async def prepare_for_move(self, store: ConsumerStore, claim: Claim) -> None:
+        """Begin to record what `convert` will need, in a store that can move."""
 
     async def open(self, claim: Claim, parking: Parking) -> None:
         """Take over the loaded list of parked events. Call it once, before any event is handled."""
@@ -84,6 +91,10 @@ class ClaimPosition:
 
     async def watch(self, claim: Claim) -> None:
         """Check the position beside the handler. The caller cancels it at the end of the claim."""
+
+    def marks_beside(self, position: int) -> list[Mark]:
+        """The marks that move with the group's mark, when that moves to this position."""
+        return []
 
     # -- a call of the handler
 

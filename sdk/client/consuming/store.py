@@ -76,3 +76,5 @@ class Access(NamedTuple):
     count_lag: CountLag
     isolation: Isolation = PROCESS
     find_id: FindId | None = None
+    can_move: bool = False
+    """Whether the store is a database, which `allsource move` can take to a cluster."""

@@ -8,5 +8,6 @@ blocking_tables   tables for libraries without `await`; threads runs them and bl
 sqlalchemy_table  the table for SQLAlchemy, with or without `await`
 row_locks         ends the transaction of a frozen member; held_positions notices a restore of the table
 search_path       decides whether a connection to PostgreSQL already has a table
+conversion        converts a table's positions after `allsource move`
 rebuild           empties a projection and its table's positions together
 """

@@ -11,7 +11,7 @@ position after each call for a while (`Database.checks_left`).
 
 from __future__ import annotations
 
-from allsource.client.consuming.options import Context
+from allsource.client.consuming.options import BatchContext, Context
 
 
 class LastCommit:
@@ -21,6 +21,8 @@ class LastCommit:
     def __init__(self) -> None:
         self.place: tuple[int, int] | None = None
         """The partition and position that it has stored; None if there was none since the claim."""
+        self.positions: dict[int, int] = {}
+        """The last position that was stored in each partition."""
         self.advanced: Context | None = None
         """The last call that has moved a position, and may not have committed. Never a replay."""
         self.is_refused = False
@@ -38,3 +40,5 @@ class LastCommit:
         call = self.advanced
         if call is not None and (call.group, call.partition, call.position) == (name, partition, position):
             self.place = partition, position
+            for part in call.parts if isinstance(call, BatchContext) else (call,):
+                self.positions[part.partition] = part.position

@@ -17,8 +17,10 @@ from allsource.client.consuming.release import Reason, Release
 from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.consuming.retry_reports import Report, RetryReports
 from allsource.client.errors import HandlerFailed, PartitionLost
+from allsource.client.read_models.conversion import convert
 from allsource.client.read_models.last_commit import LastCommit
 from allsource.client.read_models.tables import TABLE, LineageTable, RowsTable, SqlTable
+from allsource.storage.groups.origin import Origin
 from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest
 from allsource.storage.model.history import Lineage, common_end, founding_of, lineage_of, pairs_of
 
@@ -86,6 +88,11 @@ class RetryingTable:
         return await self._with_retries(
             lambda: self._table.claim(name, partition, generation), name, partition
         )
+
+    async def convert(self, group: str, partition: int, origin: Origin) -> None:
+        """See `conversion`."""
+        assert isinstance(self._table, SqlTable)
+        await self._with_retries(partial(convert, self._table, group, origin), group, partition)
 
     async def check_not_hidden(self, group: str, partition: int) -> None:
         """Raise `HandlerFailed` if the group's position is in a table that the search path hides."""
@@ -158,6 +165,7 @@ class RetryingTable:
             await self._check_last_commit(group)
             raise
         self._last.place = partition, position
+        self._last.positions[partition] = position
 
     def release_if_doubtful(self) -> bool:
         """Release the partition if the database may have lost commits. The next claim finds out."""

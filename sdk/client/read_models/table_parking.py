@@ -20,10 +20,8 @@ from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import replay_row
 from allsource.client.consuming.parking import Parking
 from allsource.client.read_models.retrying_table import RetryingTable
+from allsource.client.read_models.tables import DISCARDED, OWED, REPLAYED, VOID
 from allsource.storage.model.events import Event
-
-_DISCARDED, _OWED, _REPLAYED, _VOID = 2, 1, 0, -1
-"""The states of an event's row. A void row counts as absent: the role of a worker may not delete rows."""
 
 
 class TableParking:
@@ -59,15 +57,15 @@ class TableParking:
         replayed = await self._table.fence(self._row, self._partition, self._generation)
         for position, stream in sorted(listed.union(states)):
             is_listed = (position, stream) in listed
-            stored = states.get((position, stream), _VOID)
+            stored = states.get((position, stream), VOID)
             state = self._state(position, stored, replayed, is_listed=is_listed, is_restored=is_restored)
             if state != stored:
                 await self._put(position, stream, state)
-            if state == _REPLAYED and (is_listed or position in self._parking.discarded):
+            if state == REPLAYED and (is_listed or position in self._parking.discarded):
                 await self._parking.replayed(stream, position)
-            elif state == _DISCARDED and is_listed:
+            elif state == DISCARDED and is_listed:
                 await self._parking.discard_again(stream, position)
-            elif state == _OWED and not is_listed:
+            elif state == OWED and not is_listed:
                 LOG.get().warning(
                     "group %s: parking the event of stream %r at position %d of partition %d again",
                     self._group,
@@ -83,15 +81,15 @@ class TableParking:
     ) -> int:
         """The state that an event's row must have. `replayed` is the position in the replay row."""
         if position > self._claim.position:  # it will be delivered again, as after a rebuild
-            return _VOID
+            return VOID
         if position == replayed:
-            return _REPLAYED
-        if stored == _OWED and position in self._parking.discarded:
-            return _DISCARDED
-        if stored == _VOID and is_listed:
-            return _OWED
-        if stored == _OWED and not is_listed and not is_restored:  # dropped, or the group was deleted
-            return _VOID
+            return REPLAYED
+        if stored == OWED and position in self._parking.discarded:
+            return DISCARDED
+        if stored == VOID and is_listed:
+            return OWED
+        if stored == OWED and not is_listed and not is_restored:  # dropped, or the group was deleted
+            return VOID
         return stored
 
     async def open(self) -> None:
@@ -115,7 +113,7 @@ class TableParking:
 
     async def move_past(self, event: Event) -> None:
         """Move the table's position past an event that is parked."""
-        await self._put(event.position, event.stream, _OWED)
+        await self._put(event.position, event.stream, OWED)
         await self._table.move_past(self._group, self._partition, self._generation, event.position)
 
     async def is_replayed(self, event: Event) -> bool:
@@ -124,13 +122,13 @@ class TableParking:
 
     async def record_replay(self, event: Event) -> None:
         """Record in both lists that an event is replayed, and prepare for the next."""
-        await self._put(event.position, event.stream, _REPLAYED)
+        await self._put(event.position, event.stream, REPLAYED)
         await self._parking.replayed(event.stream, event.position)
         await self._end_replay()
 
     async def record_discard(self, stream: str, position: int) -> None:
         """Record a discard in the table, where a restore does not undo it."""
-        await self._put(position, stream, _DISCARDED)
+        await self._put(position, stream, DISCARDED)
 
     async def _end_replay(self) -> None:
         await self._table.begin(self._row, self._partition, self._generation, 0)

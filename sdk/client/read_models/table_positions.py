@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -13,7 +15,7 @@ from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.positions import ClaimPosition, Positions, mark_positions
 from allsource.client.consuming.release import Release
 from allsource.client.consuming.retry_reports import RetryReports
-from allsource.client.consuming.store import Access
+from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.read_models.advance_check import AdvanceCheck
 from allsource.client.read_models.held_positions import HeldPositions
 from allsource.client.read_models.last_commit import LastCommit
@@ -21,8 +23,12 @@ from allsource.client.read_models.rebuild import rebuild
 from allsource.client.read_models.retrying_table import RetryingTable, report_empty_table
 from allsource.client.read_models.table_parking import TableParking
 from allsource.client.read_models.tables import SqlTable, ahead_of_store
+from allsource.storage.groups.origin import read_origin
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import MarkRefused
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history
+from allsource.storage.model.stream_names.groups import committed_mark, own_table_mark
 from allsource.storage.subscriptions.subscription import OnDeleted
 
 
@@ -45,6 +51,9 @@ class TablePositions(Positions):
         self.advances = AdvanceCheck(options)
         # An application's own class of table advances only one partition for each call.
         self.can_span_partitions = isinstance(table, SqlTable)
+        self.can_convert = isinstance(table, SqlTable) and table._sql_has_own_rows
+        self.converting = asyncio.Lock()
+        """The first claim converts the rows of all partitions."""
         self._last_commits: WeakKeyDictionary[Release, LastCommit] = WeakKeyDictionary()
         """The claims of an ordered member have one release. They also share their last commit, so that no
         effect commits after its cause was lost."""
@@ -90,6 +99,30 @@ class _TablePosition(ClaimPosition):
     ) -> None:
         self.table = table
         self._member, self._last, self._history = member, last, history
+        self._recording: tuple[Claim, int] | None = None
+        """In a store that can move: the claim, and the generation that `committed_mark` had then."""
+
+    async def convert(self, store: ConsumerStore, partition: int) -> None:
+        member, group = self._member, self._member.options.group
+        if member.can_convert and (origin := await read_origin(store, group)):
+            async with member.converting:
+                await self.table.convert(group, partition, origin)
+
+    async def prepare_for_move(self, store: ConsumerStore, claim: Claim) -> None:
+        group, partition = self._member.options.group, claim.partition
+        if self._member.can_convert:
+            self._recording = claim, (await store.read_mark(partition, committed_mark(group))).generation
+            return
+        with suppress(MarkRefused):  # a later claim has set it
+            await store.move_marks(partition, [Mark(own_table_mark(group), 1, claim.generation)])
+
+    def marks_beside(self, position: int) -> list[Mark]:
+        """The generation rises with the position, so this mark can move whenever the group's can."""
+        if self._recording is None:
+            return []
+        claim, generation = self._recording
+        committed = self._last.positions.get(claim.partition, claim.position)
+        return [Mark(committed_mark(self._member.options.group), committed, generation + position)]
 
     async def report_missing(self, partition: int, handled: int) -> None:
         await self.table.check_not_hidden(self._member.options.group, partition)

@@ -72,6 +72,8 @@ CREATE TABLE IF NOT EXISTS {TABLE} (
 )"""
 _UNKNOWN = -1
 """The position of a claimed partition whose start is not known yet."""
+DISCARDED, OWED, REPLAYED, VOID = 2, 1, 0, -1
+"""The states of a parked event's row. A void row counts as absent: a worker's role may not delete rows."""
 
 Run = Callable[..., Awaitable[Any]]
 """Runs a query with its arguments, and returns its first value."""

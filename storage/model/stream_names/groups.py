@@ -127,6 +127,17 @@ def table_mark(name: str) -> str:
     return f"{_MARKS}{name}/table"
 
 
+def committed_mark(name: str) -> str:
+    """The name of the mark that stores the position of the group's table, in a store that can move. The
+    group's own mark is further if the last events had no effect."""
+    return f"{_MARKS}{name}/committed"
+
+
+def own_table_mark(name: str) -> str:
+    """The name of the mark that a claim sets if a move could not convert its table."""
+    return f"{_MARKS}{name}/own-table"
+
+
 def scope_mark(name: str) -> str:
     """The name of the mark that stores which streams a claim follows (`scope_of`), for retention. Of
     several prefixes, it stores what they have in common."""

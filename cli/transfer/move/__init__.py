@@ -1,0 +1,10 @@
+"""`allsource move`: takes the store of a PostgreSQL database to an empty cluster.
+
+    command   the command and its options
+    moving    the steps, and why they have their order
+    source    what the database has beside its events, and what forbids a move
+    groups    creates the consumer groups on the cluster
+    copying   runs `export` and `import`
+
+The guard in the database is in `storage.postgres.moving`.
+"""

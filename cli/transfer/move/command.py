@@ -1,0 +1,63 @@
+"""`allsource move`: the command and its options."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+import click
+
+from allsource.cli.database import require_store
+from allsource.cli.loop import run_loop
+from allsource.cli.targets import Target, target_options
+from allsource.cli.transfer.move.moving import abandon_move, move_store
+from allsource.client.arguments import database_of
+
+
+def _or_abandon(command: Callable[..., int]) -> Callable[..., int]:
+    """Handle `--abandon` before the options of the cluster, which it does not need."""
+
+    @click.argument("database")
+    @click.option("--abandon", is_flag=True, help="Give up an unfinished move, and allow writes again.")
+    @click.option("--force", is_flag=True, help="Abandon even if the cluster may have begun to work.")
+    @wraps(command)
+    def run(*, database: str, abandon: bool, force: bool, **options: Any) -> int:
+        if not database_of(database):
+            raise click.UsageError("DATABASE must be a connection string: postgresql://USER@HOST/NAME")
+        if force and not abandon:
+            raise click.UsageError("--force needs --abandon")
+        run_loop(require_store(database))
+        if not abandon:
+            return command(database=database, **options)
+        run_loop(abandon_move(database, force=force))
+        return 0
+
+    return run
+
+
+@click.command()
+@_or_abandon
+@target_options
+@click.option(
+    "--marks",
+    type=click.Choice(["copy", "drop"]),
+    help="What to do with the application's own marks, if it has any. Copies keep their values.",
+)
+def move(target: Target, database: str, marks: str | None) -> int:
+    """Move the store in a PostgreSQL DATABASE to an empty cluster.
+
+    DATABASE is the application's postgresql:// address. The options name the cluster, where the command
+    needs the role admin. Events keep their ids, versions and times, and get new positions. Deletions,
+    timers, retention policies and consumer groups move too, and read models need no rebuild.
+
+    Stop the application first. The command refuses while a group has a member, an unhandled event or a
+    parked one, or the outbox has a row. Otherwise it makes the database's store read-only, and copies it.
+
+    If the command is interrupted, run it again. When it has succeeded, start the application with the
+    cluster's address.
+    """
+    if target.database:
+        raise click.UsageError("the destination must be a cluster: pass its --config, or --node HOST:PORT")
+    run_loop(move_store(database, target, marks))
+    return 0

@@ -1,0 +1,101 @@
+"""Creates a database's consumer groups on the cluster. A repeated call changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+import msgspec
+
+from allsource.cli.output import note
+from allsource.cli.transfer.destination import Destination
+from allsource.cli.transfer.move.source import Source
+from allsource.client import Client, Mark, NewEvent, WrongExpectedVersion
+from allsource.storage.concurrency.tasks import for_each
+from allsource.storage.groups.group_control import ABOVE_CLAIMS, GroupState
+from allsource.storage.groups.group_records import defining, read_definition
+from allsource.storage.groups.origin import NewPartition, OldPartition, Origin, Pairs, read_origin
+from allsource.storage.model.appends.append import AppendPart, AppendRequest
+from allsource.storage.model.chunks import pack_events
+from allsource.storage.model.expected import NO_STREAM
+from allsource.storage.model.history import pairs_of
+from allsource.storage.model.printable import pluralize
+from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.stream_names.groups import (
+    committed_mark,
+    mark_of_group,
+    prefix_mark,
+    scope_mark,
+    skip_mark,
+    stream_of_group,
+    table_mark,
+)
+from allsource.storage.model.stream_names.prefixes import PREFIXES_MAX
+
+
+class MovedGroup:
+    """One group. `database` is the client of the source."""
+
+    def __init__(self, state: GroupState, source: Source, database: Client, cluster: Destination) -> None:
+        self._state, self._source, self._database, self._cluster = state, source, database, cluster
+        self._name = state.name
+        claims = [mark.generation for mark in source.marks_named(mark_of_group(state.name))]
+        self._generation = max(claims) + ABOVE_CLAIMS
+        """Generations keep rising, because handlers use them as fencing tokens."""
+
+    async def create_paused(self, time_us: int) -> None:
+        """Keep a worker that starts too early from handling the copied events. `time_us` precedes them."""
+        await self._set_positions([0] * self._cluster.partitions, 1)
+        events = defining(await read_definition(self._database, self._name), paused=True)
+        part = AppendPart(stream_of_group(self._name), NO_STREAM, pack_events(events, compress=False))
+        with suppress(WrongExpectedVersion):
+            await self._cluster.append(AppendRequest((part,), timestamp_us=time_us))
+
+    async def start(self, ends: Sequence[int]) -> None:
+        """Put the group after the copied events. One append then stores its origin and ends that pause."""
+        client, name = self._cluster.client, self._name
+        if await self._cluster.retrying(read_origin, client, name) is not None:
+            return
+        await self._set_positions(ends, self._generation)
+        new = [NewPartition(end, await _lineage(client, partition)) for partition, end in enumerate(ends)]
+        origin = Origin(self._generation, await self._old_partitions(), new)
+        definition = await read_definition(self._database, name)
+        created, *pause = defining(definition, paused=self._state.paused)
+        data = msgspec.to_builtins(definition) | {"origin": msgspec.to_builtins(origin)}
+        events = [NewEvent.json(created.type, data), *pause]
+        await self._cluster.retrying(client.append, stream_of_group(name), events)
+
+    async def _set_positions(self, positions: Sequence[int], generation: int) -> None:
+        described = [mark._replace(generation=generation) for mark in self._last_claim()]
+
+        async def set_in(partition: int) -> None:
+            position = Mark(mark_of_group(self._name), positions[partition], generation)
+            skip = Mark(skip_mark(self._name), 0, generation)  # see `sets_position`
+            await self._cluster.move_marks(partition, (position, skip, *described), keep_times=True)
+
+        await for_each(range(len(positions)), set_in)
+
+    def _last_claim(self) -> list[Mark]:
+        """The marks that say whether the group has a table, and in which streams retention waits for it."""
+        name, marks = self._name, self._source.marks[0]
+        names = [table_mark(name), scope_mark(name), *(prefix_mark(name, n) for n in range(PREFIXES_MAX))]
+        found = [marks[each] for each in names if each in marks]
+        return [mark for mark in found if mark.generation == found[0].generation]
+
+    async def _old_partitions(self) -> list[OldPartition]:
+        name, old = self._name, []
+        if discarded := await self._database.group(name).discarded():
+            count = pluralize(len(discarded), "discarded event")
+            note(f"allsource: group {name!r} has {count}, which only the database lists")
+        commits, skips = map(self._source.marks_named, (committed_mark(name), skip_mark(name)))
+        for partition, _, position, end in self._state.partitions:
+            # Otherwise only a claim has moved the group's mark, and to the table's position.
+            if commits[partition].generation or skips[partition].position:
+                position = min(position, commits[partition].position)
+            own = [event.position for event in discarded if event.partition == partition]
+            old.append(OldPartition(position, end, await _lineage(self._database, partition), own))
+        return old
+
+
+async def _lineage(client: Client, partition: int) -> Pairs:
+    return pairs_of(await client._feed.lineage(EventSource("partition", partition)))

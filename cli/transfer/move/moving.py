@@ -1,0 +1,165 @@
+"""The steps of a move. The database records the stage, and each step of a stage can be repeated.
+
+1. `checking`: the guard stops all writes, so the preconditions that hold now keep holding.
+2. `copying`: the groups are created paused, and the events arrive. The cluster does nothing by itself yet.
+3. `starting`: the ends of the copy are recorded, so a timer's event comes after them, and the groups get
+   it. The groups start after the timers, which a handler may cancel. Retention comes last.
+"""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from io import BufferedReader
+
+import click
+from msgspec.structs import replace
+
+from allsource.cli.output import note, say
+from allsource.cli.targets import Target
+from allsource.cli.transfer.destination import CALL_S, Destination
+from allsource.cli.transfer.importer.checking import newest_of
+from allsource.cli.transfer.move.copying import copy_events, copy_timers, exported
+from allsource.cli.transfer.move.groups import MovedGroup
+from allsource.cli.transfer.move.source import Source
+from allsource.client import Client
+from allsource.database.store import Store
+from allsource.storage.model.appends.append import MARKS_MAX
+from allsource.storage.model.printable import pluralize
+from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.times import as_microseconds
+from allsource.storage.postgres.moving import Move, read_move, replace_move
+from allsource.storage.subscriptions.subscription import first_of
+
+_UNFINISHED = (
+    "allsource: the move is unfinished, and the database's store is read-only. Run the same command again,"
+    " or add --abandon to continue on the database"
+)
+
+
+async def move_store(url: str, target: Target, marks: str | None) -> None:
+    """Begin or continue a move. `marks` is the value of `--marks`."""
+    source = Target((url,), "", timeout_s=max(target.timeout_s, CALL_S))
+    async with source.connect() as database, Store(url, maintains=False) as store:
+        async with target.connect() as client:
+            view = await client.cluster()
+            name = f"cluster {view['cluster_id']!r} at {', '.join(target.addresses)}"
+            cluster = Destination(client, len(view["partitions"]))
+            new = Move(secrets.token_hex(8), view.get("founding_id", ""), name, marks)
+            await _Moving(store, database, target, cluster).run(new)
+        say(f"the store has moved to {name}. Start the application with that address")
+
+
+async def abandon_move(url: str, *, force: bool) -> None:
+    """Remove the guard of an unfinished move."""
+    async with Store(url, maintains=False) as store:
+        move = await store._transact(read_move)
+        if move is None:
+            say(f"{store.target.description} has no move to abandon")
+            return
+        if move.stage == "done":
+            raise click.ClickException(f"the store has moved to {move.cluster}, and cannot move back")
+        if move.stage == "starting" and not force:
+            raise click.ClickException(
+                f"timers may have fired and groups may have run on {move.cluster}, and the database would"
+                " repeat that. Finish the move, or remove that cluster and pass --force"
+            )
+        await _record(store, move, None)
+        say(f"the database accepts writes again. Remove {move.cluster}, which may have a partial copy")
+
+
+async def _record(store: Store, old: Move | None, new: Move | None) -> None:
+    if not await store._transact(partial(replace_move, old=old, new=new)):
+        raise click.ClickException("another `allsource move` has changed this database's move meanwhile")
+
+
+@dataclass(frozen=True, slots=True)
+class _Moving:
+    store: Store
+    database: Client
+    target: Target
+    cluster: Destination
+
+    async def run(self, new: Move) -> None:
+        move = await self.store._transact(read_move)
+        if move is None:
+            await self._check(new)  # a running application must not meet the guard
+            await _record(self.store, None, move := new)
+        if move.founding_id != new.founding_id:
+            rest = "is complete" if move.stage == "done" else "has begun: finish it, or pass --abandon"
+            raise click.ClickException(f"this is another cluster. The move to {move.cluster} {rest}")
+        if new.marks not in (None, move.marks) and move.marks:
+            raise click.ClickException(f"the move has begun with --marks {move.marks}")
+        if move.stage == "checking":
+            try:
+                await self._check(move)
+            except BaseException:
+                await _record(self.store, move, None)
+                raise
+        if move.stage != "done":
+            try:
+                await self._finish(move)
+            except BaseException:
+                note(_UNFINISHED)
+                raise
+
+    async def _check(self, move: Move) -> None:
+        source, client = await Source.read(self.database, self.store), self.cluster.client
+        obstacles = source.obstacles(self.cluster.partitions, move.marks)
+        await client.retention()  # raises `AccessDenied` for an application's user
+        if not (await newest_of(self.cluster)).is_unused or [_ async for _ in client.scan_timers()]:
+            obstacles.append(f"{move.cluster} is not empty, or this user is no admin: use a new cluster")
+        if obstacles:
+            raise click.ClickException("\n- ".join(["nothing was moved, because", *obstacles]))
+
+    async def _finish(self, move: Move) -> None:
+        store = self.store
+        if move.stage == "checking":
+            await _record(store, move, move := replace(move, stage="copying"))
+        source = await Source.read(self.database, store)
+        groups = [MovedGroup(state, source, self.database, self.cluster) for state in source.groups]
+        async with exported(self.database) as file:
+            if move.stage == "copying":
+                await self._copy_marks(source, move.marks)
+                ends = await self._copy(file, groups)
+                await _record(store, move, move := replace(move, stage="starting", ends=ends))
+            await copy_timers(file, self.cluster.client)
+        for group in groups:
+            await group.start(move.ends)
+        say(f"{pluralize(len(groups), 'group')} moved")
+        await self._copy_policies()
+        await _record(store, move, replace(move, stage="done"))
+
+    async def _copy_marks(self, source: Source, choice: str | None) -> None:
+        for partition, marks in enumerate(source.marks_to_copy(self.cluster.partitions, choice)):
+            marks.sort()  # a repeat must send the same appends
+            for at in range(0, len(marks), MARKS_MAX):
+                await self.cluster.move_marks(partition, tuple(marks[at : at + MARKS_MAX]), keep_times=True)
+        if names := source.marks_in_question(self.cluster.partitions):
+            say(f"{pluralize(len(names), 'mark')} {'copied' if choice == 'copy' else 'dropped'}")
+
+    async def _copy(self, file: BufferedReader, groups: list[MovedGroup]) -> tuple[int, ...]:
+        """Returns the ends of the copy. An application that has started too early may have appended
+        events, which have later times."""
+        cluster = self.cluster
+        ((oldest, newest),) = await self.store.fetch("SELECT min(timestamp), max(timestamp) FROM events")
+        for group in groups:
+            await group.create_paused(as_microseconds(oldest))
+        is_same = cluster.partitions == self.store.partition_count
+        await copy_events(file, self.target, has_same_partitions=is_same)
+        if newest is None:
+            return (0,) * cluster.partitions
+        later = partial(first_of, cluster.client._feed, start=newest + timedelta(microseconds=1))
+        sources = [EventSource("partition", partition) for partition in range(cluster.partitions)]
+        return tuple([await cluster.retrying(later, source) - 1 for source in sources])
+
+    async def _copy_policies(self) -> None:
+        client, policies = self.cluster.client, await self.database.retention()
+        if not (await client._policies(CALL_S)).version:
+            await self.cluster.retrying(client.set_retention, policies)
+        if await client.retention() != policies:
+            note("allsource: the cluster keeps the retention policies that were set there during the move")
+        elif policies:
+            say(f"{pluralize(len(policies), 'retention policy', 'retention policies')} moved")

@@ -1,0 +1,112 @@
+"""What a database has beside its events and timers, and the reasons why it cannot move now."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import NamedTuple
+
+from allsource.cli.consumers.groups import states_of_groups
+from allsource.client import Client, Mark
+from allsource.database.store import Store
+from allsource.storage.groups.group_control import GroupState
+from allsource.storage.model.partition import SYSTEM_PREFIX
+from allsource.storage.model.printable import pluralize
+from allsource.storage.model.stream_names.groups import mark_of_group, own_table_mark, table_mark
+
+_OUTBOX = "outbox:"
+_MARKS = "SELECT partition_id, name, position, generation FROM marks WHERE NOT name ^@ ANY ($1::text[])"
+_REBUILT_MARKS = [SYSTEM_PREFIX, "import:", "allsource:", f"{_OUTBOX}at:"]
+"""The prefixes of the marks that the cluster, the import and the relay set again by themselves."""
+_SCHEMAS_WITH_OUTBOX = """
+    SELECT relnamespace::regnamespace::text FROM pg_class
+    WHERE relname IN ('allsource_outbox', 'allsource_outbox_relay') AND relkind = 'r'
+      AND has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(oid, 'SELECT')
+    GROUP BY relnamespace HAVING count(*) = 2
+"""
+_OUTBOX_STATE = "SELECT (SELECT outbox FROM {0}.allsource_outbox_relay), count(*) FROM {0}.allsource_outbox"
+
+
+class Source(NamedTuple):
+    """The state of a database."""
+
+    groups: list[GroupState]
+    marks: list[dict[str, Mark]]
+    """By partition and name."""
+    outbox_rows: dict[str, int]
+    """By schema, for the outboxes that are not known to belong to another store."""
+    outboxes: tuple[str, ...]
+    """The prefixes of their marks."""
+
+    @classmethod
+    async def read(cls, client: Client, store: Store) -> Source:
+        groups = await states_of_groups(client, counting_s=inf)
+        marks: list[dict[str, Mark]] = [{} for _ in range(store.partition_count)]
+        for partition, *mark in await store.fetch(_MARKS, _REBUILT_MARKS):
+            marks[partition][mark[0]] = Mark(*mark)
+        rows, outboxes = {}, []
+        for (schema,) in await store.fetch(_SCHEMAS_WITH_OUTBOX):
+            ((outbox, count),) = await store.fetch(_OUTBOX_STATE.format(schema))
+            if outbox is None or f"{_OUTBOX}{outbox}" in marks[0]:
+                rows[schema] = count
+                outboxes += [f"{_OUTBOX}{outbox}"] if outbox else []
+        return cls(groups, marks, rows, tuple(outboxes))
+
+    def marks_named(self, name: str) -> list[Mark]:
+        """A mark in each partition, with zeros where it is not set."""
+        return [marks.get(name, Mark(name, 0, 0)) for marks in self.marks]
+
+    def marks_in_question(self, partitions: int) -> set[str]:
+        """The marks about which the user must decide, for a cluster with this many partitions. An outbox
+        that is not known to be empty needs its marks, or its relay may store a row again."""
+        settled = (_OUTBOX,) if partitions == len(self.marks) else self.outboxes
+        return {
+            name for own in self.marks for name in own if not name.startswith((mark_of_group(""), *settled))
+        }
+
+    def marks_to_copy(self, partitions: int, choice: str | None) -> list[list[Mark]]:
+        """By partition."""
+        if partitions != len(self.marks):
+            return []
+        dropped = set() if choice == "copy" else self.marks_in_question(partitions)
+        unneeded = mark_of_group(""), *self.outboxes
+        return [
+            [mark for name, mark in own.items() if name not in dropped and not name.startswith(unneeded)]
+            for own in self.marks
+        ]
+
+    def obstacles(self, partitions: int, choice: str | None) -> list[str]:
+        """Each reason against a move, with its remedy. `choice` is that of `--marks`."""
+        found = [f"group {each.name!r} {why}" for each in self.groups for why in self._obstacles_of(each)]
+        found += [
+            f"{schema}.allsource_outbox has {pluralize(count, 'row')}: let the relay finish, and look for"
+            " held rows with `allsource outbox list`"
+            for schema, count in self.outbox_rows.items()
+            if count
+        ]
+        if (names := self.marks_in_question(partitions)) and choice != "drop":
+            what = f"the application has marks, such as {min(names)!r}"
+            if partitions != len(self.marks):
+                found.append(
+                    f"{what}, which only a cluster with {len(self.marks)} partitions can take: use such a"
+                    " cluster, or pass --marks drop. An outbox in another database must be empty for that"
+                )
+            elif choice is None:
+                found.append(
+                    f"{what}: pass --marks copy, or --marks drop if they hold positions, which change"
+                )
+        return found
+
+    def _obstacles_of(self, group: GroupState) -> list[str]:
+        kinds = [self.marks_named(name(group.name)) for name in (table_mark, own_table_mark)]
+        reasons = {
+            f"has {pluralize(len(group.members), 'running member')}: stop the workers": group.members,
+            f"has {pluralize(group.lag, 'unhandled event')}: {'resume it, and ' if group.paused else ''}"
+            "let a worker catch up, or delete the group": group.lag,
+            f"has {pluralize(group.parked, 'parked event')}: replay or discard each": group.parked,
+            "has its own class of table, whose positions cannot be converted: delete the group, and empty"
+            " its table and its read model": any(
+                own.position and own.generation == table.generation
+                for table, own in zip(*kinds, strict=True)
+            ),
+        }
+        return [why for why, applies in reasons.items() if applies]

@@ -1,0 +1,380 @@
+"""`allsource move`, from a database to a node in this process."""
+
+import asyncio
+import sqlite3
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from types import SimpleNamespace
+
+import psycopg
+import pytest
+
+from allsource import HandlerFailed, Mark, NewEvent, Park, RetentionPolicy, SqliteTable, Timer
+from allsource.cli.app import run
+from allsource.cli.transfer.importer.storing import Storing
+from allsource.cli.transfer.move import moving
+from allsource.cli.transfer.move.groups import MovedGroup
+from allsource.outbox import Outbox
+from allsource.outbox.schema import CREATE
+from allsource.outbox.term import _is_rejection
+from allsource.storage.model.errors import HistoryChanged, Rejected
+from allsource.storage.model.stream_names.groups import scope_mark, scope_of
+from allsource.storage.repository import open_repository
+from allsource.typed import Aggregate, EventTypes, Typed
+from tests.node.users import grant
+from tests.support.transfers import in_database, starting
+from tests.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.postgres
+
+PASSWORD = "not-to-be-printed"
+PARTITIONS = 4
+
+
+@pytest.fixture
+def start(tmp_path, capsys):
+    with starting(tmp_path, capsys) as start:
+        yield start
+
+
+@pytest.fixture
+def source(own_url, tmp_path, capsys):
+    with in_database(f"{own_url}&password={PASSWORD}", tmp_path, capsys, PARTITIONS) as source:
+        for number in range(8):
+            source.add(f"s-{number}", number)
+        yield source
+
+
+@pytest.fixture
+def model():
+    with closing(sqlite3.connect(":memory:")) as connection:
+        yield ReadModel(connection)
+
+
+def move(source, cluster, *options, status=0):
+    actual, printed = cluster.run("move", source.node.address, *options)
+    assert actual == status, printed
+    assert PASSWORD not in printed
+    return printed
+
+
+def work(store, group, handle, meanwhile=None, **options):
+    """Run a member until its group has caught up, or has only parked events left."""
+
+    async def catch_up(client):
+        while (state := await client.group(group).state()).lag or not all(  # noqa: ASYNC110
+            each.member for each in state.partitions
+        ):
+            await asyncio.sleep(0.05)
+        if meanwhile is not None:
+            await asyncio.to_thread(meanwhile)
+
+    async def main():
+        async with store.node.client(timeout_s=60) as client, asyncio.timeout(DEADLINE_S):
+            consumer = client.consumer(group, **options)(handle)
+            tasks = asyncio.create_task(consumer.run()), asyncio.create_task(catch_up(client))
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            tasks[1].cancel()
+            consumer.stop()
+            await asyncio.gather(tasks[0], *done)
+
+    asyncio.run(main())
+    until(lambda: not store.db.group(group).state().members)
+
+
+def collect(store, group, **options):
+    seen = []
+
+    async def handle(event, context):
+        seen.append(event.json())
+
+    work(store, group, handle, **options)
+    return seen
+
+
+class ReadModel:
+    """A row for each event, except for negative numbers, at which the handler does not call `advance`."""
+
+    def __init__(self, connection):
+        self.connection, self.table, self.poison = connection, SqliteTable(connection), None
+        connection.execute("CREATE TABLE seen (number)")
+
+    async def handle(self, event, context):
+        if event.json() == self.poison:
+            raise Park("poison")
+        if event.json() >= 0:
+            with self.connection:
+                self.connection.execute("INSERT INTO seen VALUES (?)", [event.json()])
+                self.table.advance(context)
+
+    def follow(self, store, meanwhile=None, **options):
+        work(store, "model", self.handle, meanwhile, table=self.table, poison="park", **options)
+        return sorted(number for (number,) in self.connection.execute("SELECT * FROM seen"))
+
+
+def until(condition):
+    deadline = time.monotonic() + DEADLINE_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+def timer(name, days, number):
+    return Timer(name, datetime.now(UTC) + timedelta(days=days), NewEvent.json("T", number))
+
+
+def interrupted(source, cluster, owner, name, call=1):
+    """Run a move that ends after this call of a function."""
+    real, calls = getattr(owner, name), []
+
+    async def failing(*given, **named):
+        calls.append(result := await real(*given, **named))
+        if len(calls) == call:
+            raise OSError("interrupted here")
+        return result
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(owner, name, failing)
+        assert "interrupted here" in move(source, cluster, status=1)
+
+
+@pytest.mark.parametrize("partitions", [3, 5])
+def test_everything_arrives_and_groups_continue(source, start, model, partitions):
+    cluster, streams, is_ordered = start(partitions), [f"s-{n}" for n in range(8)], partitions == 5
+    source.add("s-1", 8, -1)
+    model.follow(source, ordered=is_ordered)
+    source.db.truncate("s-1", before=2)
+    source.db.delete("s-2", forever=True)
+    source.db.erase("s-3")
+    source.db.append("s-4", [], timers=[timer("overdue", -1, 9), timer("later", 1, 99)])
+    source.db.set_retention([RetentionPolicy("s-", max_count=5)])
+    collect(source, "audit", prefix="s-", notices=True)
+    source.db.group("audit").pause()
+
+    move(source, cluster)
+
+    until(lambda: cluster.data("s-4") == {1: 4, 2: 9})
+    assert source.data("s-4") == {1: 4}
+    assert [each.name for each in cluster.db.scan_timers()] == ["later"]
+    streams.remove("s-4")
+    assert list(map(cluster.state, streams)) == list(map(source.state, streams))
+    assert next(cluster.db.stream("s-0")).timestamp == next(source.db.stream("s-0")).timestamp
+    assert cluster.db.retention() == source.db.retention()
+    for name in ("audit", "model"):
+        old, new = source.db.group(name).state(), cluster.db.group(name).state()
+        assert (new.paused, new.filter, new.ordered, new.lag) == (old.paused, old.filter, old.ordered, 1)
+    assert cluster.db.group("model").has_table()
+    assert cluster.db.read_mark(2, scope_mark("audit")).position == scope_of("s-")
+    for number in range(10, 20):
+        cluster.add(f"s-{number}", number)
+    cluster.db.group("audit").resume()
+    assert sorted(collect(cluster, "audit", prefix="s-", notices=True)) == list(range(9, 20))
+    assert model.follow(cluster, ordered=is_ordered, on_empty_table="raise") == list(range(20))
+    assert cluster.verify() == []
+
+
+def test_a_repeat_finishes_a_move_that_ends_at_each_step(source, start, model):
+    cluster, stop_after = start(PARTITIONS), partial(interrupted, source)
+    source.db.append("s-0", [], timers=[timer("overdue", -1, 8), timer("later", 1, 99)])
+    model.follow(source)
+    source.db.delete("s-7")
+
+    stop_after(cluster, moving, "_record")
+    stop_after(cluster, moving, "_record")
+    stop_after(cluster, MovedGroup, "_set_positions")
+    stop_after(cluster, MovedGroup, "create_paused")
+    stop_after(cluster, Storing, "_store_events")
+    stop_after(cluster, moving, "copy_events")
+    assert cluster.db.group("model").state().paused
+    cluster.add("s-1", 9)  # the application has started too early
+    stop_after(cluster, moving, "_record")
+    stop_after(cluster, moving, "copy_timers")
+    until(lambda: 2 in cluster.data("s-0"))
+    cluster.db.append("s-0", [], cancel_timers=["later"])
+    stop_after(cluster, MovedGroup, "_set_positions")
+    stop_after(cluster, MovedGroup, "start")
+    assert model.follow(cluster) == list(range(10))
+    cluster.db.delete("s-2")
+    cluster.db.group("model").pause()
+    cluster.add("s-3", 10)
+    stop_after(cluster, moving._Moving, "_copy_policies")
+    move(source, cluster)
+    move(source, cluster)
+
+    assert cluster.db.group("model").state().paused
+    cluster.db.group("model").resume()
+    assert model.follow(cluster) == list(range(11))
+    assert (cluster.data("s-0"), cluster.state("s-2")) == ({1: 0, 2: 8}, 1)
+    assert list(cluster.db.scan_timers()) == []
+
+
+def test_each_refusal_leaves_the_database_usable(source, start, model, postgres_server):
+    cluster, used, other = start(PARTITIONS, app=[grant("read", "append")]), start(), start(3)
+
+    def refused(reason, *options, target=cluster):
+        assert reason in move(source, target, *options, status=1)
+        source.db.move_marks(0, [Mark("import:probe", time.time_ns(), 0)])
+
+    cluster.user = "app"
+    refused("access_denied")
+    cluster.user = ""
+    used.add("other", 1)
+    refused("not empty", target=used)
+    with ThreadPoolExecutor(1) as thread, ExitStack() as ending:
+        ending.callback((ended := threading.Event()).set)
+        thread.submit(collect, source, "audit", meanwhile=ended.wait)
+        until(lambda: (state := source.db.group("audit").state()).members and not state.lag)
+        refused("running member")
+    source.db.group("audit").delete()
+    model.follow(source)
+    source.add("s-0", 13)
+    refused("1 unhandled event")
+    model.poison = 13
+    model.follow(source)
+    refused("1 parked event")
+    source.db.group("model").discard("s-0")
+
+    own = SimpleNamespace(claim=model.table.claim, begin=model.table.begin)
+    collect(source, "own", table=own)
+    refused("own class of table")
+    source.db.group("own").delete()
+
+    with psycopg.connect(postgres_server.dsn) as connection:
+        connection.execute(f"CREATE SCHEMA shop; SET search_path = shop; {CREATE['postgresql'][0]}")
+        Outbox().append(connection, "s-0", NewEvent.json("T", 0))
+    try:
+        refused("shop.allsource_outbox has 1 row")
+    finally:
+        postgres_server.psql("DROP SCHEMA shop CASCADE")
+
+    source.db.move_marks(1, [Mark("offset", 7, 2), Mark("outbox:elsewhere:0", 5, 1)])
+    refused("--marks copy")
+    refused("--marks drop", "--marks", "copy", target=other)
+    assert "1 discarded event" in move(source, cluster, "--marks", "copy")
+    assert [cluster.db.read_mark(1, name).position for name in ("offset", "outbox:elsewhere:0")] == [7, 5]
+    cluster.add("s-0", 8)
+    assert model.follow(cluster) == list(range(9))
+
+
+def test_an_append_just_before_the_guard_refuses_the_move(source, start, monkeypatch):
+    collect(source, "audit")
+    record = moving._record
+
+    async def late(store, old, new):
+        if old is None:
+            await store.append_to_stream("s-0", [NewEvent.json("T", 8)])
+        await record(store, old, new)
+
+    monkeypatch.setattr(moving, "_record", late)
+    assert "1 unhandled event" in move(source, start(), status=1)
+    assert collect(source, "audit") == [8]
+
+
+def test_the_guard_holds_until_the_move_is_abandoned(source, start):
+    first, second, third = start(), start(), start()
+    abandon = ["move", source.node.address, "--abandon"]
+
+    async def through_a_repository():
+        async with open_repository(source.node.address) as events:
+            await events.append_to_stream("s-0", [NewEvent.json("T", 0)])
+
+    interrupted(source, first, moving._Moving, "_copy_marks")
+    first.add("s-0", 99)
+    assert "has refused the copy" in move(source, first, status=1)
+    for write in (
+        lambda: source.add("s-0", 8),
+        lambda: source.db.append("s-0", [], timers=[timer("new", 1, 0)]),
+        lambda: source.db.move_marks(0, [Mark("offset", 1, 1)]),
+        lambda: source.db.delete("s-0"),
+        lambda: asyncio.run(through_a_repository()),
+    ):
+        with pytest.raises(Rejected, match=first.node.address) as raised:
+            write()
+        assert raised.value.details["reason"] == "moved"
+        assert not _is_rejection(raised.value), "a relay would hold its row"
+    assert first.node.address in move(source, second, status=1)
+    assert run(abandon) == 0
+    source.add("s-0", 8)
+    assert "not empty" in move(source, first, status=1)
+
+    interrupted(source, second, moving, "copy_timers")
+    assert (run(abandon), run([*abandon, "--force"])) == (1, 0)
+    source.db.move_marks(0, [Mark("offset", 1, 1)])
+    assert "1 mark dropped" in move(source, third, "--marks", "drop")
+    assert third.data("s-0") == {1: 0, 2: 8}
+    assert run([*abandon, "--force"]) == 1
+
+
+def test_an_older_copy_of_a_table_is_refused_until_it_is_rebuilt(source, start, model):
+    cluster, copies, model.poison = start(), {}, 8
+    model.follow(source)
+    copies["had committed"] = model.connection.serialize()
+    source.add("s-0", 8)
+    model.follow(source)
+    copies["lacks the replay"], model.poison = model.connection.serialize(), None
+    source.db.group("model").replay()
+    model.follow(source, partial(until, lambda: not source.db.group("model").parked()))
+    move(source, cluster)
+    cluster.add("s-0", 9)
+
+    for reason, copy in copies.items():
+        model.connection.deserialize(copy)
+        with pytest.raises(HandlerFailed, match=reason):
+            model.follow(cluster)
+
+    async def rebuild():
+        async with cluster.node.client(timeout_s=60) as client:
+            consumer = client.consumer("model", table=model.table)(model.handle)
+            await consumer.rebuild(lambda connection: connection.execute("DELETE FROM seen"))
+
+    asyncio.run(rebuild())
+    assert model.follow(cluster) == list(range(10))
+
+
+@dataclass
+class Added:
+    amount: int
+
+
+@dataclass
+class Total:
+    amount: int = 0
+
+
+def test_keys_and_snapshots_stay_valid_and_cursors_do_not(source, start):
+    cluster, types, folded = start(PARTITIONS), EventTypes(), []
+    types.register("Added")(Added)
+
+    def after(total, added):
+        folded.append(added)
+        return Total(total.amount + added.amount)
+
+    async def add(store):
+        async with store.node.client(timeout_s=60) as client:
+            totals = Aggregate(Typed(client, types), Total, after, every=2)
+            for key in "abcde":
+                await totals.update("total", lambda _: [Added(1), Added(2)], key=key, fingerprint="same")
+            return await totals.load("total")
+
+    before = asyncio.run(add(source))
+    with source.db.subscribe(start="end") as events:
+        cursor = events.cursor
+    move(source, cluster)
+
+    folded.clear()
+    assert asyncio.run(add(cluster)) == before == (Total(15), 10)
+    assert len(folded) < 10
+    with pytest.raises(HistoryChanged), cluster.db.subscribe(after=cursor) as events:
+        next(iter(events))
+
+
+def test_wrong_addresses_are_refused(source, start, own_url):
+    cluster = start()
+    assert cluster.run("move", "127.0.0.1:1")[0] == 2
+    assert run(["move", own_url, "--node", own_url]) == 2
+    assert cluster.run("move", f"{own_url}_misspelled")[0] != 0
