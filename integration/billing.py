@@ -29,10 +29,15 @@ def months_ago(months: int) -> str:
 
 
 class Release:
-    """One version of the service, from the directory `project`."""
+    """One version of the service, from the directory `project`. Without `nodes`, on PostgreSQL alone."""
 
     def __init__(
-        self, nodes: Nodes, server: PostgresServer, logs: Path, project: Path = PROJECT, webhook: str = ""
+        self,
+        nodes: Nodes | None,
+        server: PostgresServer,
+        logs: Path,
+        project: Path = PROJECT,
+        webhook: str = "",
     ) -> None:
         self._project, self._logs = project, logs
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
@@ -44,11 +49,17 @@ class Release:
         }
         self._environment = {
             **os.environ,
-            "ALLSOURCE_NODES": ",".join(nodes.process.addresses),
-            "ALLSOURCE_SECRET": CLIENT_SECRET,
+            "ALLSOURCE_NODES": "",
             "DATABASE_URL": database,
             "WEBHOOK_URL": webhook,
         }
+        if nodes is not None:
+            self.use(nodes)
+
+    def use(self, nodes: Nodes) -> None:
+        """Give later processes the address of a cluster."""
+        addresses = ",".join(nodes.process.addresses)
+        self._environment |= {"ALLSOURCE_NODES": addresses, "ALLSOURCE_SECRET": CLIENT_SECRET}
 
     def __enter__(self) -> Release:
         return self

@@ -1,5 +1,5 @@
-"""The FastAPI example on PostgreSQL and three nodes: it takes repeated requests while its worker and a node
-are killed, and while its read model is replaced by a second version."""
+"""The FastAPI example takes repeated requests. On PostgreSQL alone, its worker is killed, and its
+database is restored from a dump. It then moves to three nodes, loses one, and replaces its read model."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ class Customers:
 
     def __init__(self, caller: Caller, threads: ThreadPoolExecutor) -> None:
         self._caller, self._threads = caller, threads
+        self._since = months_ago(MONTHS - 1)
         self.ids: list[str] = []
         self._visits: list[Future[None]] = []
 
@@ -48,6 +49,10 @@ class Customers:
             self.ids.append(str(UUID(int=len(self.ids) + 1)))
             self._visits.append(self._threads.submit(self._visit, self.ids[-1]))
 
+    def repeat(self) -> None:
+        """The first customer sends all commands again."""
+        self._visit(self.ids[0])
+
     def finish(self) -> None:
         for visit in self._visits:
             visit.result()
@@ -55,7 +60,7 @@ class Customers:
     def _visit(self, customer: str) -> None:
         send, own = self._caller.send, f"/customers/{customer}"
         self._twice("PUT", own, {"email": f"{customer}@example.com"})
-        self._twice("POST", f"{own}/subscriptions", {"plan": "basic", "since": months_ago(MONTHS - 1)})
+        self._twice("POST", f"{own}/subscriptions", {"plan": "basic", "since": self._since})
         (first,) = until(  # the months are in different partitions, so they arrive in any order
             lambda: [each for each in send("GET", f"{own}/invoices") if each["month"] == 1],
             "the first invoice",
@@ -103,6 +108,22 @@ def amid_work(server: PostgresServer, customers: Customers) -> Iterator[None]:
         yield
 
 
+def restore_from_a_dump(server: PostgresServer) -> None:
+    server._run("pg_dump", "--format=custom", "--file=dump", server.dsn)
+    sql(server, "DROP SCHEMA allsource, public CASCADE; CREATE SCHEMA public")
+    server._run("pg_restore", "--exit-on-error", f"--dbname={server.dsn}", "dump")
+
+
+def stored(client: BlockingClient, event_type: str) -> list[Any]:
+    return [event for event in client.scan(prefix="invoice-") if event.type == event_type]
+
+
+def wait_for_work(client: BlockingClient, customers: Customers, read_model: str) -> None:
+    until(lambda: len(stored(client, "InvoiceIssued")) >= MONTHS * len(customers.ids), "all renewals")
+    for group in ("renewals", read_model, "webhook"):
+        client.group(group).caught_up(timeout_s=DEADLINE_S)
+
+
 def second_version(directory: Path) -> Path:
     shutil.copytree(PROJECT, directory)
     for name, changes in SECOND_VERSION.items():
@@ -112,16 +133,15 @@ def second_version(directory: Path) -> Path:
 
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("_forks")
-def test_each_invoice_exists_once_after_kills_and_a_new_read_model(
+def test_each_invoice_exists_once_after_kills_a_restore_a_move_and_a_new_read_model(
     server: PostgresServer, tmp_path: Path
 ) -> None:
     received: dict[str, Any] = {}
     with ExitStack() as stack:
         enter = stack.enter_context
-        nodes, webhook = enter(running(tmp_path, 3, partitions=4)), enter(receiving(received))
-        client = enter(BlockingClient(nodes.process.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S))
-        old = enter(Release(nodes, server, tmp_path, webhook=webhook))
-        new = enter(Release(nodes, server, tmp_path, second_version(tmp_path / "second"), webhook))
+        webhook = enter(receiving(received))
+        old = enter(Release(None, server, tmp_path, webhook=webhook))
+        new = enter(Release(None, server, tmp_path, second_version(tmp_path / "second"), webhook))
         threads = enter(ThreadPoolExecutor(2 * AT_ONCE))
         caller = Caller(
             enter(httpx.Client(trust_env=False)), old.url
@@ -132,13 +152,35 @@ def test_each_invoice_exists_once_after_kills_and_a_new_read_model(
 
         with amid_work(server, customers):
             old.kill("worker")
-        old.start("worker")
+        old.kill("api")
+        restore_from_a_dump(server)
+        old.start("api", "worker")
         customers.finish()
+
+        with BlockingClient(server.dsn, timeout_s=PATIENCE_S) as client:
+            wait_for_work(client, customers, "invoices_v1")
+            until(lambda: not sql(server, "SELECT 1 FROM allsource_outbox"), "an empty outbox")
+            old.stop("api")
+            old.stop("worker")
+            groups = [client.group(name) for name in ("renewals", "invoices_v1", "webhook")]
+            until(lambda: not any(group.state().members for group in groups), "the members to leave")
+        nodes = enter(running(tmp_path, 3, partitions=4))
+        client = enter(BlockingClient(nodes.process.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S))
+        old.use(nodes)
+        new.use(nodes)
+        old.run("allsource", "move", server.dsn, "--node", nodes.process.addresses[0], "--timeout", "60")
+        old.start("api", "worker")
+        customers.repeat()
 
         with amid_work(server, customers):
             nodes.kill("n1")
         customers.finish()
         nodes.restore()
+        wait_for_work(client, customers, "invoices_v1")
+        settled = {event.stream for event in stored(client, "InvoicePaid")}
+        assert sorted(sql(server, "SELECT invoice::text, paid FROM invoices_v1")) == sorted(
+            (event.json()["invoice"], event.stream in settled) for event in stored(client, "InvoiceIssued")
+        )
 
         sql(server, MIGRATION)
         new.start("worker", "api")
@@ -152,14 +194,9 @@ def test_each_invoice_exists_once_after_kills_and_a_new_read_model(
         old.stop("worker")
         customers.finish()
 
-        def stored(event_type: str) -> list[Any]:
-            return [event for event in client.scan(prefix="invoice-") if event.type == event_type]
-
-        until(lambda: len(stored("InvoiceIssued")) >= MONTHS * len(customers.ids), "all renewals")
-        for group in ("renewals", "invoices_v2", "webhook"):
-            client.group(group).caught_up(timeout_s=DEADLINE_S)
-
-        issued, paid = stored("InvoiceIssued"), [event.stream for event in stored("InvoicePaid")]
+        wait_for_work(client, customers, "invoices_v2")
+        issued = stored(client, "InvoiceIssued")
+        paid = [event.stream for event in stored(client, "InvoicePaid")]
         facts = {event.stream: event.json() for event in issued}
         assert sorted((event.json()["customer"], event.json()["month"]) for event in issued) == [
             (customer, month) for customer in customers.ids for month in range(1, MONTHS + 1)

@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 
 from allsource.cli.control.ports import free_ports
-from allsource.testing.node import MemoryNode
 from tests.examples import README, fenced, page, replaced
 from tests.storage.postgres_server import PostgresServer
 from tests.waiting import DEADLINE_S
@@ -30,6 +29,7 @@ GUIDE = page("guides/fastapi")
 
 @pytest.fixture(autouse=True)
 def _environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("ALLSOURCE_NODES", raising=False)
     monkeypatch.delenv("WEBHOOK_URL", raising=False)
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
@@ -67,12 +67,10 @@ def test_the_tests_of_the_example_pass() -> None:
 
 
 def test_the_commands(monkeypatch: pytest.MonkeyPatch) -> None:
-    with MemoryNode(partitions=4) as node, PostgresServer() as server, ExitStack() as stack:
+    with PostgresServer() as server, ExitStack() as stack:
         url, (port,) = server.dsn.replace("postgresql:", "postgresql+psycopg:"), free_ports(1)
         start, requests = fenced(GUIDE, "sh")
         here = {
-            "127.0.0.1:7101,127.0.0.1:7102": node.address,
-            "change-me-clients-of-three-nodes": node.secret,
             "postgresql+psycopg://localhost/billing": url,
             "$DATABASE_URL": url,
             "--port 8000": f"--port {port}",

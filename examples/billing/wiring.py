@@ -23,8 +23,8 @@ STATUS = {InvalidRequest: 400, NotFound: 404, Refused: 409, WrongExpectedVersion
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     engine = create_async_engine(os.environ["DATABASE_URL"], pool_pre_ping=True)
-    nodes = os.environ["ALLSOURCE_NODES"].split(",")
-    async with Client(nodes, secret=os.environ["ALLSOURCE_SECRET"], causation=True) as client:
+    store = os.environ.get("ALLSOURCE_NODES") or os.environ["DATABASE_URL"]
+    async with Client(store.split(","), secret=os.getenv("ALLSOURCE_SECRET", ""), causation=True) as client:
         app.state.billing = Billing(client, engine)
         yield
     await engine.dispose()
