@@ -156,6 +156,10 @@ async def test_a_crash_starts_a_history_and_a_clean_restart_does_not(server, sch
             server.restart(gently=gently)
             await asyncio.gather(*[append(events, "New", stream=f"s-{number}") for number in range(4)])
             assert await fork_count(events) == forks
+    server.restart(gently=True)
+    server.psql("SELECT pg_stat_reset_shared('archiver')")  # as the manual advises for a file copy
+    async with open_repository(url.replace("postgres@", "plain@")) as events:
+        assert await fork_count(events) == 2
 
 
 async def test_a_role_that_only_reads_learns_of_a_fork_that_another_records(server, schema, url):

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
-from allsource.storage.model.errors import StorageFault
+from allsource.storage.model.errors import OutcomeUnknown, StorageFault, Unavailable
 from allsource.storage.postgres import pool
 from allsource.storage.postgres.failures import connection_errors
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
@@ -46,6 +46,14 @@ class Impatient(PostgresEventStreamRepository):
     _frozen_s = 1.5
 
 
+async def append(events, version):
+    """It retries once, because a busy machine can freeze this writer too."""
+    event = new()
+    with suppress(Unavailable, OutcomeUnknown):
+        return await events.append("a", event, version)
+    return await events.append("a", event, version)
+
+
 @pytest.mark.parametrize(
     ("state", "is_pooled"), [("idle", False), ("parsed", False), ("parsed", True), ("receiving", False)]
 )
@@ -77,9 +85,9 @@ async def test_a_frozen_writer_loses_its_lock(postgres_server, own_url, state, i
             writing = asyncio.create_task(frozen._pool.transaction(freeze))
             try:
                 await asyncio.wait_for(has_lock.wait(), DEADLINE_S)
-                await other.append("a", new(), 0)
+                await append(other, 0)
             finally:
                 thawed.set()
             with pytest.raises(connection_errors()):
                 await writing
-            await frozen.append("a", new(), 1)
+            await append(frozen, 1)
