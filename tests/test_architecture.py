@@ -65,6 +65,10 @@ MAY_IMPORT = {
         *("allsource.client.consuming", "allsource.client.errors", "allsource.client.unpacking"),
     ),
     "allsource.cli": ("allsource",),
+    "allsource.database": (  # it assigns a group's partitions as a node does
+        *("allsource.database", "allsource.client", "allsource.cluster.protocol", "allsource.storage"),
+        "allsource.node.consumer_groups.coordinator",
+    ),
     "allsource.django": (
         *("allsource.django", "allsource.client", "allsource.storage.model"),
         *("allsource.outbox", "allsource.worker", "allsource.cli.app"),  # its commands run these
@@ -76,6 +80,7 @@ MAY_IMPORT = {
         "allsource.cluster.sockets",
         "allsource.config.addresses",
         "allsource.config.compat",
+        "allsource.config.connection_string",
         "allsource.config.pipes",
         "allsource.config.text_file",
         "allsource.storage.appending",

@@ -47,7 +47,14 @@ from allsource.storage.model.reads.pages import read_from as read_from
 from allsource.storage.model.reads.pages import until_of as until_of
 from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.storage.model.stream_names.prefixes import Prefixes
-from allsource.storage.model.timer_state.timer_records import StoredTimer, listed
+from allsource.storage.model.timer_state.timer_causes import exported
+from allsource.storage.model.timer_state.timer_records import (
+    StoredTimer,
+    StreamTimers,
+    ended_in,
+    listed,
+    may_have_forgotten,
+)
 from allsource.storage.model.timers import Edition, FormerKeys, NameKeys, PendingTimer, Reaches, SettingKeys
 
 Run = ChunkSlice
@@ -306,6 +313,20 @@ class RememberedTimers(NamedTuple):
     reaches: Reaches
     edition: Edition
     retired: FormerKeys
+
+    @classmethod
+    def of(cls, timers: StreamTimers, changed_us: int) -> RememberedTimers:
+        """The row for a timer record that was stored at this time."""
+        return cls(
+            timers.stream,
+            timers.fired,
+            ended_in(timers),
+            timers.former,
+            timers.cleared,
+            exported(timers.causes, may_have_forgotten=may_have_forgotten(timers)),
+            Edition(changed_us, timers.revision),
+            timers.retired,
+        )
 
 
 class TimersPage(NamedTuple):

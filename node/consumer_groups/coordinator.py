@@ -45,6 +45,14 @@ class GroupMetrics(NamedTuple):
     """The lag in events. Until the node has measured it, the positions that the members report."""
 
 
+class SavedGroup(NamedTuple):
+    """The state of a settled coordinator, which a database stores."""
+
+    heard: int
+    members: dict[str, tuple[int, bool, list[int], list[int]]]
+    """When each member was heard, whether it leaves, its assignment, and the partitions that it holds."""
+
+
 class _Member:
     __slots__ = ("assigned", "behind", "heard", "leaves")
 
@@ -147,6 +155,24 @@ class GroupCoordinator:
             return asking
         held = Counter(self._holders.values())
         return max(sorted(members), key=held.__getitem__)
+
+    def saved(self) -> SavedGroup:
+        """Everything on which later assignments depend."""
+        members = {
+            name: (member.heard, member.leaves, sorted(member.assigned), list[int]())
+            for name, member in self._members.items()
+        }
+        for partition, name in self._all_holders():
+            members[name][3].append(partition)
+        return SavedGroup(self._heard, members)
+
+    def restore(self, state: SavedGroup) -> None:
+        """Make a new coordinator continue from a saved state."""
+        self._heard = state.heard
+        for name, (heard, leaves, assigned, held) in state.members.items():
+            self._members[name] = member = _Member()
+            member.heard, member.leaves, member.assigned = heard, leaves, frozenset(assigned)
+            self._holders |= dict.fromkeys(held, name)
 
     def has_room_for(self, name: str) -> bool:
         """Whether this member is known, or the group can take another."""

@@ -25,6 +25,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.cluster.sockets.tls import for_openssl, trusting
 from allsource.config import compat
+from allsource.config.connection_string import is_connection_string
 from allsource.config.text_file import NotText
 from allsource.storage.model.answers import parse_token
 from allsource.storage.model.arguments import (
@@ -50,6 +51,15 @@ NAME_CHARACTERS_MAX = 255
 
 
 # -- a client
+
+
+def database_of(addresses: object) -> str:
+    """The PostgreSQL connection string that the addresses are, or "". A list may be one that was split at
+    its commas. `postgres:7101` is the address of a node."""
+    text = ",".join(map(str, addresses)) if isinstance(addresses, list | tuple) else addresses
+    if not isinstance(text, str) or not is_connection_string(text := text.strip()):
+        return ""
+    return text if "://" in text or "=" in text else ""
 
 
 def seeds(addresses: str | Iterable[str]) -> list[Address]:

@@ -252,7 +252,7 @@ class BlockingClient(Blocking):
         self,
         addresses: str | Iterable[str],
         *,
-        secret: str,
+        secret: str = "",
         cluster_id: str = "",
         name: str = "",
         timeout_s: float = 5.0,

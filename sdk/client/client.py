@@ -21,6 +21,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
+from importlib import import_module
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -77,17 +78,19 @@ from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.subscription import OnDeleted, Start
 
 DEFAULT_BACKOFF = Backoff()
+_DATABASE = "allsource.database.dispatch"
 
 _H = TypeVar("_H", bound=Callable[..., Any])
 
 
 class Client(ClientWrites):
-    """A connection to a cluster. Use it with `async with`, and share one client across the program.
+    """A connection to a cluster or a database. Use it with `async with`, and share one across the program.
 
     It discovers the other nodes, sends each call to the partition's leader, and keeps many calls in flight.
     A client belongs to one event loop, cannot be reopened, and does not survive a fork.
 
-    - `addresses`: one or more `"host:port"`, with the native port.
+    - `addresses`: one or more `"host:port"`, with the native port. A `postgresql://` address keeps the
+      store in that database instead; `secret`, `tls`, `name`, `compression` and the ids are then unused.
     - `secret`: the client secret or an access token. Leave it empty if the certificate in `tls`
       authenticates a user.
     - `cluster_id`: reject any other cluster.
@@ -115,7 +118,7 @@ class Client(ClientWrites):
         self,
         addresses: str | Iterable[str],
         *,
-        secret: str,
+        secret: str = "",
         cluster_id: str = "",
         name: str = "",
         timeout_s: float = 5.0,
@@ -127,10 +130,16 @@ class Client(ClientWrites):
         causation: bool = False,
     ) -> None:
         self._causation = flag("causation", causation)
-        self._seeds = arguments.seeds(addresses)
+        self._database = arguments.database_of(addresses)
+        self._maintains = True
+        """Whether it fires the timers of a database, and applies its retention policies."""
+        if self._database:
+            import_module(_DATABASE).check_address(self._database)
+            secret = ""
+        self._seeds = [] if self._database else arguments.seeds(addresses)
         self._cluster = SameCluster(arguments.name_of("founding_id", founding_id))
         config = DiallerConfig.client(
-            arguments.secret_of(secret, tls),
+            secret if self._database else arguments.secret_of(secret, tls),
             cluster_id=arguments.name_of("cluster_id", cluster_id),
             name=arguments.name_of("name", name),
         )
@@ -141,7 +150,7 @@ class Client(ClientWrites):
             whole_number("inflight_max", inflight_max),
             whole_number("inflight_bytes_max", inflight_bytes_max),
         )
-        self._compress = flag("compression", compression)
+        self._compress = flag("compression", compression) and not self._database
         self._tls = arguments.tls_of(tls)
         self._clock = HybridClock(time.monotonic)
         self._older_nodes = OlderNodes()
@@ -162,6 +171,20 @@ class Client(ClientWrites):
         """
         if self._dispatcher is not None:
             raise InvalidRequest("a client is opened once; make a new one to connect again")
+        self._process = os.getpid()
+        try:
+            await (self._open_database() if self._database else self._open_cluster())
+        except BaseException:  # also on cancellation, after which nobody would call `close`
+            await self.close()
+            raise
+
+    async def _open_database(self) -> None:
+        self._dispatcher = dispatcher = import_module(_DATABASE).DatabaseDispatcher(
+            self._inflight, self._clock, self._database, maintains=self._maintains
+        )
+        await dispatcher.open(self._timeout_s)
+
+    async def _open_cluster(self) -> None:
         wakeup = asyncio.Event()
 
         def changed() -> None:
@@ -179,16 +202,12 @@ class Client(ClientWrites):
             self._inflight, self._clock, learned, lambda: shut_out(dialler), unreachable
         )
         dialler = Dialler(self._config, dispatcher, changed, self._tls, self._timeout_s)
-        self._dispatcher, self._dialler, self._process = dispatcher, dialler, os.getpid()
-        try:
-            await connect_to_one(
-                self._seeds, dialler, dispatcher.connected, wakeup, self._timeout_s, self._secret_hint
-            )
-            if not self._cluster.is_given:
-                await compare_seeds(self._seeds, dialler, wakeup)
-        except BaseException:  # also on cancellation, after which nobody would call `close`
-            await self.close()
-            raise
+        self._dispatcher, self._dialler = dispatcher, dialler
+        await connect_to_one(
+            self._seeds, dialler, dispatcher.connected, wakeup, self._timeout_s, self._secret_hint
+        )
+        if not self._cluster.is_given:
+            await compare_seeds(self._seeds, dialler, wakeup)
 
     async def close(self) -> None:
         """Close every connection. Calls in flight are rejected, or raise `OutcomeUnknown` if they were
@@ -197,6 +216,7 @@ class Client(ClientWrites):
             return
         if self._dispatcher is not None:
             self._dispatcher.close()
+            await self._dispatcher.wait_closed()
         if self._dialler is not None:
             await self._dialler.close()
 
@@ -287,7 +307,14 @@ class Client(ClientWrites):
 
     @property
     def _access(self) -> Access:
-        return Access(self, self._feed, self._beat, self._count_lag, find_id=self._find_id)
+        return Access(
+            self,
+            self._feed,
+            self._beat,
+            self._count_lag,
+            find_id=self._find_id,
+            can_move=bool(self._database),
+        )
 
     async def _find_id(self, partition: int, event_id: bytes) -> list[Event]:
         return (await self._fetch(FindEventId(partition, event_id), PartitionPage)).events()
@@ -329,8 +356,21 @@ def partition_count(client: Client) -> int:
     return client._partition_count()
 
 
+def uses_database(client: Client) -> bool:
+    """Whether the client's store is a database."""
+    return bool(client._database)
+
+
+def without_maintenance(client: Client) -> Client:
+    """Make a client that is not open yet leave a database's timers and retention to the application."""
+    client._maintains = False
+    return client
+
+
 async def limits_of(client: Client) -> WireLimits:
-    """The limits that a connected node announced in its handshake."""
+    """The limits that a connected node announced in its handshake. A database has the default ones."""
+    if client._database:
+        return WireLimits()
     while True:
         for connection in client._open_dispatcher().routes.open.values():
             if connection.welcome is not None:

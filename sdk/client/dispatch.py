@@ -417,6 +417,9 @@ class Dispatcher:
         for call in waiting:
             self._settle(call, error_at_deadline(call, _CLOSED))
 
+    async def wait_closed(self) -> None:
+        """After `close`, release what the dispatcher owns. The dialler owns the connections to nodes."""
+
 
 def _over(calls: Iterable[Call], now: float) -> list[Call]:
     """The calls that have timed out or were cancelled."""

@@ -17,3 +17,11 @@ def backoff_s(failures: int, first_s: float, longest_s: float, jitter: float = 1
         return 0.0
     doubled_s = first_s * (1 << min(failures - 1, _DOUBLINGS_MAX))
     return min(doubled_s, longest_s) * (0.5 + 0.5 * jitter)
+
+
+BUSY_POLL_S, IDLE_POLL_S = 0.005, 0.5
+
+
+def poll_interval_s(idle_s: float, most_s: float = IDLE_POLL_S) -> float:
+    """The pause of a loop that polls a database, and has found nothing new for `idle_s`."""
+    return max(BUSY_POLL_S, min(idle_s / 10, most_s))

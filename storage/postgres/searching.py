@@ -24,6 +24,8 @@ from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of,
 
 LOOKUPS_MAX = 8192
 """The most lookups in the index of labels for one page."""
+PAGE_BYTES = 4 << 20
+"""A page ends with the event whose data and metadata bring it to this size."""
 
 LAST_POSITION = "SELECT last_position FROM partitions WHERE partition_id = $1"
 LAST_NUMBER = f"""
@@ -53,9 +55,10 @@ async def search(connection: Any, read: Search, *, has_label_tables: bool) -> Fo
     last, step = rows[-1][:2]
     if step is None:
         return Found([], last, 0)
-    events = labelled_events_of([row[2:] for row in rows])
+    events = labelled_events_of([row[3:] for row in rows])
     following = (events[-1].tag_number if read.tag else events[-1].position) + (1 if read.forward else -1)
-    has_more = (step == steps or len(events) == read.limit) and following <= last
+    is_full = sum([len(event.data) + len(event.metadata) for event in events]) >= PAGE_BYTES
+    has_more = (step == steps or len(events) == read.limit or is_full) and following <= last
     return Found(matching_events(read, events), last, following if has_more else 0, events[-1].timestamp_us)
 
 
@@ -83,7 +86,7 @@ def _statement(has_tag: bool, forward: bool, is_indexed: bool, has_label_tables:
             FROM items"""
     else:
         following = "SELECT NULL::bigint"
-    labels = labels_column(has_label_tables)
+    labels, size = labels_column(has_label_tables), "octet_length(data) + octet_length(metadata_bytes)"
     return f"""
         WITH RECURSIVE items (item_labels, item_types) AS MATERIALIZED (
             SELECT * FROM json_to_recordset($3::text::json) AS item (labels text[], types text[])
@@ -96,15 +99,17 @@ def _statement(has_tag: bool, forward: bool, is_indexed: bool, has_label_tables:
             WHERE following.number BETWEEN low AND high AND step < $8::integer
         )
         SELECT last, page.* FROM bounds LEFT JOIN (
-            SELECT step, {EVENT_COLUMNS}, {labels} FROM leap, LATERAL (
+            SELECT step, sum({size}) OVER (ROWS UNBOUNDED PRECEDING) - ({size}) AS earlier_bytes,
+                   {EVENT_COLUMNS}, {labels}
+            FROM leap, LATERAL (
                 SELECT * FROM events WHERE {key} AND {number} BETWEEN leap.number AND leap.number
                 ORDER BY {number} LIMIT 1) AS event
             WHERE step = $8 OR (
                 step > 0 AND NOT starts_with(stream_id, '{SYSTEM_PREFIX}')
-                AND octet_length(data) + octet_length(metadata_bytes) + encoding > 0
+                AND {size} + encoding > 0
                 AND event_type <> ALL ($4::text[])
                 AND EXISTS (
                     SELECT FROM items WHERE item_labels <@ coalesce({labels}, '{{}}')
                     AND (item_types = '{{}}' OR event_type = ANY (item_types))))
-            LIMIT $9::bigint) AS page ON true
+            LIMIT $9::bigint) AS page ON earlier_bytes < {PAGE_BYTES}
     """

@@ -39,9 +39,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.config.schema import Limits
 from allsource.storage.interface import Storage
 from allsource.storage.model.stream_names.group_filter import GroupFilter
-from allsource.storage.model.timer_state.timer_causes import exported
-from allsource.storage.model.timer_state.timer_records import ended_in, may_have_forgotten, remembers_timers
-from allsource.storage.model.timers import Edition
+from allsource.storage.model.timer_state.timer_records import remembers_timers
 from allsource.storage.reading.backlog import Backlog
 from allsource.storage.reading.continuation import Continuation
 from allsource.storage.reading.deleted import DeletedScan, DeletedSoFar
@@ -182,16 +180,7 @@ class Pages(LogReader):
         if (after := request.fired_after) is None:
             return TimersPage(partition, last, pending, next_after)
         fired = [
-            RememberedTimers(
-                each.stream,
-                each.fired,
-                ended_in(each),
-                each.former,
-                each.cleared,
-                exported(each.causes, may_have_forgotten=may_have_forgotten(each)),
-                Edition(changed_us, each.revision),
-                each.retired,
-            )
+            RememberedTimers.of(each, changed_us)
             for each, changed_us, index in streams
             if index > after and (after or remembers_timers(each))
         ]

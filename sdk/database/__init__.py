@@ -1,0 +1,19 @@
+"""database: serves a client with a PostgreSQL address in its own process, without a node.
+
+The client builds the same requests as for a cluster. This package responds to them from the tables of the
+PostgreSQL repository, so commands, consumers and the relay do not know which store they use.
+
+Modules
+    dispatch    passes a client's calls to the service's thread
+    service     takes a call through its queue and its retries, until its deadline
+    queues      shares a few connections among many calls
+    store       the repository, with the requests that it can serve itself
+    pages       pages of events, and the lag of a group
+    listings    the pages that only `export` and searches by id need, and timers
+    long_polls  one polling loop for all subscriptions
+    heartbeats  coordinates consumer groups
+
+Constraints
+    The client loads `dispatch` by name, because its static imports must not reach a backend.
+    Nothing outlasts a transaction on the server, so PgBouncer may pool in transaction mode.
+"""

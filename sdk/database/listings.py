@@ -1,0 +1,133 @@
+"""The pages of timers, of the ids of deleted events, and of a search by event id."""
+
+from __future__ import annotations
+
+from typing import Any
+from uuid import UUID
+
+from allsource.cluster.protocol.requests import (
+    DeletedPage,
+    FindEventId,
+    PartitionPage,
+    ReadDeleted,
+    ReadTimers,
+    RememberedTimers,
+    TimersPage,
+)
+from allsource.database.pages import SCANNED_MAX, packed
+from allsource.database.store import Store
+from allsource.storage.model.deletion.deleted_parts import SKIPPED_TYPE, DeletedPart
+from allsource.storage.model.partition import SYSTEM_PREFIX, partition_of, tag_of
+from allsource.storage.model.timer_state.timer_records import remembers_timers, timers_in
+from allsource.storage.postgres.deleting import HAS_TYPES
+from allsource.storage.postgres.searching import LAST_POSITION, PAGE_BYTES
+from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
+
+PARTS_MAX = 1000
+
+_TIMER_SIZES = f"""
+    SELECT stream_id, octet_length(record) FROM timers
+    WHERE stream_id > $1 AND (queued_us IS NOT NULL OR $2) ORDER BY stream_id LIMIT {SCANNED_MAX}
+"""
+_END = "SELECT last_position, last_timestamp_us FROM partitions WHERE partition_id = $1"
+_TIMERS = f"""
+    SELECT ends.*, (
+        SELECT append_position FROM events WHERE partition_id = $1 AND position > $3
+        ORDER BY position LIMIT 1
+    ), record, changed_us, append_position
+    FROM ({_END}) AS ends LEFT JOIN (unnest($2::text[]) AS name CROSS JOIN LATERAL (
+        SELECT * FROM timers WHERE stream_id BETWEEN name AND name ORDER BY stream_id LIMIT 1
+    ) AS found) ON true
+"""
+_DELETED = f"""
+    SELECT {{number}}, stream_id, first_version, least(event_count, (
+        SELECT version FROM events e WHERE e.stream_id = part.stream_id ORDER BY version LIMIT 1
+    ) - first_version), uuid_send(first_id), event_types
+    FROM deleted_parts AS part
+    WHERE partition_id = $1 AND {{number}} BETWEEN $2 AND $3 AND strpos(stream_id, $4) > 0
+    ORDER BY position LIMIT {PARTS_MAX}
+"""
+_WITH_ID = f"""
+    SELECT {EVENT_COLUMNS}, {{labels}} FROM (
+        (SELECT * FROM events WHERE partition_id = $1 AND position BETWEEN $3 AND $4
+            AND uuid_send(id) = uuid_send($2) ORDER BY position DESC)
+        UNION ALL
+        (SELECT * FROM events WHERE $5 AND partition_id = $1 AND part_count IS NOT NULL
+            AND id BETWEEN $2 AND $2 ORDER BY id)) AS found
+"""
+
+
+async def timers_page(store: Store, read: ReadTimers) -> TimersPage:
+    """The table has only each stream's newest record. If one is newer than `at_position`, the page is as of
+    a later position, and says so. The partition's newest timestamp takes the place of a log index."""
+    partition = read.partition
+
+    async def page(has_timers: bool) -> TimersPage:
+        if not has_timers:
+            ((end, newest_us),) = await store.fetch(_END, partition)
+            return TimersPage(partition, _position(read, end, None, []), (), "", (), newest_us)
+        names, next_after = ([read.stream], "") if read.stream else await _timer_streams(store, read)
+        rows = await store.fetch(_TIMERS, partition, names, read.at_position)
+        end, newest_us, next_append = rows[0][:3]
+        rows = [row for row in rows if row["record"] is not None]
+        records = [(timers_in(row["record"]), row["changed_us"]) for row in rows]
+        pending = [(timers.stream, timers.pending) for timers, _ in records if timers.pending]
+        after = read.fired_after
+        fired = [
+            RememberedTimers.of(timers, changed_us)
+            for timers, changed_us in records
+            if after is not None and changed_us > after and (after or remembers_timers(timers))
+        ]
+        position = _position(read, end, next_append, [row[-1] for row in rows])
+        return TimersPage(partition, position, tuple(pending), next_after, tuple(fired), newest_us)
+
+    return await store.with_labels(page)
+
+
+def _position(read: ReadTimers, end: int, next_append: int | None, appends: list[int]) -> int:
+    """The position as of which a page shows its records. `appends` are the first positions of their
+    appends, and `next_append` is that of the event after `at_position`."""
+    wanted = read.at_position
+    if wanted is None or any(first > wanted or first == next_append for first in appends):
+        return end
+    return min(wanted, end)
+
+
+async def _timer_streams(store: Store, read: ReadTimers) -> tuple[list[str], str]:
+    """The streams of a page, and the `after` of the next one. The table does not store partitions."""
+    needs_ended = read.at_position is not None or read.fired_after is not None
+    rows, names, size = await store.fetch(_TIMER_SIZES, read.after, needs_ended), [], 0
+    for name, record_bytes in rows:
+        if partition_of(name, store.partition_count) == read.partition:
+            names.append(name)
+            if (size := size + record_bytes) >= PAGE_BYTES:
+                return names, name
+    return names, rows[-1][0] if len(rows) == SCANNED_MAX else ""
+
+
+async def deleted_page(store: Store, read: ReadDeleted) -> DeletedPage:
+    """The deleted parts whose ids the store still knows."""
+    if not any(has_types for (has_types,) in await store.fetch(HAS_TYPES)):
+        return DeletedPage(read.partition, (), 0)
+    number, in_name = ("first_tag_number", f"{{{read.tag}}}") if read.tag else ("position", "")
+    rows = await store.fetch(_DELETED.format(number=number), read.partition, read.first, read.last, in_name)
+    parts = [
+        (stream, DeletedPart(version, count, first_id, tuple(dict.fromkeys(types))))
+        for _, stream, version, count, first_id, types in rows
+        if types and set(types) != {SKIPPED_TYPE} and not stream.startswith(SYSTEM_PREFIX)
+        if stream.startswith(read.prefixes or read.prefix) and read.tag in ("", tag_of(stream))
+    ]
+    return DeletedPage(read.partition, tuple(parts), rows[-1][0] + 1 if len(rows) == PARTS_MAX else 0)
+
+
+async def events_with_id(store: Store, read: FindEventId) -> PartitionPage:
+    """One step of a backward scan. The first step also asks the index of the appends' first ids."""
+    ((end,),) = await store.fetch(LAST_POSITION, read.partition)
+    high = min(read.from_position or end, end)
+    low = max(1, high + 1 - SCANNED_MAX)
+    arguments: list[Any] = [read.partition, UUID(bytes=read.event_id), low, high, not read.from_position]
+    rows = await store.with_labels(
+        lambda has_labels: store.fetch(_WITH_ID.format(labels=labels_column(has_labels)), *arguments)
+    )
+    slices, labels = packed(list({event.position: event for event in labelled_events_of(rows)}.values()))
+    return PartitionPage(read.partition, end, low - 1, False, slices, labels=labels)

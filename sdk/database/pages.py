@@ -1,0 +1,246 @@
+"""Pages of events, each from one statement, and so from one snapshot.
+
+The statement walks along the numbers of a stream, a tag or a partition, as a node scans its log. It stops
+at the read's limit, after `PAGE_BYTES`, or after `SCANNED_MAX` rows, so a filter that matches nothing still
+has a bounded cost. Only the wanted rows and the last one leave the server, each with its ordinal. Numbers
+have no gaps, so the ordinal shows how many events were deleted.
+
+`storage.postgres.lookups` explains the form of the conditions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+from typing import Any, NamedTuple
+
+from allsource.cluster.protocol.requests import FindEvents, FoundPage, Lag, ReadLag
+from allsource.database.store import Store
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.chunks import PLAIN, Chunk
+from allsource.storage.model.deletion.deletions import INTACT
+from allsource.storage.model.errors import NotFound
+from allsource.storage.model.events import Event
+from allsource.storage.model.packing import pack
+from allsource.storage.model.partition import DELETIONS, GROUPS, SYSTEM_PREFIX
+from allsource.storage.model.reads.notices import is_record, only_notices
+from allsource.storage.model.reads.pages import (
+    ChunkSlice,
+    Page,
+    PageRead,
+    PartitionPage,
+    ReadPartition,
+    ReadStream,
+    ReadTag,
+    SliceLabels,
+    Slices,
+    StreamPage,
+    TagPage,
+)
+from allsource.storage.model.stream_names.groups import is_bookkeeping
+from allsource.storage.model.times import as_datetime, as_microseconds
+from allsource.storage.postgres.deleting import STREAM_STATES, state_in
+from allsource.storage.postgres.lookups import last_until
+from allsource.storage.postgres.searching import LAST_NUMBER, LAST_POSITION, PAGE_BYTES
+from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
+
+SCANNED_MAX = 10_000
+_LATEST_US = 1 << 57
+"""Later than any event."""
+_COUNTED_MAX = 2000
+"""Beyond this many events of a partition, a lag is an estimate."""
+
+_NO_STREAM = "NULL::timestamptz, NULL::timestamptz, NULL::bytea"
+_SOURCES = {
+    "stream": (
+        "stream_id = $2",
+        "version",
+        f"""SELECT coalesce(current_version, 0), created_at, updated_at, state
+        FROM (SELECT) AS one LEFT JOIN (
+            SELECT * FROM {STREAM_STATES} WHERE stream_id BETWEEN $2 AND $2 ORDER BY stream_id LIMIT 1
+        ) AS stream ON true""",
+    ),
+    "tag": ("tag = $2", "tag_number", f"SELECT ({LAST_NUMBER}), {_NO_STREAM}"),
+    "partition": ("partition_id = $1", "position", f"SELECT ({LAST_POSITION} AND $2 = ''), {_NO_STREAM}"),
+}
+"""For each kind of source: the condition for its events, the column of their numbers, and the query for its
+newest number and a stream's metadata."""
+_IS_RECORD = f"starts_with(stream_id, '{DELETIONS}')"
+_IS_WANTED = f"""
+    stream_id ^@ ANY ($5::text[]) AND event_type <> ALL ($7::text[])
+        AND (cardinality($6::text[]) = 0 OR event_type = ANY ($6))
+    OR $8 AND {_IS_RECORD} AND payload ->> 'stream' ^@ ANY ($5)
+        AND NOT payload ->> 'stream' ^@ ANY (ARRAY['{GROUPS}', '{DELETIONS}'])"""
+"""`storage.reading.filters.Filter` in SQL."""
+
+
+@cache
+def _statement(kind: str, forward: bool, has_period: bool, has_data: bool, has_labels: bool) -> str:
+    """The statement for the arguments that `_scan` passes."""
+    key, number, head = _SOURCES[kind]
+    low, high = ("$3::bigint", "newest") if forward else ("1::bigint", "least($3::bigint, newest)")
+    if has_period:
+        low = f"greatest({low}, {last_until(key, number, '< $9')} + 1)"
+        high = f"least({high}, {last_until(key, number, '<= $10')})"
+    order = number if forward else f"{number} DESC"
+    is_sent = "wanted" if has_data else f"wanted AND {_IS_RECORD}"
+    size = f"CASE WHEN {is_sent} THEN octet_length(data) + octet_length(metadata_bytes) ELSE 0 END"
+    return f"""
+        SELECT ({LAST_POSITION}), newest, low, high,
+               CASE WHEN taken IS NULL OR taken = 0 THEN created_at END,
+               CASE WHEN taken IS NULL OR taken = 0 THEN updated_at END,
+               CASE WHEN taken IS NULL OR taken = 0 THEN state END,
+               ordinal, wanted, is_last, {EVENT_COLUMNS}, labels
+        FROM (SELECT *, {low} AS low, {high} AS high
+              FROM ({head} OFFSET 0) AS head (newest, created_at, updated_at, state) OFFSET 0) AS bounds
+        LEFT JOIN LATERAL (
+            SELECT * FROM (
+                SELECT stream_id, version, partition_id, position, timestamp, id, event_type, encoding,
+                       tag_number, {labels_column(has_labels)} AS labels, wanted,
+                       CASE WHEN {is_sent} THEN data ELSE '' END AS data,
+                       CASE WHEN {is_sent} THEN metadata_bytes ELSE '' END AS metadata_bytes,
+                       row_number() OVER walk AS ordinal, lead(false, 1, true) OVER walk AS is_last,
+                       sum(wanted::integer) OVER walk - wanted::integer AS taken,
+                       sum({size}) OVER walk - {size} AS taken_bytes
+                FROM (SELECT *, ({_IS_WANTED}) IS TRUE AS wanted FROM events
+                      WHERE {key} AND {number} BETWEEN low AND high ORDER BY {order} LIMIT {SCANNED_MAX}
+                ) AS scanned
+                WINDOW walk AS (ORDER BY {order} ROWS UNBOUNDED PRECEDING)) AS walked
+            WHERE (wanted OR is_last) AND taken_bytes < {PAGE_BYTES} LIMIT $4::bigint) AS page ON true
+    """
+
+
+_EVENT_AT = 10
+"""The first column of a row's event."""
+
+
+class _Scan(NamedTuple):
+    head: Any
+    """The first row, which has a stream's metadata."""
+    partition_end: int
+    newest: int
+    events: list[Event]
+    next_from: int
+    """0 if the scan has reached its end."""
+    deleted: int
+    reached_us: int
+
+
+async def _scan(store: Store, read: PageRead, *, has_data: bool = True) -> _Scan:
+    source, forward = store.source_of(read), read.forward
+    prefixes, notices, since_us, until_us = [""], False, 0, getattr(read, "until_us", 0)
+    if isinstance(read, ReadPartition):
+        prefixes, notices, since_us = list(read.prefixes or [read.prefix]), read.notices, read.since_us
+    period = [as_datetime(since_us), as_datetime(until_us or _LATEST_US)] if since_us or until_us else []
+    start = read[1] or (1 if forward else NUMBER_MAX)
+    rows = await store.with_labels(
+        lambda has_labels: store.fetch(
+            _statement(source.kind, forward, bool(period), has_data, has_labels),
+            *(source.partition, source.name, start, read.limit),
+            *(prefixes, read.types, read.not_types, notices, *period),
+        )
+    )
+    await store.check_history(read)
+    head, last = rows[0], rows[-1]
+    end, newest, low, high = head[:4]
+    if last["ordinal"] is None:
+        return _Scan(head, end, newest, [], 0, max(0, high + 1 - low) if read.limit else 0, 0)
+    events = labelled_events_of([row[_EVENT_AT:] for row in rows])
+    number, reached_us = source.number_of(events[-1]), events[-1].timestamp_us
+    if not last["wanted"]:
+        events.pop()
+    if last["is_last"] and last["ordinal"] < SCANNED_MAX and len(events) < read.limit:
+        number = high if forward else low  # the remaining numbers are deleted
+    following, covered = (number + 1, number + 1 - low) if forward else (number - 1, high + 1 - number)
+    next_from = following if low <= following <= high else 0
+    return _Scan(head, end, newest, events, next_from, covered - last["ordinal"], reached_us)
+
+
+async def page_of(store: Store, read: PageRead) -> tuple[Page, int]:
+    """The page, and a position up to which it has seen its partition. Raises `NotFound`, `StreamDeleted`
+    or `HistoryChanged`."""
+    partition = store.source_of(read).partition
+    if isinstance(read, ReadTag) and read.query is not None:
+        found = await store.search(read)
+        scan = _Scan(None, 0, found.last_number, found.events, found.next_from, 0, 0)
+    else:
+        scan = await _scan(store, read)
+    if isinstance(read, ReadStream):
+        return _stream_page(read, partition, scan), scan.partition_end
+    (slices, labels), forward = packed(scan.events), read.forward
+    if isinstance(read, ReadTag):
+        ends = scan.newest, scan.next_from
+        tag = TagPage(read.tag, partition, *ends, forward, slices, scan.deleted, labels, store.history)
+        return tag, scan.partition_end
+    ends = scan.newest, scan.next_from or (scan.newest + 1 if forward else 0)
+    reached_us = scan.reached_us if read.ordered else 0
+    return PartitionPage(partition, *ends, forward, slices, scan.deleted, reached_us, labels), scan.newest
+
+
+def _stream_page(read: ReadStream, partition: int, scan: _Scan) -> StreamPage:
+    """For a long poll, a missing or deleted stream is an empty one."""
+    stream, (created_at, updated_at, stored_state) = read.stream, scan.head[4:7]
+    if not scan.newest:
+        if read.waits:
+            return StreamPage(stream, partition, 0, 0, 0, 0, read.forward, ())
+        raise NotFound(f"no stream {stream!r}: nothing was appended to it yet", stream=stream)
+    state = state_in(stored_state)
+    if state.forever or not read.waits:
+        state.check_readable(stream, scan.newest)
+    slices, labels = packed(scan.events)
+    return StreamPage(
+        *(stream, partition, scan.newest, as_microseconds(created_at), as_microseconds(updated_at)),
+        next_from=scan.next_from if scan.next_from >= state.first_version else 0,
+        forward=read.forward,
+        slices=slices,
+        deleted=scan.deleted if read.forward and read.from_version else 0,
+        first_version=state.first_version,
+        removals=None if read.limit or state is INTACT else state.removals,
+        labels=labels,
+    )
+
+
+async def end_of_partition(store: Store, read: PageRead, end: int) -> PartitionPage:
+    """The empty page of a read that starts after the position `end`. Raises `HistoryChanged`."""
+    await store.check_history(read)
+    return PartitionPage(store.source_of(read).partition, end, end + 1, True, ())
+
+
+async def found_page(store: Store, read: FindEvents) -> FoundPage:
+    """A page of the events that have the labels."""
+    found = await store.search(read)
+    ends = found.last_number, found.next_from, found.next_us
+    return FoundPage(read.partition, *ends, read.forward, *packed(found.events), False)
+
+
+async def lag(store: Store, read: ReadLag) -> Lag:
+    """Count the first part of a backlog, and estimate the rest from it."""
+    filters = {
+        name: getattr(read, name) for name in ("prefix", "prefixes", "types", "not_types", "notices")
+    }
+    backlog = ReadPartition(read.partition, read.position + 1, _COUNTED_MAX, **filters)
+    scan = await _scan(store, backlog, has_data=False)
+    events = [event for event in scan.events if not is_bookkeeping(event.stream, event.type)]
+    if read.notices:
+        events = only_notices(events)
+    elif not read.prefix.startswith(SYSTEM_PREFIX):
+        events = [event for event in events if not is_record(event)]
+    oldest_us = events[0].timestamp_us if events else 0
+    if not scan.next_from:
+        return Lag(read.partition, scan.newest, len(events), True, oldest_us)
+    share = len(events) / (scan.next_from - backlog.from_position)
+    estimate = max(1, round(share * (scan.newest - read.position)))
+    return Lag(read.partition, scan.newest, estimate, False, oldest_us or scan.reached_us)
+
+
+def packed(events: Sequence[Event]) -> tuple[Slices, SliceLabels]:
+    """Events in the form in which a page holds them."""
+    chunks = [pack([(each.id, each.type, each.data, each.metadata, each.encoding)]) for each in events]
+    slices = [
+        ChunkSlice(
+            *(each.stream, each.version, each.position, each.tag_number, each.timestamp_us),
+            *(0, 1, Chunk(1, len(chunk), PLAIN, chunk)),
+        )
+        for each, chunk in zip(events, chunks, strict=True)
+    ]
+    return tuple(slices), tuple([(each.position, each.labels) for each in events if each.labels])

@@ -1,0 +1,82 @@
+"""Shares a few connections among many calls.
+
+A caller that gives up leaves its queue, but work that has started goes on. Cancelling a statement closes
+its connection, and an overloaded server would then also have to start a process for each late call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
+from typing import Any, Generic, TypeVar
+
+_T = TypeVar("_T")
+_Key = TypeVar("_Key", bound=Hashable)
+
+
+class Tasks:
+    """The work that has started."""
+
+    def __init__(self) -> None:
+        self._running: set[asyncio.Task[Any]] = set()
+
+    def start(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+        """Run work whose outcome nobody may wait for."""
+        task = asyncio.create_task(work)
+        self._running.add(task)
+        task.add_done_callback(self._forget)
+        return task
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        self._running.remove(task)
+        if not task.cancelled():
+            task.exception()
+
+    async def cancel(self) -> None:
+        """Cancel all work, and wait for its end."""
+        for task in self._running:
+            task.cancel()
+        await asyncio.gather(*self._running, return_exceptions=True)
+
+
+async def _result_of(task: asyncio.Task[_T]) -> _T:
+    """Like `asyncio.shield`, which from Python 3.14 on logs an error that its caller no longer awaits."""
+    await asyncio.wait([task])
+    return task.result()
+
+
+class CallQueue:
+    """Runs the calls of one kind in order of arrival, `width` at a time."""
+
+    def __init__(self, tasks: Tasks, width: int) -> None:
+        self._tasks = tasks
+        self._slots = asyncio.Semaphore(width)
+
+    async def run(self, begin: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+        """Wait for a slot, and then for the work that `begin` returns."""
+        await self._slots.acquire()
+        task = self._tasks.start(begin())
+        task.add_done_callback(lambda _: self._slots.release())
+        return await _result_of(task)
+
+
+class BatchedRead(Generic[_Key, _T]):
+    """Serves concurrent lookups with one statement, and runs one such statement at a time. A lookup never
+    joins a statement that has started, so it sees every earlier commit."""
+
+    def __init__(self, tasks: Tasks, read: Callable[[list[_Key]], Awaitable[Sequence[_T]]]) -> None:
+        self._tasks, self._read = tasks, read
+        self._lock = asyncio.Lock()
+        self._keys: set[_Key] = set()
+        self._next: asyncio.Task[dict[_Key, _T]] | None = None
+
+    async def get(self, key: _Key) -> _T:
+        """The value that `read` returns for this key."""
+        self._keys.add(key)
+        self._next = self._next or self._tasks.start(self._read_next())
+        return (await _result_of(self._next))[key]
+
+    async def _read_next(self) -> dict[_Key, _T]:
+        async with self._lock:
+            keys, self._keys, self._next = list(self._keys), set(), None
+            return dict(zip(keys, await self._read(keys), strict=True))

@@ -1,0 +1,195 @@
+"""Takes a call through its queue and its attempts. `client.calls` decides about retries, as for a cluster.
+
+Each kind of call has its own queue, so a flood of one kind delays the others by only a few statements. An
+overloaded process therefore keeps its partitions, stores its positions and drains its outbox.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import defaultdict
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any
+
+from allsource.client.calls import Call, RetryAction, asked_to_wait_s, error_at_deadline, judge
+from allsource.client.errors import ClientClosed, ConnectionRefused
+from allsource.cluster.protocol import requests
+from allsource.cluster.protocol.requests import AppendRequest, AppendResult, PageRead, Result
+from allsource.database import listings, pages
+from allsource.database.heartbeats import GroupLog
+from allsource.database.long_polls import LongPolls
+from allsource.database.queues import BatchedRead, CallQueue, Tasks
+from allsource.database.store import Store
+from allsource.storage.embedded.append_order import PartitionTurns
+from allsource.storage.model.appends.append_results import unknown_because
+from allsource.storage.model.clock import newest_timestamp
+from allsource.storage.model.errors import AllsourceError, Overloaded, StorageFault, Unavailable
+from allsource.storage.model.reads.pages import Page, newest_of
+
+Outcome = Result | AllsourceError
+
+_RESERVE_SHARE, _RESERVE_MAX_S = 0.2, 0.5
+"""An append does not start in this last part of its timeout. Otherwise every append in a long queue would
+start just before its deadline, and end with an unknown outcome."""
+_POLL_SHARE = 0.8
+"""The part of its timeout for which a long poll waits."""
+_REOPEN_S = 0.25
+
+READS: dict[type, Callable[[Store, Any], Coroutine[Any, Any, Result]]] = {
+    requests.DescribeCluster: Store.describe,
+    requests.FindEventId: listings.events_with_id,
+    requests.FindEvents: pages.found_page,
+    requests.ListStreams: Store.streams_page,
+    requests.LookupIds: Store.ids_page,
+    requests.ReadDeleted: listings.deleted_page,
+    requests.ReadLag: pages.lag,
+    requests.ReadStats: Store.stats_page,
+    requests.ReadTimers: listings.timers_page,
+}
+"""The reads that need nothing but their queue."""
+
+
+class Service:
+    """Serves the calls of one client. Its coroutines must all run in one event loop."""
+
+    def __init__(self, store: Store) -> None:
+        self.is_closed = False
+        self._store, self._tasks = store, Tasks()
+        self._queues: dict[object, CallQueue] = defaultdict(
+            partial(CallQueue, self._tasks, store.pool_size)
+        )
+        self._turns: dict[str, PartitionTurns] = defaultdict(PartitionTurns)
+        self._marks = BatchedRead(self._tasks, store.marks)
+        self._polls = LongPolls(store, self._tasks)
+        self._groups: dict[str, GroupLog] = {}
+        self._deadlines: set[asyncio.Timeout] = set()
+
+    async def open(self, timeout_s: float) -> None:
+        """Create or upgrade the schema. Raises `ConnectionRefused` if a retry cannot help, and
+        `Unavailable` if the server stays unreachable for `timeout_s`. A migration may take longer."""
+        loop = asyncio.get_running_loop()
+        end = loop.time() + timeout_s
+        while True:
+            try:
+                await self._store.__aenter__()
+                return
+            except StorageFault as error:
+                raise ConnectionRefused(error.message, reason=error.code) from error
+            except Unavailable:
+                if loop.time() + _REOPEN_S > end:
+                    raise
+            await asyncio.sleep(_REOPEN_S)
+
+    async def close(self) -> None:
+        """End every call as its deadline would, and close the connections."""
+        self.is_closed = True
+        for deadline in self._deadlines:
+            if not deadline.expired():
+                deadline.reschedule(0)
+        while self._deadlines:  # noqa: ASYNC110 (each ends within a few iterations)
+            await asyncio.sleep(0)
+        await self._tasks.cancel()
+        await self._store.__aexit__(None, None, None)
+
+    async def serve(self, call: Call, timeout_s: float) -> Outcome:
+        """The result of a call, or its error. The service owns the call's state until then."""
+        if self.is_closed:
+            return ClientClosed("this client is closed")
+        call.deadline = asyncio.get_running_loop().time() + timeout_s  # on this loop's clock
+        reserve_s = min(_RESERVE_SHARE * timeout_s, _RESERVE_MAX_S) if call.writes else 0.0
+        deadline = asyncio.timeout_at(call.deadline - reserve_s)
+        self._deadlines.add(deadline)
+        try:
+            async with deadline:
+                return await self._attempts(call, deadline)
+        except TimeoutError:
+            where = self._store.target.description
+            if self.is_closed:
+                call.last_error = ClientClosed("this client was closed; nothing was changed")
+            call.last_error = call.last_error or Overloaded(
+                f"{where} did not serve the call within {timeout_s:.3g} s; nothing was changed"
+            )
+            return error_at_deadline(call, where)
+        finally:
+            self._deadlines.remove(deadline)
+
+    async def _attempts(self, call: Call, deadline: asyncio.Timeout) -> Outcome:
+        start_by = deadline.when()
+        while True:
+            try:
+                result = await (self._append(call, deadline) if call.writes else self._read(call))
+            except AllsourceError as error:
+                call.sent_at = 0.0
+                action = judge(call, error, "")
+                if action is RetryAction.SETTLE:
+                    return error
+                if action is RetryAction.UNKNOWN:
+                    return unknown_because(error)
+                call.attempts += 1
+                self._move(deadline, start_by)
+                await asyncio.sleep(max(asked_to_wait_s(error), call.backoff_s(random.random())))
+            else:
+                self._store.has_shown(newest_timestamp(result))
+                return call.own(result)
+
+    def _move(self, deadline: asyncio.Timeout, when: float | None) -> None:
+        if not (self.is_closed or deadline.expired()):
+            deadline.reschedule(when)
+
+    async def _append(self, call: Call, deadline: asyncio.Timeout) -> AppendResult:
+        request = call.request
+        assert isinstance(request, AppendRequest)
+
+        def begin() -> Coroutine[Any, Any, AppendResult]:
+            call.sent_at = asyncio.get_running_loop().time()
+            self._move(deadline, call.deadline)
+            return self._store.appended(request, call.partition)
+
+        # Members and relays address the partition whose marks they move.
+        kind = "positions" if request.marks and request.partition >= 0 else "events"
+        async with self._turns[kind].take(call.partition):  # so that a locked partition takes one slot
+            return await self._queues[kind].run(begin)
+
+    async def _read(self, call: Call) -> Result:
+        read = call.request
+        self._store.check_token(getattr(read, "token", ""), call.partition)
+        if isinstance(read, requests.ReadMark):
+            return await self._marks.get((read.partition, read.name))
+        if isinstance(read, requests.GroupHeartbeat):
+            if read.group not in self._groups:
+                self._groups[read.group] = GroupLog(self._store, self._tasks, read.group)
+            return await self._groups[read.group].beat(read)
+        if isinstance(read, PageRead):
+            return await (self._long_poll(read, call) if read.waits else self._page(read, call))
+        return await self._queues[type(read)].run(partial(READS[type(read)], self._store, read))
+
+    async def _page(self, read: PageRead, call: Call) -> Page:
+        # Members and ordered readers ask for the ends of all partitions at once.
+        if _is_beyond(read, self._polls.known_end(call.partition)):
+            end = await self._polls.end(call.partition)
+            if _is_beyond(read, end):
+                return await pages.end_of_partition(self._store, read, end)
+        return (await self._fetch_page(read, call))[0]
+
+    async def _long_poll(self, read: PageRead, call: Call) -> Page:
+        source, now = self._store.source_of(read), asyncio.get_running_loop().time()
+        until, first = now + _POLL_SHARE * (call.deadline - now), max(read[1], 1)
+        page: Page
+        if _is_beyond(read, self._polls.known_end(call.partition)):
+            page, end = await pages.end_of_partition(self._store, read, first - 1), first - 1
+        else:
+            page, end = await self._fetch_page(read, call)
+        while newest_of(page) < first and await self._polls.wait(source, end, until):
+            page, end = await self._fetch_page(read, call)
+        return page
+
+    async def _fetch_page(self, read: PageRead, call: Call) -> tuple[Page, int]:
+        queue = self._queues["subscriptions" if call.waits else "pages"]
+        return await queue.run(partial(pages.page_of, self._store, read))
+
+
+def _is_beyond(read: PageRead, end: int) -> bool:
+    """Whether it reads a partition that ends with this position, and would find nothing."""
+    return isinstance(read, requests.ReadPartition) and read.forward and read.from_position > end

@@ -1,0 +1,157 @@
+"""`Store`: the PostgreSQL repository behind a client, with the requests that it can serve itself."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Self, TypeVar
+
+from allsource.cluster.protocol.requests import (
+    AppendRequest,
+    AppendResult,
+    ClusterView,
+    DescribeCluster,
+    IdsPage,
+    ListStreams,
+    LookupIds,
+    MarkState,
+    PageRead,
+    ReadPartition,
+    ReadStats,
+    ReadStream,
+    StatsPage,
+    StreamsPage,
+)
+from allsource.storage.model.appends.append import check_append
+from allsource.storage.model.chunks import CheckedEvents
+from allsource.storage.model.errors import HistoryChanged
+from allsource.storage.model.history import lineage_details
+from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
+from allsource.storage.model.queries import StreamsRead
+from allsource.storage.model.reads.finding import Found, Search
+from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.postgres.repository import PostgresEventStreamRepository
+
+POOL_SIZE = 4
+"""The default of the parameter `pool_size`."""
+_STREAMS_MAX = 1000
+
+_MARKS = """
+    SELECT coalesce(position, 0), coalesce(generation, 0), coalesce(append_position, 0)
+    FROM unnest($1::integer[], $2::text[]) WITH ORDINALITY AS w (partition, name, number)
+    LEFT JOIN LATERAL (
+        SELECT * FROM marks WHERE partition_id = w.partition AND name = w.name LIMIT 1) AS mark ON true
+    ORDER BY number
+"""
+
+_T = TypeVar("_T")
+
+
+class Store(PostgresEventStreamRepository):
+    """Unless it `maintains` the store, it fires no timers and does not scavenge in the background."""
+
+    _frozen_s = 10
+
+    def __init__(self, url: str, *, maintains: bool = True) -> None:
+        super().__init__(url, pool_size=POOL_SIZE)
+        self.pool_size = int(self.target.parameters.get("pool_size", POOL_SIZE))
+        self.has_appended = asyncio.Event()
+        """Set whenever this process has stored events."""
+        self._maintains = maintains
+        self._writers = asyncio.Semaphore(max(1, self.pool_size - 1))
+        """Appends that wait for another process's locks leave a connection for reads and heartbeats."""
+
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        if not self._maintains:
+            await self._stop_background_work()
+        return self
+
+    # -- for the other modules
+
+    async def fetch(self, query: str, *arguments: Any) -> list[Any]:
+        """Run one statement, and return its rows."""
+        return await self._pool.fetch(query, *arguments)
+
+    async def with_labels(self, read: Callable[[bool], Awaitable[_T]]) -> _T:
+        """Call `read` with whether the schema has its tables for labels and timers."""
+        return await self._with_labels(read)
+
+    async def search(self, read: Search) -> Found:
+        """One page of a read by label."""
+        return await self._search(read)
+
+    def source_of(self, read: PageRead) -> EventSource:
+        """What a read addresses."""
+        if isinstance(read, ReadPartition):
+            return EventSource("partition", read.partition)
+        kind: Any = "stream" if isinstance(read, ReadStream) else "tag"
+        return EventSource(kind, self._partition_of(read), read[0])
+
+    @property
+    def history(self) -> int:
+        """The history in which the last statement ran."""
+        return self._history
+
+    async def check_history(self, read: PageRead) -> None:
+        """Raise `HistoryChanged` if the read names another history than that."""
+        if read.history not in (None, self._history):
+            source = self.source_of(read)
+            details = lineage_details(await self._lineage_of(source))
+            raise HistoryChanged(f"{source} continues in another history", **details)
+
+    def check_token(self, token: str, partition: int) -> None:
+        """Raise `HistoryChanged` for a consistency token. Those of this store are empty."""
+        self._check_token(token, partition)
+
+    def has_shown(self, timestamp_us: int) -> None:
+        """Note a timestamp in a result. The client may ask for a later one, whatever its clock says."""
+        self._advance(timestamp_us, -1)
+
+    # -- requests
+
+    async def appended(self, request: AppendRequest, partition: int) -> AppendResult:
+        """Validate an append as a node does, and store it."""
+        checked = check_append(request, self._limits)
+        if any(part.stream.startswith(DELETIONS) or part.stream == POLICY_STREAM for part in request.parts):
+            return await self._append_own(request)
+        return await self._append_and_notify(partition, request, checked)
+
+    async def _append_in_turn(
+        self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
+    ) -> AppendResult:
+        async with self._writers:
+            result = await super()._append_in_turn(partition, request, checked)
+        if result.streams:
+            self.has_appended.set()
+        return result
+
+    async def marks(self, keys: list[tuple[int, str]]) -> list[MarkState]:
+        """The marks with these partitions and names. A position takes the place of the log index."""
+        rows = await self.fetch(_MARKS, *zip(*keys, strict=True))
+        return [MarkState(*key, *row) for key, row in zip(keys, rows, strict=True)]
+
+    async def ids_page(self, read: LookupIds) -> IdsPage:
+        """What is stored under the ids."""
+        return await self._ids_page(read)
+
+    async def streams_page(self, read: ListStreams) -> StreamsPage:
+        """A page of a partition's streams."""
+        limit = max(1, min(read.limit, _STREAMS_MAX))
+        infos = await self._streams(StreamsRead(read.partition, read.prefix, read.after, limit))
+        return StreamsPage.of(read.partition, infos, infos[-1].stream if len(infos) == limit else "")
+
+    async def stats_page(self, read: ReadStats) -> StatsPage:
+        """The statistics of a whole partition."""
+        stats = await self._partition_stats(read.partition)
+        counts = stats.stream_count, stats.total_events, stats.max_events_per_stream
+        times = stats.oldest_update_us or 0, stats.newest_update_us or 0
+        return StatsPage(read.partition, *counts, *times, "")
+
+    async def describe(self, _: DescribeCluster) -> ClusterView:
+        """What `Client.cluster` returns. It asks the server, because programs use it as a health check."""
+        ((replica_id,),) = await self.fetch("SELECT replica_id FROM store")
+        identity = f"postgresql-{replica_id}"
+        partitions = [{"partition": number} for number in range(self.partition_count)]
+        view = {"cluster_id": identity, "founding_id": identity, "nodes": [], "partitions": partitions}
+        return ClusterView({**view, "database": self.target.description})

@@ -1,0 +1,49 @@
+"""Runs a test on both stores of a client: a node, and a database."""
+
+import sys
+from contextlib import nullcontext
+
+import pytest
+
+from allsource.client import BlockingClient, Client
+from allsource.database import dispatch  # noqa: F401 (loads the modules that `new_store` patches)
+from allsource.testing.node import MemoryNode
+
+on_a_node = pytest.mark.parametrize("new_store", ["node"], indirect=True)
+"""For a test that needs users, or a fault that only `MemoryNode` injects."""
+
+
+class Database:
+    """A schema, with the methods of `MemoryNode` that make clients."""
+
+    secret = ""
+
+    def __init__(self, address):
+        self.address = address
+
+    def client(self, **options):
+        return Client(self.address, **{"timeout_s": 60, **options})
+
+    def blocking_client(self, **options):
+        return BlockingClient(self.address, **{"timeout_s": 60, **options})
+
+
+def set_partition_count(monkeypatch, partitions):
+    for name, module in list(sys.modules.items()):
+        if name.startswith("allsource.storage.postgres.") and "PARTITION_COUNT" in vars(module):
+            monkeypatch.setattr(module, "PARTITION_COUNT", partitions)
+
+
+@pytest.fixture(params=["node", pytest.param("database", marks=pytest.mark.postgres)])
+def new_store(request, monkeypatch):
+    """Called like `MemoryNode`. A database always has 32 partitions, but many tests need their streams to
+    share a few, so the constant is patched."""
+    if request.param == "node":
+        return MemoryNode
+    address = request.getfixturevalue("postgres_url")
+
+    def database(partitions=32):
+        set_partition_count(monkeypatch, partitions)
+        return nullcontext(Database(address))
+
+    return database
