@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import re
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -55,6 +56,11 @@ class Database(Protocol):
         run after the commit."""
         ...
 
+    async def try_update(self, statement: Statement) -> bool:
+        """Run an UPDATE without an explicit transaction, where that is safe and saves work. Returns whether
+        it has changed a row."""
+        ...
+
     async def hidden_outboxes(self) -> list[str]:
         """The qualified names of the outbox tables that this one hides on the search path."""
         ...
@@ -97,13 +103,24 @@ class _Postgres:
         self._lock = asyncio.Lock()
 
     async def run(self, *statements: Statement) -> list[Any]:
+        async with self._connected():
+            return await self._run(statements)
+
+    async def try_update(self, statement: Statement) -> bool:
+        async with self._connected():
+            if self._isolation != "read committed":  # a concurrent change would make it fail
+                return False
+            return bool(await self._connection.execute(self._inlined(*statement)) != "UPDATE 0")
+
+    @asynccontextmanager
+    async def _connected(self) -> AsyncIterator[None]:
         async with self._lock:
             if self._connection is None:
                 self._connection, _ = await dial(self._target, {}, statement_cache_size=0)
                 self._isolation = None
             try:
                 async with asyncio.timeout(_STATEMENT_S):
-                    return await self._run(statements)
+                    yield
             except BaseException as error:
                 await self.close()  # which also rolls back
                 if isinstance(error, connection_errors()):
@@ -193,6 +210,9 @@ class _Sqlite:
             is_transient = any(name in getattr(error, "sqlite_errorname", "") for name in _SQLITE_TRANSIENT)
             raise (Unavailable if is_transient else StorageFault)(f"{self._path}: {error}") from None
         return found[-1]
+
+    async def try_update(self, statement: Statement) -> bool:
+        return False
 
     async def hidden_outboxes(self) -> list[str]:
         return []

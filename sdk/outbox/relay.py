@@ -11,13 +11,14 @@ import hashlib
 import time
 from contextlib import suppress
 
-from allsource.client.client import Client
+from allsource.client.client import Client, uses_database
 from allsource.client.consuming.retry import pause
 from allsource.client.errors import ClientClosed, ConnectionRefused
 from allsource.outbox.databases import database_of
 from allsource.outbox.table import OutboxTable
 from allsource.outbox.term import LOG, Term
 from allsource.storage.model.arguments import flag
+from allsource.storage.model.backoff import IDLE_POLL_S, poll_interval_s
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -30,7 +31,7 @@ from allsource.storage.model.errors import (
 
 LEASE_S = 3.0
 _STANDBY_S = 0.25
-_BUSY_POLL_S, _IDLE_POLL_S = 0.005, 0.04
+_IDLE_POLL_S = 0.04
 """The relay polls, because PostgreSQL's NOTIFY would make the application's commits wait for each other."""
 _FIRST_RETRY_S, _LAST_RETRY_S = 0.05, 1.0
 _LOG_INTERVAL_S = 60.0
@@ -54,6 +55,8 @@ class Relay:
         self.is_active = False
         self.last_error: AllsourceError | None = None
         self._client = client
+        self._idle_poll_s = IDLE_POLL_S if uses_database(client) else _IDLE_POLL_S
+        """A database that is also the store gets no more polls than the client sends it."""
         self._once = flag("once", once)
         self._database = database_of(url)
         self._table = OutboxTable(self._database)
@@ -97,7 +100,7 @@ class Relay:
             self._recovered()
             if self._once and not await self._table.page():
                 self.stop()
-            await pause(_STANDBY_S, self._stop)
+            await pause(max(_STANDBY_S, self._idle_poll_s), self._stop)
             return
         renewing = asyncio.create_task(self._renew(outbox))
         try:
@@ -143,7 +146,7 @@ class Relay:
         if self.last_error is None:
             LOG.info("this relay is active")
         self.is_active = self._database.awaits_tables = True
-        poll_s, reviewed_at = _BUSY_POLL_S, time.monotonic()
+        found_at = reviewed_at = time.monotonic()
         while not must_end():
             if time.monotonic() - reviewed_at >= _LOG_INTERVAL_S:
                 await term.review()
@@ -151,12 +154,11 @@ class Relay:
             found = await term.relay_page(must_end)
             self._recovered()
             if found:
-                poll_s = _BUSY_POLL_S
+                found_at = time.monotonic()
             elif self._once:
                 self.stop()
             else:
-                await asyncio.sleep(poll_s)
-                poll_s = min(1.2 * poll_s, _IDLE_POLL_S)
+                await asyncio.sleep(poll_interval_s(time.monotonic() - found_at, self._idle_poll_s))
         if renewing.done():
             renewing.result()
 
@@ -165,7 +167,7 @@ class Relay:
         found: str | None = outbox
         while found == outbox:
             await asyncio.sleep(LEASE_S / 4)
-            found = await self._table.lease(LEASE_S)
+            found = await self._table.renew(outbox, LEASE_S)
         if found is None:
             LOG.info("another relay has taken over")
 

@@ -47,11 +47,11 @@ class OutboxTable:
 
     async def lease(self, lease_s: float) -> str | None:
         """Take or renew the lease, and return the outbox's identity. None if another relay has it."""
-        now, lease_ms = self._database.now_ms, int(lease_s * 1000)
-        take = (  # a lease that ends too late means that the clock has stepped back
-            f"UPDATE allsource_outbox_relay SET holder = ?, expires_ms = {now} + {lease_ms}"
-            f" WHERE holder = ? OR expires_ms NOT BETWEEN {now} AND {now} + {2 * lease_ms}"
-        )
+        extend, is_running = self._lease_sql(lease_s)
+        held = f"SELECT 1 FROM allsource_outbox_relay WHERE holder <> ? AND {is_running}"
+        if await self._database.run((held, [self._holder])):
+            return None
+        take = f"{extend}, holder = ? WHERE holder = ? OR NOT {is_running}"
         found = await self._database.run(
             (_IDENTIFY, [self._proposed]),
             (take, [self._holder, self._holder]),
@@ -61,6 +61,21 @@ class OutboxTable:
         if outbox == self._proposed:
             self.created, self._proposed = outbox, secrets.token_hex(8)
         return outbox
+
+    async def renew(self, outbox: str, lease_s: float) -> str | None:
+        """Like `lease`, for the relay that has the lease of this outbox. It usually takes one statement."""
+        extend = f"{self._lease_sql(lease_s)[0]} WHERE holder = ? AND outbox = ?"
+        is_extended = await self._database.try_update((extend, [self._holder, outbox]))
+        return outbox if is_extended else await self.lease(lease_s)
+
+    def _lease_sql(self, lease_s: float) -> tuple[str, str]:
+        """The update that extends a lease, and the condition that one is running. A lease that ends too
+        late means that the clock has stepped back."""
+        now, lease_ms = self._database.now_ms, int(lease_s * 1000)
+        return (
+            f"UPDATE allsource_outbox_relay SET expires_ms = {now} + {lease_ms}",
+            f"(expires_ms BETWEEN {now} AND {now} + {2 * lease_ms})",
+        )
 
     async def end_lease(self) -> None:
         """Let another relay take over at once."""

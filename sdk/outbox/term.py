@@ -183,4 +183,6 @@ def _is_rejection(error: AllsourceError) -> bool:
         return False
     if error.details.get("reason") == "moved":  # the cluster will accept the row
         return False
+    if error.details.get("reason") == "moved":  # the relay on the cluster will store the row
+        return False
     return isinstance(error, Rejected) and not isinstance(error, _NOT_THE_ROWS_FAULT)
