@@ -149,7 +149,9 @@ async def _scan(store: Store, read: PageRead, *, has_data: bool = True) -> _Scan
     number, reached_us = source.number_of(events[-1]), events[-1].timestamp_us
     if not last["wanted"]:
         events.pop()
-    if last["is_last"] and last["ordinal"] < SCANNED_MAX and len(events) < read.limit:
+    # A subscriber finds the place of deleted events by lowering its limit, so a full page omits them.
+    is_full = forward and len(events) == read.limit
+    if last["is_last"] and last["ordinal"] < SCANNED_MAX and not is_full:
         number = high if forward else low  # the remaining numbers are deleted
     following, covered = (number + 1, number + 1 - low) if forward else (number - 1, high + 1 - number)
     next_from = following if low <= following <= high else 0

@@ -16,7 +16,6 @@ from allsource import (
     StoredBatch,
     open_repository,
 )
-from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page
 
 COLUMNS = (
@@ -25,8 +24,8 @@ COLUMNS = (
 
 
 @pytest.fixture
-def node():
-    with MemoryNode() as node:
+def node(new_store):
+    with new_store() as node:
         yield node
 
 

@@ -19,8 +19,8 @@ SELECTIONS = [{"stream": "a{t}"}, {"tag": "t"}, {"prefix": "a"}, {"partition": 0
 
 
 @pytest.fixture
-def node():
-    with MemoryNode(partitions=1) as node:
+def node(new_store):
+    with new_store(partitions=1) as node:
         yield node
 
 

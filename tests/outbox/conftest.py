@@ -9,7 +9,11 @@ import pytest
 from allsource.client import Client
 from allsource.testing.node import MemoryNode
 from tests.outbox.shop import Shop
+from tests.storage.conftest import postgres_own_schemas, postgres_schemas, postgres_server, postgres_url
 from tests.storage.postgres_server import PostgresServer
+from tests.support.stores import new_store, sample_on_a_database
+
+__all__ = ["new_store", "postgres_own_schemas", "postgres_schemas", "postgres_server", "postgres_url"]
 
 _NUMBERS = count()
 
@@ -17,6 +21,7 @@ _NUMBERS = count()
 def pytest_itemcollected(item: pytest.Item) -> None:
     if "server" in getattr(item, "fixturenames", ()):
         item.add_marker("postgres")
+    sample_on_a_database(item, "shop", "postgres")
 
 
 @pytest.fixture(scope="session")

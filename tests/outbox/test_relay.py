@@ -25,9 +25,16 @@ from allsource.testing.node import MemoryNode
 from allsource.typed import EventTypes
 from tests.outbox.shop import OUTBOX, Shop, types_of
 from tests.storage.postgres_server import PostgresServer
+from tests.support.stores import on_a_node
 from tests.waiting import until
 
 SEND = term.send_append
+
+
+@pytest.fixture
+def node(new_store):
+    with new_store(partitions=4) as store:
+        yield store
 
 
 def timer(name: str = "expiry") -> Timer:
@@ -277,6 +284,7 @@ async def test_it_waits_out_a_restart_of_the_database(
     assert "hunter2" not in caplog.text
 
 
+@on_a_node
 async def test_it_waits_out_an_outage_of_the_cluster(
     sqlite: Shop, node: MemoryNode, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

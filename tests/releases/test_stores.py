@@ -17,7 +17,7 @@ import yaml
 
 from allsource.cli.app import run
 from allsource.cli.control.cluster import write_config
-from allsource.client import NewEvent
+from allsource.client import Client, NewEvent
 from allsource.config.load import load_settings
 from allsource.storage.migration.format1 import MIGRATED_FROM
 from allsource.storage.model.errors import (
@@ -98,6 +98,17 @@ async def test_a_postgres_repository_opens(commit, load_dump):
     async with open_repository(f"{url}&schema=shop"):
         assert await fetch(url, "SELECT * FROM report ORDER BY partition_id, position") == before
     await check_repository(f"{url}&schema=shop", Recorded(commit, "postgres-repository"))
+
+
+@pytest.mark.parametrize("commit", RELEASES)
+async def test_a_client_opens_a_postgres_repository(commit, load_dump):
+    url = f"{await load_dump(commit, 'postgres-repository')}&schema=shop"
+    async with Client(url, timeout_s=60) as client, open_repository(url) as repository:
+        events = [event async for event in client.scan()]
+        assert events
+        assert sorted(events) == sorted([event async for event in repository.scan()])
+        assert len((await client._beat("g", "member")).partitions) == 32
+        await client.append("new", NewEvent.json("T"), "no_stream", labels=["new"])
 
 
 @pytest.mark.parametrize("commit", RELEASES)

@@ -10,7 +10,14 @@ from allsource.database import dispatch  # noqa: F401 (loads the modules that `n
 from allsource.testing.node import MemoryNode
 
 on_a_node = pytest.mark.parametrize("new_store", ["node"], indirect=True)
-"""For a test that needs users, or a fault that only `MemoryNode` injects."""
+"""For a test that needs an earlier release, or a fault that only `MemoryNode` injects."""
+
+
+def sample_on_a_database(item, argument, value):
+    """For a collection hook: CI runs a test on a database for only one value of this argument."""
+    given = item.callspec.params if hasattr(item, "callspec") else {}
+    if given.get("new_store") == "database" and given.get(argument, value) != value:
+        item.add_marker("slow")
 
 
 class Database:

@@ -1,10 +1,15 @@
-"""Fixtures for the tests of ordered groups and of rebuilds."""
+"""Fixtures of the tests of consumers."""
 
 from contextlib import closing
 
 import pytest
 
 from tests.support.read_model import ReadModel
+from tests.support.stores import sample_on_a_database
+
+
+def pytest_itemcollected(item):
+    sample_on_a_database(item, "view", "asyncpg")
 
 
 @pytest.fixture

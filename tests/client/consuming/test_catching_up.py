@@ -19,6 +19,7 @@ from allsource.storage.model.deletion.stored_errors import CRASHED
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running, until_state
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.stores import on_a_node
 from tests.waiting import DEADLINE_S, until
 
 
@@ -29,8 +30,8 @@ def _quick_members(monkeypatch):
 
 
 @pytest.fixture
-def node():
-    with MemoryNode(partitions=2) as node:
+def node(new_store):
+    with new_store(partitions=2) as node:
         yield node
 
 
@@ -206,6 +207,7 @@ async def test_a_reset_of_a_partition_that_had_caught_up_is_waited_for(client):
         assert len(member.handled) > 6
 
 
+@on_a_node
 async def test_it_waits_through_an_outage(node):
     async with node.client(timeout_s=60) as client, node.client(timeout_s=0.05) as impatient:
         await write(client, [1])

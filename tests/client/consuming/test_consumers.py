@@ -1,4 +1,4 @@
-"""Consumer groups on real nodes: every event is handled, in stream order, while members join, leave and
+"""Consumer groups on each store: every event is handled, in stream order, while members join, leave and
 crash."""
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import structlog
 
 from allsource.client import (
     Backoff,
@@ -39,27 +38,22 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.groups import PARKED, REPLAYED, parked_stream, stream_of_group
 from allsource.testing.node import MemoryNode
 from tests.support.consumers import Running, until_parked
-from tests.support.nodes import Nodes, settings_in
 from tests.waiting import until
 
 SOON = Backoff(attempts=3, first_s=0.001, most_s=0.001)
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Nodes]:
+def node(new_store, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(consumer_module, "BEAT_S", 0.05)
     monkeypatch.setattr(coordinator, "SETTLING_US", 500_000)
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    nodes = Nodes(settings_in(tmp_path, 1))
-    await nodes.start()
-    await nodes.ready()
-    yield nodes
-    await nodes.stop()
+    with new_store(partitions=8) as node:
+        yield node
 
 
 @pytest.fixture
-async def client(nodes: Nodes) -> AsyncIterator[Client]:
-    async with nodes.client() as client:
+async def client(node) -> AsyncIterator[Client]:
+    async with node.client(timeout_s=60) as client:
         yield client
 
 
@@ -611,9 +605,9 @@ async def test_with_a_table_no_event_is_skipped_between_two_members(client: Clie
 
 
 @pytest.mark.parametrize("is_paused", [False, True])
-async def test_a_consumer_stops_when_its_client_closes(nodes: Nodes, is_paused: bool) -> None:
+async def test_a_consumer_stops_when_its_client_closes(node, is_paused: bool) -> None:
     began = asyncio.Event()
-    async with nodes.client() as client:
+    async with node.client(timeout_s=60) as client:
 
         @client.consumer("g")
         async def handle(event: Event, context: Context) -> None:

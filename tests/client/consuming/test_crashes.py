@@ -12,7 +12,6 @@ from allsource.client.consuming import attempts, consumer
 from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.retry import RetryAbandoned
-from allsource.testing.node import MemoryNode
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -21,13 +20,13 @@ HEALTHY = {f"job-{number}" for number in range(12)}
 
 
 @pytest.fixture
-async def client(monkeypatch):
+async def client(new_store, monkeypatch):
     async def nothing(self):
         """A killed process saves nothing."""
 
     monkeypatch.setattr(PartitionWorker, "_save_final_position", nothing)
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    with MemoryNode(partitions=4) as node:
+    with new_store(partitions=4) as node:
         async with node.client(timeout_s=60) as client:
             yield client
 

@@ -13,7 +13,6 @@ from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.events import BINARY, JSON, Event
 from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.stream_names.groups import failures_stream
-from allsource.testing.node import MemoryNode
 from tests import waiting
 
 pytestmark = pytest.mark.long
@@ -23,8 +22,8 @@ MARKER = "ada@marker.example"
 
 
 @pytest.fixture
-async def client():
-    with MemoryNode(partitions=1) as node:
+async def client(new_store):
+    with new_store(partitions=1) as node:
         async with node.client() as client:
             yield client
 

@@ -10,15 +10,14 @@ from allsource.client import Backoff, InvalidRequest, NewEvent, NotFound, Sqlite
 from allsource.client.consuming import consumer, parking
 from allsource.storage.groups import group_control
 from allsource.storage.model.stream_names.groups import mark_of_group
-from allsource.testing.node import MemoryNode
 from tests.support.consumers import Running, until_parked
 from tests.waiting import until
 
 
 @pytest.fixture
-async def client(monkeypatch):
+async def client(new_store, monkeypatch):
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    with MemoryNode(partitions=1) as node:
+    with new_store(partitions=1) as node:
         async with node.client(timeout_s=60) as client:
             await client.append("a", [NewEvent.json("T", number) for number in (1, 2, 3)])
             yield client

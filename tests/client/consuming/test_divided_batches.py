@@ -7,7 +7,6 @@ import pytest
 
 from allsource.client import Backoff, InvalidRequest, NewEvent, Timer
 from allsource.storage.model.partition import partition_of
-from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running
 from tests.support.consumers import until_parked
 from tests.support.read_model import clear
@@ -22,8 +21,8 @@ OTHER_PARTITION = next(
 
 
 @pytest.fixture
-async def client():
-    with MemoryNode(partitions=PARTITIONS) as node:
+async def client(new_store):
+    with new_store(partitions=PARTITIONS) as node:
         async with node.client() as client:
             yield client
 

@@ -10,7 +10,6 @@ import pytest
 from allsource.client import GroupFilter, InvalidRequest, NewEvent, SqliteTable
 from allsource.client.consuming import consumer
 from allsource.client.consuming.consumer import FilterCheck
-from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.waiting import DEADLINE_S, until
 
@@ -20,9 +19,9 @@ NARROW, WIDE = ("Paid",), ("Paid", "Refunded")
 
 
 @pytest.fixture
-async def client(monkeypatch):
+async def client(new_store, monkeypatch):
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    with MemoryNode(partitions=4) as node:
+    with new_store(partitions=4) as node:
         async with node.client(timeout_s=60) as client:
             yield client
 

@@ -16,9 +16,9 @@ from allsource.node.consumer_groups import coordinator
 from allsource.storage.model import errors
 from allsource.storage.model.appends.append_results import unknown_because
 from allsource.storage.model.errors import NoOwner, OutcomeUnknown, Unavailable
-from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running, until_state
 from tests.support.consumers import until_parked
+from tests.support.stores import on_a_node
 from tests.waiting import DEADLINE_S, until
 
 ONCE = Backoff(1)
@@ -26,13 +26,13 @@ NO_LEADER = NoOwner("no leader for stream 'private-1'", partition=7)
 
 
 @pytest.fixture
-def node(monkeypatch):
+def node(new_store, monkeypatch):
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
     monkeypatch.setattr(coordinator, "SETTLING_US", 50_000)
     monkeypatch.setattr(retry_reports, "QUIET_S", 0.02)
     monkeypatch.setattr(outages, "MOST_S", 0.01)
     monkeypatch.setattr(outages, "FIRST_S", 0.01)
-    with MemoryNode(partitions=2) as node:
+    with new_store(partitions=2) as node:
         yield node
 
 
@@ -190,6 +190,7 @@ async def test_a_member_stops_while_it_waits_and_the_next_continues_the_attempts
     assert successor.attempts == [3]
 
 
+@on_a_node
 async def test_a_test_still_gets_the_unknown_outcome_that_it_has_injected(node, client):
     @client.consumer("g", types=["T"])
     async def handle(event, context):

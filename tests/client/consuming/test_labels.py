@@ -3,7 +3,6 @@
 import pytest
 
 from allsource.client import Backoff, NewEvent
-from allsource.testing.node import MemoryNode
 from tests.support.consumers import Running, until_parked
 from tests.waiting import until
 
@@ -13,8 +12,8 @@ LABELS = [("a", "b"), (), ("c",)]
 
 
 @pytest.fixture
-async def client():
-    with MemoryNode(partitions=2) as node:
+async def client(new_store):
+    with new_store(partitions=2) as node:
         async with node.client(timeout_s=60) as client:
             for labels in LABELS:
                 await client.append("s", NewEvent.json("T"), labels=labels)

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from allsource.client import NewEvent
-from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running
 from tests.support.live_events import live_events
 from tests.waiting import until
@@ -16,8 +15,8 @@ PARTITIONS = 8
 
 
 @pytest.fixture
-async def client():
-    with MemoryNode(partitions=PARTITIONS) as node:
+async def client(new_store):
+    with new_store(partitions=PARTITIONS) as node:
         async with node.client(timeout_s=60) as client:
             yield client
 

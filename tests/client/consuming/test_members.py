@@ -40,8 +40,8 @@ BAD = partition_of("bad", 8)
 
 
 @pytest.fixture
-def node() -> Iterator[MemoryNode]:
-    with MemoryNode(partitions=8) as node:
+def node(new_store) -> Iterator[MemoryNode]:
+    with new_store(partitions=8) as node:
         yield node
 
 

@@ -24,21 +24,21 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.reads.pages import ReadPartition
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.groups import claim_mark, mark_of_group
-from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.support.consumers import Running
 from tests.support.read_model import names_of, write_chains
+from tests.support.stores import on_a_node
 from tests.waiting import DEADLINE_S, until
 
 PARTITIONS = 4
 
 
 @pytest.fixture
-def node(monkeypatch):
+def node(new_store, monkeypatch):
     monkeypatch.setattr(consumer, "BEAT_S", 0.02)
     monkeypatch.setattr(partition_worker, "MARK_EVERY_S", 0.02)
     monkeypatch.setattr(coordinator, "SETTLING_US", 100_000)
-    with MemoryNode(partitions=PARTITIONS) as node:
+    with new_store(partitions=PARTITIONS) as node:
         yield node
 
 
@@ -299,6 +299,7 @@ async def test_members_cannot_disagree_about_the_order(client):
 
 
 @pytest.mark.parametrize("options", [{}, {"ordered": False, "prefix": ["a", "b"]}])
+@on_a_node
 async def test_a_member_that_does_not_read_the_definition_gets_no_partitions(client, options):
     """Release 0.3 sends such heartbeats."""
     async with running(listing(client, [], **options)):

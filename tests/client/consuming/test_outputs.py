@@ -11,14 +11,13 @@ import pytest
 from allsource.client import Backoff, EventIdConflict, NewEvent, Timer, WrongExpectedVersion
 from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.appends.append import STREAMS_MAX
-from allsource.testing.node import MemoryNode
 from tests.support.consumers import Running
 from tests.waiting import until
 
 
 @pytest.fixture
-async def client():
-    with MemoryNode() as node:
+async def client(new_store):
+    with new_store() as node:
         async with node.client() as client:
             yield client
 

@@ -5,7 +5,6 @@ import pytest
 from allsource.client import GroupFilter, NewEvent, Notice
 from allsource.client.consuming import consumer
 from allsource.storage.model.stream_names.groups import prefix_mark, scope_of
-from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running
 
 STREAMS = ("log-1", "order-1", "payment-1")
@@ -13,9 +12,9 @@ BOTH = ["payment-", "order-", "order-1"]
 
 
 @pytest.fixture
-async def client(monkeypatch):
+async def client(new_store, monkeypatch):
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    with MemoryNode(partitions=1) as node:
+    with new_store(partitions=1) as node:
         async with node.client(timeout_s=60) as client:
             for stream in STREAMS:
                 await client.append(stream, NewEvent.json("Written"))

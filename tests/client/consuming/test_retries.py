@@ -21,7 +21,7 @@ from allsource.client import (
 from allsource.client.consuming import consumer, retry_reports
 from allsource.node.consumer_groups import coordinator
 from allsource.storage.model.deletion.stored_errors import REMOVED
-from allsource.testing.node import MemoryNode
+from allsource.storage.model.stream_names.groups import mark_of_group
 from tests.client.consuming.members import running, until_state
 from tests.support.consumers import until_parked
 from tests.waiting import DEADLINE_S, until
@@ -31,11 +31,11 @@ QUICK = Backoff(3, 0.001, 0.001)
 
 
 @pytest.fixture
-def node(monkeypatch):
+def node(new_store, monkeypatch):
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
     monkeypatch.setattr(coordinator, "SETTLING_US", 50_000)
     monkeypatch.setattr(retry_reports, "QUIET_S", 0.02)
-    with MemoryNode(partitions=2) as node:
+    with new_store(partitions=2) as node:
         yield node
 
 
@@ -218,9 +218,12 @@ async def test_a_successor_does_not_repeat_a_batch_that_was_already_divided(clie
 
 
 async def test_a_successor_does_not_store_the_error_of_an_erased_event_again(client):
-    await leave_a_retry(client)
+    mark = (await leave_a_retry(client)).partition, mark_of_group("g")
+    before = (await client.read_mark(*mark)).generation
     await client.erase("a", [1])
     async with running(failing(client, [], ValueError(), retry=HOURLY)):
+        while (await client.read_mark(*mark)).generation == before:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
         assert (await until_retrying(client, 2)).error == REMOVED
 
 

@@ -6,7 +6,6 @@ import pytest
 
 from allsource.client import NewEvent
 from allsource.client.consuming import consumer
-from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.waiting import DEADLINE_S, until
 
@@ -14,9 +13,9 @@ pytestmark = pytest.mark.parametrize("ordered", [False, True])
 
 
 @pytest.fixture
-async def client(monkeypatch):
+async def client(new_store, monkeypatch):
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    with MemoryNode(partitions=4) as node:
+    with new_store(partitions=4) as node:
         async with node.client(timeout_s=DEADLINE_S) as client:
             yield client
 

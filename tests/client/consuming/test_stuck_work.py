@@ -14,7 +14,6 @@ from allsource.node.retention import stored_errors
 from allsource.storage.groups import listing
 from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.stream_names.groups import retries_stream
-from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.waiting import DEADLINE_S
 
@@ -24,11 +23,11 @@ EMAIL = "ada@marker.example"
 
 
 @pytest.fixture
-async def client(monkeypatch):
+async def client(new_store, monkeypatch):
     monkeypatch.setattr(retry_reports, "QUIET_S", 0.02)
     for name in ("PAUSE_US", "IDLE_PAUSE_US"):
         monkeypatch.setattr(stored_errors, name, 20_000)
-    with MemoryNode(partitions=2) as node:
+    with new_store(partitions=2) as node:
         async with node.client() as client:
             yield client
 

@@ -31,7 +31,6 @@ from allsource.client.read_models import retrying_table, row_locks, tables
 from allsource.client.read_models.blocking_tables import TableThreads
 from allsource.client.read_models.tables import _CREATE
 from allsource.storage.model.partition import partition_of
-from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import until_state
 from tests.storage.postgres_server import PostgresServer
 from tests.support.consumers import until_parked
@@ -58,12 +57,12 @@ async def view(request, tmp_path):
 
 
 @pytest.fixture
-async def clients(monkeypatch):
+async def clients(new_store, monkeypatch):
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
     monkeypatch.setattr(outages, "MOST_S", 0.05)
     monkeypatch.setattr(retrying_table, "WATCH_S", 0.05)
     monkeypatch.setattr(retry_reports, "QUIET_S", 0.05)
-    with MemoryNode(partitions=2) as node, node.blocking_client(timeout_s=60) as blocking:
+    with new_store(partitions=2) as node, node.blocking_client(timeout_s=60) as blocking:
         async with node.client(timeout_s=60) as client:
             yield client, blocking
 

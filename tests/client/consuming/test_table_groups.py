@@ -17,7 +17,6 @@ from allsource.client import (
 )
 from allsource.client.consuming import consumer
 from allsource.client.consuming.parking import Parking
-from allsource.testing.node import MemoryNode
 from tests.storage.postgres_server import PostgresServer
 from tests.support.consumers import Running, until_parked
 from tests.waiting import DEADLINE_S, until
@@ -88,9 +87,9 @@ async def view(request):
 
 
 @pytest.fixture
-async def client(monkeypatch):
+async def client(new_store, monkeypatch):
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    with MemoryNode(partitions=1) as node:
+    with new_store(partitions=1) as node:
         async with node.client(timeout_s=60) as client:
             for number, stream in enumerate("abab"):
                 await client.append(stream, NewEvent.json("T", number))

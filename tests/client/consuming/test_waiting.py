@@ -23,9 +23,9 @@ from tests.waiting import DEADLINE_S
 
 
 @pytest.fixture
-async def client(monkeypatch):
+async def client(new_store, monkeypatch):
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
-    with MemoryNode(partitions=2) as node:
+    with new_store(partitions=2) as node:
         async with node.client(timeout_s=60) as client:
             yield client
 

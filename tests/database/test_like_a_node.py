@@ -1,0 +1,157 @@
+"""Random calls have the same outcomes on a database as on a node."""
+
+from datetime import UTC, datetime
+from random import Random
+
+import pytest
+
+from allsource.client import AllsourceError, Client, Mark, Match, NewEvent, Timer
+from allsource.database import pages
+from allsource.storage.model.answers import removals_of
+from allsource.storage.model.partition import partition_of
+from allsource.storage.model.stream_names.group_filter import GroupFilter
+from allsource.testing.node import MemoryNode
+from tests.support.samples import slow_after
+
+STREAMS = ["{t}a1", "{t}a2", "{t}b", "alone"]
+PARTITION = partition_of(STREAMS[0])
+TYPES, LABELS = ["Red", "Green", "Blue"], ["x", "y"]
+LATER = datetime(2100, 1, 1, tzinfo=UTC)
+
+
+def without_times(events):
+    """Each store also draws its own ids for deletion records."""
+    return [(*each[:4], *each[6:], each.labels, each.stream[0] == "$" or each.id) for each in events]
+
+
+def of_append(result):
+    return result._replace(index=0)
+
+
+def some(random, values):
+    return random.sample(values, random.choice([0, 0, 1, 2]))
+
+
+def random_write(random):
+    stream, version = random.choice(STREAMS), random.randint(1, 12)
+    events = [
+        NewEvent.json(random.choice(TYPES), random.random(), id=random.randbytes(16))
+        for _ in range(random.randint(1, 4))
+    ]
+    timer = Timer(random.choice(LABELS), LATER, NewEvent.json("Due", id=random.randbytes(16)))
+    expected = random.choice(["any", "any", "any", "no_stream", "exists", version])
+    labels, is_rare = some(random, LABELS), random.random() < 0.1
+    mark = Mark("reader", version, random.randint(0, 3))
+    return random.choice(
+        [
+            *[lambda client: client.append(stream, events, expected, labels=labels)] * 8,
+            lambda client: client.append(stream, events, timers=[timer]),
+            lambda client: client.append(stream, events, cancel_timers=[timer.name]),
+            lambda client: client.append(stream, events, marks=[mark]),
+            lambda client: client.append(f"${stream}", events),
+            lambda client: client.truncate(stream, version),
+            lambda client: client.erase(stream, [version]),
+            lambda client: client.delete(stream, forever=is_rare),
+        ]
+    )
+
+
+async def all_pages(read, argument, start, newest_of):
+    """The two stores may end a page at different events."""
+    events, deleted = [], 0
+    while True:
+        page = await read(**{argument: start})
+        events, deleted, start = events + page.events, deleted + page.deleted, page.next_from
+        if not 0 < start <= newest_of(page):
+            return without_times(events), newest_of(page), deleted
+
+
+def random_read(random):
+    stream, start = random.choice(STREAMS), random.choice([None, random.randint(1, 40)])
+    types = {"types": some(random, TYPES), "not_types": some(random, TYPES)[:1]}
+    backward, labels = random.random() < 0.4, random.sample(LABELS, 1)
+    options = {**types, "backward": backward, "limit": random.choice([1, 3, 100])}
+    prefix, notices = random.choice(["", "", "{t}a", "$"]), random.random() < 0.5
+    compared = 2 if any(types.values()) or prefix else 3  # with a filter, `deleted` is an upper bound
+
+    async def of_stream(client):
+        def read(**at):
+            return client.read_stream(stream, **at, **options)
+
+        return (await all_pages(read, "from_version", start, lambda page: page.current_version))[:compared]
+
+    async def of_tag(client):
+        def read(**at):
+            return client.read_tag("t", **at, **options)
+
+        return (await all_pages(read, "from_number", start, lambda page: page.last_number))[:compared]
+
+    async def of_partition(client):
+        def read(**at):
+            return client.read_partition(PARTITION, prefix=prefix, **at, **options)
+
+        return (await all_pages(read, "from_position", start, lambda page: page.last_position))[:compared]
+
+    async def by_label(client):
+        found = [event async for event in client.find(labels, tag="t", **options)]
+        matched = await client.read_tag("t", query=Match(labels))
+        return without_times(found), without_times(matched.events), matched.last_number
+
+    async def by_id(client):
+        ids = [event.id async for event in client.stream(stream)][:3] or [bytes(16)]
+        parts = [of_append(part.result) for part in (await client.lookup(stream, ids)).values()]
+        return parts, without_times(await client._find_id(partition_of(stream), ids[-1]))
+
+    async def metadata(client):
+        info = await client.stream_info(stream)
+        return info.current_version, info.first_version, removals_of(info)
+
+    async def listings(client):
+        streams = await client.list_streams(partition=PARTITION, prefix=prefix)
+        return (
+            [(each.stream, each.first_version, each.current_version) for each in streams],
+            (await client.partition_stats(PARTITION))[:5],
+            (await client.read_mark(PARTITION, "reader"))[:4],
+            [(timer.name, timer.event.id) for timer in await client.timers(stream)],
+        )
+
+    async def lag(client):
+        wanted = GroupFilter(prefix.strip("$"), *map(tuple, types.values()), notices)
+        return (await client._count_lag(PARTITION, start or 0, wanted))[:4]
+
+    exact = [lag] if pages.SCANNED_MAX > 100 else []
+    return random.choice([of_stream, of_tag, of_partition, by_label, by_id, metadata, listings, *exact])
+
+
+async def outcome(call, client):
+    try:
+        result = await call(client)
+    except AllsourceError as error:
+        return error.code
+    return of_append(result) if hasattr(result, "duplicate") else result
+
+
+@pytest.fixture(params=["whole pages", "short scans"])
+def _bounds(request, monkeypatch):
+    if request.param == "short scans":
+        monkeypatch.setattr(pages, "SCANNED_MAX", 5)
+        monkeypatch.setattr(pages, "PAGE_BYTES", 50)
+        monkeypatch.setattr(pages, "_statement", pages._statement.__wrapped__)
+
+
+@pytest.mark.usefixtures("_bounds")
+@pytest.mark.parametrize("seed", slow_after(2, range(20)))
+async def test_random_calls_have_the_outcomes_that_they_have_on_a_node(postgres_url, seed):
+    print("seed", seed)
+    random, writes, successes = Random(seed), [], 0
+    with MemoryNode() as node:
+        async with node.client(timeout_s=60) as expected, Client(postgres_url, timeout_s=60) as actual:
+            for step in range(250):
+                if (draw := random.random()) < 0.3 or not writes:
+                    writes.append(call := random_write(random))
+                else:
+                    call = random.choice(writes) if draw < 0.36 else random_read(random)
+                wanted = await outcome(call, expected)
+                assert await outcome(call, actual) == wanted, (step, call)
+                successes += not isinstance(wanted, str)
+    assert successes > 100

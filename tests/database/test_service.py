@@ -1,0 +1,231 @@
+"""The contract "One database" in docs/guarantees.md, and the bounds of a client on a database.
+
+Rule 2 is in `test_client_contracts` and `test_like_a_node`, rule 7 in `test_lost_commits`, and rules 4 and
+9 in integration/test_billing.py. tests/storage/postgres has retention and a frozen writer.
+"""
+
+import asyncio
+import threading
+from contextlib import ExitStack, asynccontextmanager
+from datetime import UTC, datetime, timedelta
+from typing import get_args
+
+import pytest
+import time_machine
+
+from allsource.client import (
+    BlockingClient,
+    Client,
+    ConnectionRefused,
+    InvalidRequest,
+    NewEvent,
+    OutcomeUnknown,
+    Timer,
+    Unavailable,
+)
+from allsource.client.arguments import database_of
+from allsource.client.client import without_maintenance
+from allsource.cluster.protocol import requests
+from allsource.database import service
+from allsource.database.store import Store
+from allsource.repository import open_repository
+from allsource.storage.model.errors import Overloaded, StorageFault
+from allsource.storage.model.partition import partition_of
+from allsource.storage.postgres.driver import connect
+from allsource.storage.postgres.pool import Pool
+from allsource.storage.postgres.searching import PAGE_BYTES
+from allsource.storage.postgres.target import parse_target
+from tests.client.consuming.members import running
+from tests.examples import fenced, page, run
+from tests.outbox.shop import Shop, types_of
+from tests.storage.postgres_proxies import pgbouncer
+from tests.storage.postgres_server import LossyProxy
+from tests.support.postgres import sql, wait_for
+from tests.waiting import DEADLINE_S, until
+
+
+@pytest.fixture
+async def client(own_url):
+    async with Client(own_url, timeout_s=60) as client:
+        yield client
+
+
+@asynccontextmanager
+async def locked(url, stream):
+    """Hold the lock of a stream's partition, as another process's append does."""
+    connection = await connect(parse_target(url))
+    try:
+        await connection.execute(
+            f"BEGIN; SELECT FROM partitions WHERE partition_id = {partition_of(stream)} FOR UPDATE"
+        )
+        yield
+    finally:
+        await connection.close()
+
+
+def test_every_kind_of_read_is_served():
+    own_paths = {*get_args(requests.PageRead), requests.ReadMark, requests.GroupHeartbeat}
+    assert {*service.READS, *own_paths} == {*get_args(requests.ReadRequest), requests.DescribeCluster}
+
+
+@pytest.mark.parametrize(
+    "url", ["postgresql://a:1,b:2/shop", "postgres+psycopg:///shop", "host=a,b dbname=x"]
+)
+def test_a_connection_string_may_have_been_split_at_its_commas(url):
+    assert database_of(url) == database_of(url.split(",")) == url
+
+
+def test_a_node_may_be_named_postgres():
+    assert Client(["postgres:7101", "postgresql:7101"], secret="s")._seeds[0] == ("postgres", 7101)
+
+
+async def test_a_wrong_address_is_an_error_without_the_password(postgres_server):
+    with pytest.raises(InvalidRequest, match="pool_size") as invalid:
+        Client("postgresql://app:hunter2@127.0.0.1/shop?pool_size=many")
+    before = set(threading.enumerate())
+    with pytest.raises(ConnectionRefused, match="missing") as refused:
+        await Client(postgres_server.dsn.replace("@/postgres", ":hunter2@/missing"), timeout_s=60).open()
+    assert "hunter2" not in f"{invalid.value} {refused.value}"
+    await until(lambda: set(threading.enumerate()) <= before)
+
+
+async def test_the_guide_stores_an_event_that_a_repository_shares(own_url, client, monkeypatch):
+    monkeypatch.setenv("DATABASE_URL", own_url)
+    await run(fenced(page("guides/one-database"), "python")[0], {})
+    async with open_repository(own_url) as repository:
+        await repository.append("order-1", NewEvent.json("OrderPaid"), 1)
+    assert await types_of(client, "order-1") == ["OrderPlaced", "OrderPaid"]
+
+
+async def test_timers_fire_while_an_application_has_a_client_open(own_url):
+    async with without_maintenance(Client(own_url, timeout_s=60)) as command:
+        await command.append("s", [], timers=[Timer("t", timedelta(0), NewEvent.json("Due"))])
+        assert [timer.name async for timer in command.scan_timers()] == ["t"]
+        async with command.subscribe(stream="s") as events, Client(own_url), asyncio.timeout(DEADLINE_S):
+            assert (await anext(aiter(events))).type == "Due"
+
+
+async def test_the_writers_clock_dates_an_event(client):
+    with time_machine.travel(datetime(2001, 2, 3, tzinfo=UTC)):
+        await client.append("s", NewEvent.json("T"))
+    assert (await client.read_stream("s")).events[0].timestamp.year == 2001
+
+
+async def test_calls_wait_out_a_crash_of_the_server(client, postgres_server):
+    await client.append("s", NewEvent.json("Before"))
+    postgres_server.stop(gently=False)
+    try:
+        with pytest.raises(Unavailable):
+            await client.read_stream("s", timeout_s=0.1)
+        appending = asyncio.create_task(client.append("s", NewEvent.json("After"), 1))
+        await asyncio.sleep(0)
+    finally:
+        postgres_server.start()
+    await appending
+    assert await types_of(client, "s") == ["Before", "After"]
+
+
+async def test_an_append_whose_commit_gets_no_response_is_stored_once(own_url):
+    async with LossyProxy(own_url) as proxy, without_maintenance(Client(proxy.url, timeout_s=60)) as client:
+        await client.append("s", NewEvent.json("A"))
+        proxy.swallow_answer_to(b"COMMIT")
+        assert not (await client.append("s", NewEvent.json("B"))).duplicate
+        assert await types_of(client, "s") == ["A", "B"]
+
+
+@pytest.mark.parametrize("is_pooled", [False, True])
+async def test_a_small_server_is_enough(postgres_server, own_url, is_pooled):
+    """The owner of an empty schema, with two connections, or a pooler in transaction mode."""
+    name, handled = parse_target(own_url).schema, []
+    postgres_server.psql(f"CREATE ROLE {name} LOGIN; CREATE SCHEMA AUTHORIZATION {name}")
+    with ExitStack() as stack:
+        url = own_url.replace("postgres@", f"{name}@")
+        if is_pooled:
+            url = f"{stack.enter_context(pgbouncer(postgres_server, 'transaction'))}&schema={name}"
+        async with Client(f"{url}&pool_size=2", timeout_s=60) as client:
+
+            @client.consumer("g")
+            async def handle(event, context):
+                handled.append(event.json())
+
+            async with running(handle):
+                await asyncio.gather(*[client.append(f"s{n}", NewEvent.json("T", n)) for n in range(40)])
+                await until(lambda: len(handled) >= 40)
+            assert sorted(handled) == list(range(40))
+            await client.erase("s0")
+            if not is_pooled:
+                assert sql(own_url, f"SELECT count(*) FROM pg_stat_activity WHERE usename = '{name}'") == 2
+                sql(own_url, f"REVOKE INSERT ON events FROM {name}")
+                with pytest.raises(StorageFault, match="permission denied"):
+                    await client.append("s0", NewEvent.json("T"))
+
+
+async def test_a_blocked_event_loop_holds_no_lock(client, own_url, monkeypatch):
+    has_lock, is_blocked, commit = threading.Event(), threading.Event(), Pool._commit
+
+    async def commit_late(pool, connection):
+        has_lock.set()
+        await until(is_blocked.is_set)
+        await commit(pool, connection)
+
+    with BlockingClient(own_url, timeout_s=60) as other:
+        await client.append("s", NewEvent.json("First"))
+        monkeypatch.setattr(Pool, "_commit", commit_late)
+        appending = asyncio.create_task(client.append("s", NewEvent.json("Second")))
+        await until(has_lock.is_set)
+        is_blocked.set()
+        wait_for(own_url, "SELECT count(*) FROM events", 2)  # which blocks this loop
+        other.append("s", NewEvent.json("Third"), 2)
+    await appending
+
+
+async def test_a_page_is_bounded_in_bytes(client):
+    size = PAGE_BYTES // 5 + 1
+    for _ in range(7):
+        await client.append("{t}s", NewEvent.json("T", "x" * size), labels=["large"])
+    search = requests.FindEvents(partition_of("{t}s"), ("large",))
+    for read in (requests.ReadStream("{t}s"), requests.ReadTag("t"), search):
+        first = await client._fetch(read, object)
+        assert (len(first.slices), first.next_from) == (5, 6)
+    assert len([event async for event in client.find(["large"])]) == 7
+
+
+async def test_a_locked_partition_delays_only_its_own_appends(client, own_url):
+    async with locked(own_url, "a"):
+        first = asyncio.create_task(client.append("a", NewEvent.json("First")))
+        await asyncio.to_thread(
+            wait_for, own_url, "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted", True
+        )
+        queued = [asyncio.create_task(client.append("a", NewEvent.json("T"))) for _ in range(20)]
+        with pytest.raises(Overloaded):
+            await client.append("a", NewEvent.json("Late"), timeout_s=0.05)
+        await client.append("b", NewEvent.json("T"))
+        await client.close()
+    errors = await asyncio.gather(first, *queued, return_exceptions=True)
+    assert [error.code for error in errors] == [OutcomeUnknown.code] + ["client_closed"] * 20
+
+
+async def test_the_outbox_drains_while_appends_queue(client, tmp_path, monkeypatch):
+    shop, appended, may_continue = Shop(f"sqlite:///{tmp_path}/shop.db"), Store.appended, threading.Event()
+
+    async def slowly(store, request, partition):
+        await until(lambda: bool(request.marks) or may_continue.is_set())
+        return await appended(store, request, partition)
+
+    monkeypatch.setattr(Store, "appended", slowly)
+    flood = asyncio.gather(*[client.append(f"s{n % 50}", NewEvent.json("Queued")) for n in range(100)])
+    shop.append("s0", "Relayed")
+    await shop.drain(client)
+    may_continue.set()
+    await flood
+    assert await types_of(client, "s0") == ["Relayed", "Queued", "Queued"]
+
+
+async def test_the_row_of_heartbeats_stays_small(client, own_url):
+    async with Client(own_url, timeout_s=60) as other:
+        held = {"a": (), "b": ()}
+        for _ in range(20):
+            for name, each in (("a", client), ("b", other)):
+                held[name] = (await each._beat("g", name, held[name])).partitions
+    assert (len(held["a"]), sorted(held["a"] + held["b"])) == (16, list(range(32)))
+    assert sql(own_url, "SELECT value FROM meta WHERE name = 'heartbeats/g'").count(b"\n") <= 4
