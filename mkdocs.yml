@@ -17,12 +17,14 @@ nav:
   - Build and run a service:
       - Install: install.md
       - Concepts: concepts.md
+      - Start on one database: guides/one-database.md
       - Typed events: guides/typed-events.md
       - Run commands: guides/commands.md
       - Read models: guides/read-models.md
       - Workers: operating/workers.md
       - Test your application: guides/testing.md
       - Deploy: operating/deploy.md
+      - Move to a cluster: operating/move-to-a-cluster.md
   - Background:
       - Platforms: platforms.md
       - Tutorial: tutorial.md
@@ -83,7 +85,6 @@ nav:
       - Backups in S3: operating/s3.md
       - Retention: operating/retention.md
       - Scavenging: operating/scavenging.md
-      - Move to a cluster: operating/move-to-a-cluster.md
       - Move a cluster: operating/move-a-cluster.md
       - Import files: operating/import-files.md
       - Upgrade: operating/upgrades.md
