@@ -20,6 +20,7 @@ import pytest
 from integration.deploy.tools import ROOT, attempt, run, unavailable, wait_for
 from scripts.bench import NAMES, main
 from scripts.benchmarks.manual.blocks import markers
+from scripts.benchmarks.manual.tables import tables
 from scripts.benchmarks.peers.command import SYSTEMS
 from scripts.benchmarks.peers.report import BLOCK, CHART
 from scripts.benchmarks.peers.system import Unavailable
@@ -165,6 +166,17 @@ def test_the_relay_of_an_outbox_is_measured(scratch):
     options = ("--rows", "20", "--seconds", "0.1", "--writers", "2")
     table = run(sys.executable, ROOT / "scripts/bench.py", "outbox", *options)
     assert re.search(r"^2 +[1-9][\d,]* +\d+ +\d+ *$", table, re.MULTILINE)
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+@pytest.mark.slow
+def test_a_database_is_measured_beside_a_node_and_the_library(scratch):
+    options = ("--rounds", "1", "--seconds", "0.2", "--per-second", "20", "--idle", "0.2")
+    output = run(sys.executable, ROOT / "scripts/bench.py", "database", *options)
+    commands, delivery, first, idle = tables(output)
+    assert [len(rows) for rows in (commands, delivery, first, idle)] == [3, 3, 1, 2]
+    assert all(float(row["p50 ms"].replace(",", "")) > 0 for row in delivery + first)
+    assert all(int(row["connections"]) > 0 for row in idle)
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 

@@ -25,6 +25,7 @@ NAMES = (
     "contexts",
     "timers",
     "outbox",
+    "database",
     "importing",
     "tls",
     "fairness",

@@ -1,7 +1,7 @@
 """Runs the benchmarks of docs/performance.md one after the other, and rewrites the page's tables.
 It does the same for docs/reference/benchmarks.md.
 
-It takes about 20 minutes on two cores, and needs an idle machine and compiled nodes (`scripts/compile`).
+It takes about 25 minutes on two cores, and needs an idle machine and compiled nodes (`scripts/compile`).
 Each section is written when it has finished, and the README's figures follow the page. The tables of all
 chosen sections are removed first, so an interrupted run leaves no old figures. A section that fails or
 lacks a program says so on the page, and makes the exit status 1.

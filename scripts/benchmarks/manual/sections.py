@@ -162,6 +162,12 @@ SECTIONS = {
         usual="--rows 5000 --seconds 5 --per-second 200",
         quick="--rows 20 --seconds 0.1 --writers 2",
     ),
+    "database": Section(
+        "scripts/bench.py database",
+        str.strip,
+        usual="--rounds 3 --seconds 3",
+        quick="--rounds 1 --seconds 0.2 --per-second 20 --idle 0.2",
+    ),
     "contexts": Section(
         "scripts/bench.py contexts",
         views.unchanged,

@@ -1,0 +1,154 @@
+"""Compares a client on a database with one on a node, and with `eventsourcing` on the same database.
+
+The PostgreSQL server is private, and syncs its commits. The node uses RocksDB with fsync. The order of the
+systems reverses from round to round. A run takes about four minutes.
+
+--seconds     The length of each delivery load. Commands run for half as long.
+--per-second  The rates at which events are offered, at random times.
+--idle        The seconds without events after which a worker is idle. It is then watched for twice as long.
+--statements  Also list the statements of the idle worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from itertools import accumulate, chain, product
+from random import Random
+from statistics import median
+
+import asyncpg
+
+from allsource.cli.numbers import percentile, show_ms, show_rate
+from allsource.cli.output import echo, markdown_table, note
+from allsource.client import Client
+from allsource.outbox import Outbox
+from scripts.benchmarks.conditions import WARM_UP_SHARE
+from scripts.benchmarks.database_sides import CALLERS, DRAIN_S, ClientSide, LibrarySide, worker
+from scripts.benchmarks.shared import ONE_NODE, child, temporary
+from tests.storage.postgres_server import PostgresServer
+
+DEFAULTS = {"fsync": "on", "full_page_writes": "on", "shared_buffers": "128MB", "deadlock_timeout": "1s"}
+"""PostgreSQL's own values, which the server of the tests changes."""
+GROUPS = 3
+CONNECTIONS = "SELECT count(*) - 1 FROM pg_stat_activity WHERE backend_type = 'client backend'"
+STATEMENTS = (
+    "SELECT calls, query FROM pg_stat_statements WHERE query !~ 'pg_stat_statements' ORDER BY 1 DESC"
+)
+
+Side = ClientSide | LibrarySide
+
+
+def show(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    echo(markdown_table(headings, rows) + "\n")
+
+
+async def command_rate(side: Side, callers: int, seconds: float) -> float:
+    begin = time.monotonic() + WARM_UP_SHARE * seconds
+    ends = await asyncio.gather(*[side.commands(begin + seconds) for _ in range(callers)])
+    return sum(begin < end <= begin + seconds for end in chain(*ends)) / seconds
+
+
+async def deliver(side: Side, schedule: Sequence[float]) -> list[tuple[float, float]]:
+    """Append an event at each of these times. Returns when each append began, and when its handler did."""
+    appends, waiting = [], iter(schedule)
+
+    async def write(start: float) -> None:
+        for due in waiting:
+            await asyncio.sleep(start + due - time.monotonic())
+            appends.append(await side.append())
+
+    async with side.handler(len(schedule)) as stop:
+        await asyncio.gather(*map(write, [time.monotonic()] * CALLERS))
+        handled = await asyncio.wait_for(stop(), DRAIN_S)
+    return sorted((began, handled[stream]) for stream, began in appends)
+
+
+async def steady_load(side: Side, per_second: int, seconds: float, seed: int) -> tuple[float, list[float]]:
+    """The events handled in a second, and their latencies."""
+    random, events = Random(seed), math.ceil(per_second * seconds)
+    warm_up = [number / per_second for number in range(math.ceil(events / 3))]
+    counted = sorted(seconds / 3 + random.uniform(0, seconds) for _ in range(events))
+    times = (await deliver(side, warm_up + counted))[-events:]
+    elapsed = max(handled for _, handled in times) - times[0][0]
+    return events / max(seconds, elapsed), [handled - began for began, handled in times]
+
+
+async def compare(sides: Mapping[str, Side], rounds: int, seconds: float, rates: Sequence[int]) -> None:
+    commands, loads = defaultdict(list), defaultdict(list)
+    for side in sides.values():  # opens the pools' connections
+        await command_rate(side, CALLERS, seconds / 3)
+    for number in range(rounds):
+        note(f"round {number + 1} of {rounds}")
+        names = list(sides)[:: -1 if number % 2 else 1]
+        for callers, name in product((1, CALLERS), names):
+            commands[name, callers].append(await command_rate(sides[name], callers, seconds / 2))
+        for rate, name in product(rates, names):
+            loads[name, rate].append(await steady_load(sides[name], rate, seconds, number))
+    rows = [(name, *(show_rate(median(commands[name, n])) for n in (1, CALLERS))) for name in sides]
+    show(("commands/s", "1 caller", f"{CALLERS} callers"), rows)
+    rows = []
+    for (name, rate), measured in loads.items():
+        achieved, latencies = zip(*measured, strict=True)
+        p50, p99 = median(map(median, latencies)), percentile(list(chain(*latencies)), 99)
+        rows.append((name, str(rate), show_rate(median(achieved)), show_ms(p50), show_ms(p99)))
+    show(("delivery", "offered events/s", "handled events/s", "p50 ms", "p99 ms"), rows)
+
+
+async def first_events(side: Side, events: int, idle_s: float) -> None:
+    note("first events")
+    pauses = [idle_s * (1 + number / events / 12) for number in range(events)]  # out of step with the polls
+    latencies = [handled - began for began, handled in await deliver(side, list(accumulate(pauses)))]
+    row = "database", str(events), show_ms(median(latencies)), show_ms(max(latencies))
+    show((f"first event after {idle_s:g} s", "events", "p50 ms", "longest ms"), [row])
+
+
+async def idle_workers(url: str, idle_s: float, *, statements: bool) -> None:
+    """No other client may be open, because the server counts for all of them."""
+    rows, listed, server = [], [], await asyncpg.connect(url)
+    await server.execute("CREATE EXTENSION pg_stat_statements")
+    await Outbox().create_async(server)
+    for name, relay in {f"{GROUPS} groups": False, f"{GROUPS} groups and a relay": True}.items():
+        note(f"idle worker: {name}")
+        async with child(worker, url, None, 0, GROUPS, relay) as stop:
+            await asyncio.sleep(idle_s)
+            connections = await server.fetchval(CONNECTIONS)
+            await server.execute("SELECT pg_stat_statements_reset()")
+            began = time.monotonic()
+            await asyncio.sleep(2 * idle_s)
+            counts, seconds = await server.fetch(STATEMENTS), time.monotonic() - began
+            if not await asyncio.wait_for(stop(), DRAIN_S):
+                raise RuntimeError("the worker has failed: see above")
+        rows.append((name, str(connections), f"{sum(calls for calls, _ in counts) / seconds:.1f}"))
+        listed += [(name, f"{calls / seconds:.2f}", " ".join(text.split())[:160]) for calls, text in counts]
+    await server.close()
+    show(("idle worker", "connections", "statements/s"), rows)
+    if statements:
+        show(("idle worker", "per second", "statement"), listed)
+
+
+async def run(
+    rounds: int = 3,
+    seconds: float = 3.0,
+    per_second: Sequence[int] = (20, 100, 300),
+    idle: float = 6.0,
+    statements: bool = False,
+) -> None:
+    with PostgresServer(**DEFAULTS, shared_preload_libraries="pg_stat_statements") as server:
+        async with (
+            Client(server.dsn, timeout_s=60) as on_database,
+            temporary(ONE_NODE, "rocksdb") as (cluster, on_node),
+        ):
+            with closing(LibrarySide(str(server.directory))) as library:
+                sides = {
+                    "database": ClientSide(on_database, server.dsn),
+                    "one node": ClientSide(on_node, cluster.addresses[0], cluster.settings.client_secret),
+                    "`eventsourcing`": library,
+                }
+                await compare(sides, rounds, seconds, per_second)
+            await first_events(sides["database"], 2 * rounds - 1, idle)
+        await idle_workers(server.dsn, idle, statements=statements)
