@@ -13,12 +13,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from allsource.cli.output import note, require_terminal
+from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.times import TIME_FORMS, read_time
+
+if TYPE_CHECKING:
+    from allsource.storage.subscriptions.subscription import Start
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
@@ -158,3 +162,15 @@ class ShorthandGroup(click.Group):
 def _options_of(*commands: click.Command) -> dict[str, click.Option]:
     options = [each for command in commands for each in command.params if isinstance(each, click.Option)]
     return {name: option for option in options for name in option.opts}
+
+
+def start_of(text: str | None, option: str = "--from") -> Start:
+    """Parse `start`, `end` or a time. Raises `InvalidRequest`."""
+    if text is None or text.lower() == "start":
+        return "beginning"
+    if text.lower() == "end":
+        return "end"
+    try:
+        return read_time(text)
+    except ValueError:
+        raise InvalidRequest(f"{option} must be start, end, or {TIME_FORMS}, not {text!r}") from None

@@ -17,11 +17,11 @@ from allsource.cli.options import (
     confirm,
     dry_run_option,
     json_option,
+    start_of,
     yes_option,
 )
 from allsource.cli.output import echo_json, echo_table, say, to_type
 from allsource.cli.targets import DurationOption, Target, target_options
-from allsource.cli.transfer.exporter.selection import start_of
 from allsource.client import (
     Client,
     ConsumerGroup,

@@ -83,12 +83,16 @@ def is_full(error: BaseException) -> bool:
     return isinstance(error, full)
 
 
+def _reason_of(error: BaseException) -> str:
+    return str(error) or (
+        "no response in time" if isinstance(error, TimeoutError) else type(error).__name__
+    )
+
+
 def explain(error: BaseException, target: Target) -> AllsourceError:  # noqa: C901
     """Translate the error of an operation that definitely had no effect."""
     asyncpg = driver()
-    where, reason = target.description, str(error) or type(error).__name__
-    if isinstance(error, TimeoutError) and not str(error):
-        reason = "no response in time"
+    where, reason = target.description, _reason_of(error)
     if getattr(error, "sqlstate", "") == MOVED:
         return Rejected(f"{where}: {reason}", reason="moved")
     if is_full(error):

@@ -16,7 +16,7 @@ import click
 import msgspec
 
 from allsource.cli.loop import run_loop
-from allsource.cli.options import PREFIX, TAG, NewPath
+from allsource.cli.options import PREFIX, TAG, NewPath, start_of
 from allsource.cli.output import note
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.export_format.lines import (
@@ -43,7 +43,7 @@ from allsource.cli.transfer.export_format.sections import (
     what_is_in,
 )
 from allsource.cli.transfer.exporter.deleted_ids import DeletedIds
-from allsource.cli.transfer.exporter.selection import EndPositions, start_of, subscribed, type_options
+from allsource.cli.transfer.exporter.selection import EndPositions, subscribed, type_options
 from allsource.cli.transfer.progress import ProgressLine, reporting_outages
 from allsource.cli.transfer.records import DeletionRecord, DeletionRecords, read_records
 from allsource.cli.transfer.stream_state.timers import (

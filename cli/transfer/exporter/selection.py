@@ -1,4 +1,4 @@
-"""Event selection for `tail` and `export`: filter options, the start, and the current end."""
+"""Event selection for `tail` and `export`: filter options, and the current end."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import Any
 import click
 
 from allsource.client import Client, Subscription
-from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.history import pairs_of
 from allsource.storage.model.reads.subscriptions import (
     Cursor,
@@ -18,7 +17,6 @@ from allsource.storage.model.reads.subscriptions import (
     read_cursor,
     read_cursor_and_lineages,
 )
-from allsource.storage.model.times import TIME_FORMS, read_time
 from allsource.storage.subscriptions.subscription import Start
 
 
@@ -100,15 +98,3 @@ def type_options(command: Callable[..., Any]) -> Callable[..., Any]:
         return command(**options)
 
     return with_types
-
-
-def start_of(text: str | None, option: str = "--from") -> Start:
-    """Parse `start`, `end` or a time. Raises `InvalidRequest`."""
-    if text is None or text.lower() == "start":
-        return "beginning"
-    if text.lower() == "end":
-        return "end"
-    try:
-        return read_time(text)
-    except ValueError:
-        raise InvalidRequest(f"{option} must be start, end, or {TIME_FORMS}, not {text!r}") from None

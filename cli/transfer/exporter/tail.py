@@ -14,11 +14,11 @@ import click
 
 from allsource.cli.event_text.show import event_json, event_line, partition_line, stream_line, tag_line
 from allsource.cli.loop import run_loop
-from allsource.cli.options import PREFIX, TAG
+from allsource.cli.options import PREFIX, TAG, start_of
 from allsource.cli.output import echo, note
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.exporter.newest import before_newest, newest_events
-from allsource.cli.transfer.exporter.selection import EndPositions, start_of, subscribed, type_options
+from allsource.cli.transfer.exporter.selection import EndPositions, subscribed, type_options
 from allsource.cli.transfer.progress import reporting_outages
 from allsource.client import Client, Event
 from allsource.storage.model.printable import pluralize

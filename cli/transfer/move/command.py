@@ -45,11 +45,12 @@ def _or_abandon(command: Callable[..., int]) -> Callable[..., int]:
     help="What to do with the application's own marks, if it has any. Copies keep their values.",
 )
 def move(target: Target, database: str, marks: str | None) -> int:
-    """Move the store in a PostgreSQL DATABASE to an empty cluster.
+    """Move a database's store to an empty cluster.
 
     DATABASE is the application's postgresql:// address. The options name the cluster, where the command
-    needs the role admin. Events keep their ids, versions and times, and get new positions. Deletions,
-    timers, retention policies and consumer groups move too, and read models need no rebuild.
+    needs the client secret or a user with all roles. Events keep their ids, versions and times, and get new
+    positions. Deletions, timers, retention policies and consumer groups move too, and read models
+    need no rebuild.
 
     Stop the application first. The command refuses while a group has a member, an unhandled event or a
     parked one, or the outbox has a row. Otherwise it makes the database's store read-only, and copies it.

@@ -110,7 +110,7 @@ class _Moving:
         obstacles = source.obstacles(self.cluster.partitions, move.marks)
         await client.retention()  # raises `AccessDenied` for an application's user
         if not (await newest_of(self.cluster)).is_unused or [_ async for _ in client.scan_timers()]:
-            obstacles.append(f"{move.cluster} is not empty, or this user is no admin: use a new cluster")
+            obstacles.append(f"{move.cluster} is not empty, or this user may not read all of it")
         if obstacles:
             raise click.ClickException("\n- ".join(["nothing was moved, because", *obstacles]))
 

@@ -13,10 +13,10 @@ import pytest
 import structlog
 
 from allsource.cli.app import run
+from allsource.cli.options import start_of
 from allsource.cli.targets import DEFAULT_CONFIG, Target
 from allsource.cli.transfer.export_format.lines import new_export_id
 from allsource.cli.transfer.exporter.export import Export
-from allsource.cli.transfer.exporter.selection import start_of
 from allsource.cli.transfer.exporter.tail import Begin, Tail, shown_as
 from allsource.cli.transfer.importer.importing import Import
 from allsource.client import Event, InvalidRequest, NewEvent, NotFound
