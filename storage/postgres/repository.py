@@ -156,6 +156,8 @@ class PostgresEventStreamRepository(EventStreamRepository):
         self._scavenger.is_due = self._scavenging.is_due
         self._turns, self._turn_timeout_s = PartitionTurns(), acquire_timeout_s
         """Connections reach a partition's lock in any order, so this process's appends queue here."""
+        self._next_timer_us = 0
+        """The earliest due time at the start of this round of firing. An idle round asks for no more."""
         self._has_label_tables = False
         """Whether the schema is known to have them. Another process may add them at any time."""
 
@@ -267,14 +269,17 @@ class PostgresEventStreamRepository(EventStreamRepository):
         """Any process fires the timers of all, so its clock counts only as far as the server's agrees."""
         if not await self._has_timers_table():
             return 0
-        return min(await self._server_us(), self._clock_us())
+        self._next_timer_us, now_us = await timers.earliest(self._pool.fetch), self._clock_us()
+        return now_us if now_us < self._next_timer_us else min(await self._server_us(), now_us)
 
     async def _server_us(self) -> int:
         ((moment,),) = await self._pool.fetch("SELECT clock_timestamp()")
         return as_microseconds(moment)
 
     async def _due_timers(self, now_us: int) -> AsyncGenerator[QueuePage, None]:
-        if self._has_label_tables:
+        if now_us < self._next_timer_us:
+            yield QueuePage([], "", self._next_timer_us)
+        elif self._has_label_tables:
             async for page in timers.due(self._pool.fetch, now_us):
                 yield page
 

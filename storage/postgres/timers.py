@@ -14,7 +14,7 @@ from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.entry import Place, TimerRecord
 from allsource.storage.model.timer_state.timer_records import StreamTimers, timers_in
 from allsource.storage.postgres.log_tables import HAS_LABELS, RAISE_FORMAT_FOR_LABELS
-from allsource.storage.reading.timers import DueStreams, QueuePage
+from allsource.storage.reading.timers import NEVER, DueStreams, QueuePage
 
 Fetch = Callable[..., Awaitable[list[Any]]]
 
@@ -33,6 +33,7 @@ _STORE = f"""
     SET queued_us = excluded.queued_us, record = excluded.record, changed_us = excluded.changed_us,
         append_position = excluded.append_position
 """
+_EARLIEST = "SELECT queued_us FROM timers WHERE queued_us IS NOT NULL ORDER BY queued_us LIMIT 1"
 _QUEUE = f"""
     SELECT queued_us, stream_id, changed_us, CASE WHEN queued_us <= $3 THEN record END FROM timers
     WHERE queued_us IS NOT NULL AND (queued_us, stream_id) > ($1, $2)
@@ -69,6 +70,11 @@ async def store(connection: Any, records: Sequence[TimerRecord], timestamp_us: i
     every = list(map(timers_in, contents))
     streams, times = [timers.stream for timers in every], [timers.queued_us or None for timers in every]
     await connection.execute(_STORE, streams, times, contents, timestamp_us, position)
+
+
+async def earliest(fetch: Fetch) -> int:
+    """When the first stream is due."""
+    return next((queued_us for (queued_us,) in await fetch(_EARLIEST)), NEVER)
 
 
 async def due(fetch: Fetch, now_us: int) -> AsyncGenerator[QueuePage, None]:
