@@ -383,6 +383,7 @@ async def test_commands(names: dict[str, Any], load: Load, capsys: pytest.Captur
         "412 Precondition Failed",
     ]
     assert await types_of(names["client"], "account-7") == ["Booked"] * 4
+    assert [timer.name for timer in await names["client"].timers("account-9")] == ["fee"]
 
 
 async def test_threads(names: dict[str, Any], load: Load) -> None:

@@ -193,7 +193,10 @@ def _set_timer(stream: str, timer: object, where: str) -> SetTimer:
     if not isinstance(due, datetime | timedelta):
         raise InvalidRequest(f"{where}.due must be a datetime or a timedelta, not {describe_value(due)}")
     if not isinstance(event, NewEvent):
-        raise InvalidRequest(f"{where}.event must be a NewEvent, not {describe_value(event)}")
+        raise InvalidRequest(
+            f"{where}.event must be a NewEvent, not {describe_value(event)}; `types.to_event` converts a"
+            " typed value"
+        )
     is_delay = isinstance(due, timedelta)
     due_us = due // timedelta(microseconds=1) if isinstance(due, timedelta) else as_microseconds(due)
     _check_due(timer.name, due_us)

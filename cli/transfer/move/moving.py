@@ -109,8 +109,13 @@ class _Moving:
         source, client = await Source.read(self.database, self.store), self.cluster.client
         obstacles = source.obstacles(self.cluster.partitions, move.marks)
         await client.retention()  # raises `AccessDenied` for an application's user
+        streams = await client.list_streams(limit=1)  # likewise for one who may not read all streams
         if not (await newest_of(self.cluster)).is_unused or [_ async for _ in client.scan_timers()]:
-            obstacles.append(f"{move.cluster} is not empty, or this user may not read all of it")
+            found = f"the stream {streams[0].stream!r}" if streams else "groups, timers or deleted events"
+            obstacles.append(
+                f"{move.cluster} is not empty: it has {found}. If nobody needs its data, stop all its"
+                " nodes, delete their data directories, and start them again"
+            )
         if obstacles:
             raise click.ClickException("\n- ".join(["nothing was moved, because", *obstacles]))
 

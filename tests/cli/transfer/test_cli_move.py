@@ -224,7 +224,7 @@ def test_each_refusal_leaves_the_database_usable(source, start, model, postgres_
     refused("access_denied")
     cluster.user = ""
     used.add("other", 1)
-    refused("not empty", target=used)
+    refused("not empty: it has", target=used)
     with ThreadPoolExecutor(1) as thread, ExitStack() as ending:
         ending.callback((ended := threading.Event()).set)
         thread.submit(collect, source, "audit", meanwhile=ended.wait)
