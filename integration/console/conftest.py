@@ -65,8 +65,10 @@ def _three_nodes(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> 
 
 @pytest.fixture
 def cluster(_three_nodes: Nodes) -> Nodes:
-    """Three settled nodes without users. A test may leave nodes killed or paused."""
+    """Three settled nodes without users and groups. A test may leave nodes killed or paused, and groups
+    without members. Those would hold back retention, and add warnings to the overview."""
     _three_nodes.restore()
+    _three_nodes.delete_groups()
     return _three_nodes
 
 

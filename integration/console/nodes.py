@@ -16,8 +16,10 @@ from urllib.parse import quote
 import aiohttp
 import yaml
 
+from allsource.cli.consumers.groups import states_of_groups
 from allsource.cli.control.cluster import ClusterProcess, write_config
 from allsource.cli.web import trust_of
+from allsource.client import Client
 from allsource.cluster.protocol.user_proof import SECRET_BYTES, AccessToken
 from integration.harness import CLIENT_SECRET, PATIENCE_S, SECRET, Answer, enable_tls, wait_for
 
@@ -89,6 +91,16 @@ class Nodes:
             if not node.running:
                 node.start()
         self.run(self.process.settled(PATIENCE_S))
+
+    def delete_groups(self) -> None:
+        """Delete every consumer group."""
+
+        async def delete() -> None:
+            async with Client(self.process.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+                for state in await states_of_groups(client):
+                    await client.group(state.name).delete()
+
+        self.run(delete())
 
     def add_user(self, name: str, *grants: dict[str, list[str]]) -> str:
         """Add or replace a user with grants such as `{"roles": ["read"], "streams": ["order-*"]}`. Returns
