@@ -87,7 +87,7 @@ class Group:
         self._table = SqliteTable(self.database)
 
     def start(self, client: Client, wanted: Filter) -> Member:
-        is_http = next(self._started) % 2 == OVER_HTTP.get(self.name)
+        is_http = next(self._started) % 2 == OVER_HTTP.get(self.name) and self._urls()
         consumer = self._http_worker(wanted) if is_http else self._consumer(client, wanted)
         self.members.append(Member(wanted, consumer, asyncio.create_task(consumer.run())))
         return self.members[-1]
@@ -120,6 +120,14 @@ class Group:
 
     def effects(self) -> list[tuple[bytes, int, int]]:
         return self.database.execute("SELECT * FROM effects ORDER BY rowid").fetchall()
+
+    def note_move(self, places: dict[bytes, tuple[int, int]]) -> None:
+        """Note the events' new places for the oracle. The table's own positions stay as they are, and the
+        cluster has no reason to reject them."""
+        self.reached, self.is_unaccounted = {key: places[key] for key in self.reached}, False
+        with self.database:
+            rows = [(position, key) for key, (_, position) in places.items()]
+            self.database.executemany("UPDATE effects SET position = ? WHERE key = ?", rows)
 
     def start_over(self) -> None:
         """Forget all effects and positions, while no member runs."""

@@ -40,6 +40,8 @@ class WatchedClient(Client):
 class Cluster:
     """Nodes on RocksDB, or in a database of their own on `postgres`."""
 
+    founders = FOUNDERS
+
     def __init__(self, machines: Machines, directory: Path, postgres: PostgresServer | None) -> None:
         directory.mkdir()
         self.directory = directory
@@ -56,12 +58,17 @@ class Cluster:
         self._added = 0
         tenant = listed(TENANT, [grant("append", streams="order-*", tags="shop")])
         self._users = write_users(directory / "users.yaml", tenant | {"limits": {"tag_bytes": QUOTA_BYTES}})
-        for _ in range(FOUNDERS):
+        for _ in range(self.founders):
             self.add_member()
 
     @property
     def is_complete(self) -> bool:
         return self.running.keys() == self.members.keys()
+
+    @property
+    def target(self) -> tuple[str, object]:
+        """The option that names this store in a command."""
+        return "--config", self.config
 
     def add_member(self) -> str:
         """Add a node to the config file, and return its id."""

@@ -116,7 +116,7 @@ def must_expire(world: World, *, at_once: bool = False) -> list[Stored]:
 
     now_us = 0 if model.may_be_postdated else world.now_us()
     events = model.over_limit(now_us, is_held, surely=True)
-    sees_all = len(world.cluster.members) == FOUNDERS  # `max_bytes` counts a node's own partitions
+    sees_all = len(world.cluster.members) <= FOUNDERS  # `max_bytes` counts a node's own partitions
     return [event for event in events if sees_all or not model.policy_of(event.stream).size]
 
 

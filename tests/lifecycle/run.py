@@ -16,8 +16,11 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
+import pytest
+
 from allsource.storage.concurrency.event_loop import new_event_loop
 from tests.lifecycle import oracle, snapshot_steps  # noqa: F401 (it adds to `STEPS`)
+from tests.lifecycle.database import Database, adjust_databases
 from tests.lifecycle.machines import Clocks, InProcess, Processes
 from tests.lifecycle.steps import STEPS, NotApplicable
 from tests.lifecycle.world import Violation, World
@@ -45,12 +48,13 @@ def parse(text: str) -> list[Call]:
     return [Call(name, tuple(literal_eval(f"[{rest[:-1]}]"))) for name, _, rest in calls]
 
 
-def draw(seed: int) -> Iterator[Call]:
+def draw(seed: int, backend: str = "rocksdb") -> Iterator[Call]:
     """Endless steps. Each seed favours some steps and values, so that they meet each other more often."""
     random = Random(seed)
-    weights = [step.weight * random.choice((0.3, 1, 1, 3)) for step in STEPS.values()]
+    names = [name for name in STEPS if name != "move" or backend == "database"]
+    weights = [STEPS[name].weight * random.choice((0.3, 1, 1, 3)) for name in names]
     favoured: dict[Any, float] = {}
-    for name in chain(OPENING, iter(lambda: random.choices(list(STEPS), weights)[0], None)):
+    for name in chain(OPENING, iter(lambda: random.choices(names, weights)[0], None)):
         arguments = []
         for values in STEPS[name].arguments.values():
             shares = [favoured.setdefault(repr(value), random.choice((1, 1, 5))) for value in values]
@@ -90,8 +94,8 @@ def run(
 
     async def take_steps(world: World) -> None:
         try:
-            await world.enter(world.new_cluster())
-            for call in draw(seed) if calls is None else calls:
+            await world.enter(world.clusters[0] if backend == "database" else world.new_cluster())
+            for call in draw(seed, backend) if calls is None else calls:
                 if calls is None and len(done) == length:
                     break
                 done.append(call)
@@ -116,6 +120,10 @@ def run(
         machines = (Processes if processes else InProcess)(Clocks(directory / "clocks"), stack)
         postgres = stack.enter_context(PostgresServer()) if backend == "postgres" else None
         world = World(machines, directory, postgres, seed, patience)
+        if backend == "database":
+            adjust_databases(stack.enter_context(pytest.MonkeyPatch.context()), machines.clocks)
+            server = stack.enter_context(PostgresServer())
+            world.clusters.append(Database(machines, directory / "database", server))
         for group in world.groups.values():
             stack.callback(group.database.close)
         try:

@@ -88,6 +88,10 @@ def only_if(condition: object) -> None:
         raise NotApplicable
 
 
+def needs_nodes(world: World) -> None:
+    only_if(world.cluster.members)
+
+
 def number_before(words: str, text: str) -> int:
     """The count that a command printed before these words; 0 if it printed none."""
     found = re.search(rf"([\d,]+) (?:{words})", text)
@@ -145,6 +149,7 @@ async def append_everywhere(world: World) -> None:
 @step(2)
 async def append_batch(world: World) -> None:
     """Append twice to every stream in one HTTP request, and repeat the request."""
+    needs_nodes(world)
     model, ids = world.model, [world.random.randbytes(16) for _ in STREAMS * 2]
     appends = [(stream, new_event(world, TYPES[0], ids.pop())) for stream in STREAMS * 2]
     outcomes, repeated = await batches.send(world, appends), await batches.send(world, appends)
@@ -335,6 +340,7 @@ async def schedule(world: World, stream: str, changes: str, batch: int, fails: b
 @step(3, cancels=YES_NO)
 async def use_quota(world: World, cancels: bool) -> None:
     """Set a timer and append an event as a user with a quota. Cancelling is possible even at the quota."""
+    needs_nodes(world)
     model, stream = world.model, quotas.STREAM
     only_if(not model.may_be_postdated and not world.wrong_clock)
     due, event = (new_event(world, TYPES[0], world.random.randbytes(16)) for _ in range(2))
@@ -634,6 +640,7 @@ async def restore_table(world: World) -> None:
     only_if(oracle.at_work(world, group.name) and group.effects() and not group.is_unaccounted)
     key, partition, position = group.effects()[-1]
     only_if(key in world.model.events and not group.failing)
+    only_if(world.model.events[key].step > world.moved_at)  # an older dump has the database's positions
     with group.database as database:
         database.execute("DELETE FROM effects WHERE key = ?", [key])
         older = "position = ?, generation = generation - 1 WHERE name = ? AND partition = ?"
@@ -709,6 +716,7 @@ async def subscribe(world: World, name: str) -> None:
 
 @step(5, full=SELDOM)
 async def backup(world: World, full: bool) -> None:
+    needs_nodes(world)
     only_if(world.model.events)
     moment, directory = world.moment(), world.cluster.backups
     taken = await world.json("backup", "create", directory, *["--full"] * full)
@@ -753,6 +761,16 @@ async def stop_members(world: World) -> dict[str, list[Filter]]:
     running = {name: [member.filter for member in oracle.at_work(world, name)] for name in world.groups}
     await asyncio.gather(*[group.stop() for group in world.groups.values()])
     return running
+
+
+async def wait_until_members_have_left(world: World) -> None:
+    async def have_left() -> None:
+        """The member of an HTTP worker that could not leave stays until its lease ends."""
+        for name in world.groups:
+            state = await world.client.group(name).state()
+            expect(not any(each.member for each in state.partitions), f"group {name} still has a member")
+
+    await world.eventually(have_left)
 
 
 async def change_cluster(world: World, model: Model, cluster: Cluster) -> dict[str, list[Filter]]:
@@ -954,14 +972,7 @@ async def import_csv(world: World) -> None:
     only_if(streams and (model.suspended or not model.policies))
     only_if(not world.wrong_clock and not model.may_be_postdated)
     running = await stop_members(world)
-
-    async def have_left() -> None:
-        """The member of an HTTP worker that could not leave stays until its lease ends."""
-        for name in world.groups:
-            state = await world.client.group(name).state()
-            expect(not any(each.member for each in state.partitions), f"group {name} still has a member")
-
-    await world.eventually(have_left)
+    await wait_until_members_have_left(world)
     first_us = world.now_us()
     events = [new_event(world, TYPES[n % 2], world.random.randbytes(16)) for n in range(6)]
     history = [(world.random.choice(streams), event, first_us + n) for n, event in enumerate(events)]
@@ -1075,6 +1086,7 @@ async def start_nodes(world: World, *nodes: str) -> None:
 @step(2, which=range(4))
 async def kill_node(world: World, which: int) -> None:
     """Kill a node during appends. It stays down until `restart_node`."""
+    needs_nodes(world)
     cluster = world.cluster
     only_if(cluster.is_complete)
     await asyncio.gather(
@@ -1091,6 +1103,7 @@ async def restart_node(world: World) -> None:
 @step(2, which=range(4))
 async def move_partitions(world: World, which: int) -> None:
     """Add a fourth node, on a new machine or as a second process, or remove one of four."""
+    needs_nodes(world)
     cluster = world.cluster
     only_if(cluster.is_complete)
     if len(cluster.members) == FOUNDERS:
@@ -1110,6 +1123,7 @@ async def move_partitions(world: World, which: int) -> None:
 @step(0.3)
 async def apply_to_new_machines(world: World) -> None:
     """A file that names only new nodes founds an empty cluster, which is not a move."""
+    needs_nodes(world)
     only_if(not world.wrong_clock)
     other = world.new_cluster()
     await other.found()
@@ -1128,6 +1142,7 @@ async def pass_time(world: World) -> None:
 
 @step(1, which=range(4), error_s=(-DAY_S, DAY_S))
 async def break_clock(world: World, which: int, error_s: int) -> None:
+    needs_nodes(world)
     only_if(not world.wrong_clock)
     world.wrong_clock = sorted(world.cluster.members)[which % len(world.cluster.members)]
     world.machines.clocks.set_error(world.wrong_clock, error_s)

@@ -46,7 +46,7 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
     outcome = run(0, EVERY_STEP, backend=backend)
     assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
     left_out = STEPS.keys() - {call.name for call in outcome.calls}
-    assert left_out == ({"checkpoint"} if backend == "postgres" else set())
+    assert left_out == ({"move", "checkpoint"} if backend == "postgres" else {"move"})
     assert outcome.seen["restore that resumes"]
     assert outcome.seen["write rejected by the quota"]
     assert outcome.seen["change of a timer redelivered"]
@@ -59,6 +59,29 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
 def test_a_seed_holds(backend: str, seed: int) -> None:
     outcome = run(seed, backend=backend)
     assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
+
+
+def test_a_run_begins_on_a_database_and_moves_to_a_cluster() -> None:
+    steps = parse("""
+        append_everywhere(); start_member('ledger', 'orders'); start_member('model', 'all');
+        start_member('search', 'logs'); set_timer('order-2', 0.5); set_timer('log-1', 1.5);
+        command('order-1', 'first'); command('order-1', 'first'); relay_outbox(True); subscribe('orders');
+        break_handler('ledger', 'order-eu-1'); append('order-eu-1', 2); erase('order-eu-1', 3);
+        stop_member('ledger', False); append('order-eu-2', 3); set_policy('order-eu-', 'count', False);
+        pass_time(); erase_by_label(0, False); delete('log-2', False); load_states('log-1', 2); export();
+        scavenge(); move(); append_everywhere(); remove_policy(0); command('order-1', 'first');
+        pass_time(); subscribe('orders')
+    """)
+    outcome = run(0, steps, backend="database")
+    assert not outcome.failure, outcome.report("scripts/lifecycle --backend database")
+    assert outcome.calls == steps
+    assert outcome.seen["timer fired"] == 2
+    assert outcome.seen["command repeated"] == 2
+    assert outcome.seen["parked event replayed"] == 4
+    assert outcome.seen["event expired"] == 8
+    assert outcome.seen["stored error of a removed event"]
+    assert outcome.seen["cursor of another history"]
+    assert not outcome.seen["table rebuilt"]
 
 
 def test_a_command_acts_once_whatever_happens_to_its_stream() -> None:

@@ -70,6 +70,8 @@ class World:
         self.random = Random(seed)
         """For ids and data."""
         self.step = 0
+        self.moved_at = 0
+        """The step that has moved the store from a database, if any."""
         self.model = Model()
         self.groups = {name: Group(name, lambda: self.cluster.urls()) for name in GROUPS}
         self.subscribers = {name: Subscriber() for name in SUBSCRIBERS}
@@ -109,7 +111,7 @@ class World:
 
     async def run(self, *words: object, may_fail: bool = False, connects: bool = True) -> Output:
         """Run an `allsource` command, by default against the current cluster."""
-        target = ("--config", self.cluster.config, "--timeout", TIMEOUT_S) if connects else ()
+        target = (*self.cluster.target, "--timeout", TIMEOUT_S) if connects else ()
         output = await self.machines.command(*map(str, (*words, *target)))
         with (self.directory / "commands.log").open("a") as log:
             print("$ allsource", *words, f"\n{output.text}exit status {output.status}", file=log)

@@ -1,0 +1,82 @@
+"""The backend `database`: a run begins on one PostgreSQL database, and a step moves it to a cluster."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+# Imported before a run replaces `time.time_ns`, which these modules would otherwise keep for good.
+from allsource.cli import database as commands
+from allsource.storage.postgres import repository
+from tests.lifecycle import oracle, steps
+from tests.lifecycle.cluster import PARTITIONS, TIMEOUT_S, Cluster, WatchedClient
+from tests.lifecycle.machines import Clocks
+from tests.lifecycle.model import key_of
+from tests.lifecycle.world import World, expect
+from tests.support.stores import set_partition_count
+
+
+class Database(Cluster):
+    """A store without nodes."""
+
+    founders = 0
+
+    @property
+    def target(self) -> tuple[str, object]:
+        return "--node", self._dsn
+
+    def client(self) -> WatchedClient:
+        return WatchedClient(self._dsn, timeout_s=TIMEOUT_S)
+
+    async def start(self) -> None:
+        """The first client creates the store."""
+
+
+def adjust_databases(patches: pytest.MonkeyPatch, clocks: Clocks) -> None:
+    """Give databases the run's partitions and clock, and shorter pauses between background rounds."""
+
+    async def server_us(_: object) -> int:
+        return clocks.now_us()
+
+    set_partition_count(patches, PARTITIONS)
+    patches.setattr(repository.PostgresEventStreamRepository, "_server_us", server_us)
+    for module in (commands, repository):
+        patches.setattr(module, "time_ns", lambda: clocks.now_us() * 1000)
+    patches.setattr("allsource.storage.embedded.firing.POLL_S", 0.1)
+    patches.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 0.1)
+
+
+@steps.step(4)
+async def move(world: World) -> None:
+    """Let the groups catch up, and move to a cluster. They continue there with the same tables."""
+    database = world.cluster
+    steps.only_if(not database.members)
+    for name, wanted in world.model.filters.items():
+        group = world.groups[name]
+        if group.parked or group.failing:
+            await steps.replay(world, name, fixed=True)
+        if not oracle.at_work(world, name):
+            await steps.join(world, group, wanted)
+
+    async def have_caught_up() -> None:
+        await oracle.check(world)
+        for name in world.model.filters:
+            expect(not world.groups[name].parked, f"{name} does not replay its parked events")
+
+    await world.eventually(have_caught_up)
+    running = await steps.stop_members(world)
+    await steps.wait_until_members_have_left(world)
+    await world.client.close()
+    await world.enter(world.new_cluster())
+    await world.run("move", database.target[1])
+    await database.remove()
+
+    model = world.model = replace(world.model, origin=len(world.clusters) - 1, appends={}, cursors=set())
+    found = {key_of(event): event.position async for event in world.client.scan()}
+    for event in model.events.values():
+        event.position = found.get(event.key, 0)
+    for group in world.groups.values():
+        group.note_move({key: event.place for key, event in model.events.items()})
+    world.moved_at = world.step
+    await steps.start_members(world, running)
