@@ -37,6 +37,8 @@ PATIENCE_S = 90.0
 DEADLINE_S = 2 * PATIENCE_S
 """The deadline of every request. A request that waits for it fails the test, however fast the machine is.
 Any other request finishes in time, however busy the machine is."""
+POLL_S = 0.05
+"""Longer than in a drill, because the polls of waiting tests take CPU time from the others."""
 CROWDED_SUSPICION = "10s"
 """The suspicion timeout for a large cluster that has no faults. When eight nodes share a busy machine, one
 of them is always late for the default, so the leaders never settle."""
@@ -67,7 +69,7 @@ class Clusters:
 
     async def adopt(self, config: Path) -> ClusterProcess:
         """The cluster of a config file, not started yet. Its processes are stopped when the test ends."""
-        return await self._stack.enter_async_context(ClusterProcess(config))
+        return await self._stack.enter_async_context(ClusterProcess(config, poll_s=POLL_S))
 
     async def start(self, nodes: int, name: str = "stories", **settings: Any) -> ClusterProcess:
         """Start a cluster and wait until it is healthy."""

@@ -14,13 +14,14 @@ DEADLINE_S = 60.0
 """Far longer than any step takes. A test that reaches this timeout fails."""
 
 
-async def until(condition: Callable[[], bool], what: str = "") -> None:
-    """Return as soon as `condition()` holds; fail at the deadline."""
+async def until(condition: Callable[[], bool], what: str = "", pause_s: float = 0.001) -> None:
+    """Return as soon as `condition()` holds; fail at the deadline. A costly condition, such as one that
+    connects to a database, needs a longer pause."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + DEADLINE_S
     while not condition():
         assert loop.time() < deadline, f"waited {DEADLINE_S:g} s in vain {what}"
-        await asyncio.sleep(0.001)
+        await asyncio.sleep(pause_s)
 
 
 def block_calls(

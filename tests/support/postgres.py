@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from random import Random
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any
 
 from allsource.storage.model.events import NewEvent
@@ -53,6 +53,7 @@ def wait_for(url: str, question: str, wanted: object) -> None:
     deadline = monotonic() + 60
     while (found := sql(url, question)) != wanted:
         assert monotonic() < deadline, f"{question}: {found}"
+        sleep(0.02)
 
 
 class PostgresBackend:

@@ -83,7 +83,7 @@ async def running(member):
 
 
 async def until_applied(view, task, numbers):
-    await until(lambda: task.done() or len(view.applied) >= len(numbers))
+    await until(lambda: task.done() or len(view.applied) >= len(numbers), pause_s=0.03)
     assert view.applied == list(numbers)
 
 
