@@ -14,6 +14,8 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
+from tests.support.samples import ALL_VARIABLE
+
 pytestmark = pytest.mark.tooling
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -26,18 +28,29 @@ SMOKE_TESTS = (
     "tests/cli/test_cli_output.py",
     "tests/cli/test_cli_overview.py",
     "tests/cli/transfer/test_cli_parquet.py",
-    "tests/config",
+    "tests/config/test_as_saved.py",
+    "tests/config/test_load.py",
     "tests/node/http/test_http_reference.py",
-    "tests/node/observe",
+    "tests/node/observe/test_certificate_watch.py",
+    "tests/node/observe/test_logging.py",
+    "tests/node/observe/test_prometheus.py",
     "tests/outbox/test_django.py::test_migrate_append_and_relay",
     "tests/outbox/test_writer.py::test_every_connection[postgres-sa-session]",
     "tests/pyeventsourcing/test_postgres.py",
     "tests/storage/model/test_entry.py",
     "tests/storage/postgres/test_postgres_schema.py",
     "tests/telemetry",
-    "tests/typed",
+    "tests/typed/test_codecs.py",
+    "tests/typed/test_equal_retries.py",
+    "tests/typed/test_exact_snapshots.py",
+    "tests/typed/test_generated_classes.py",
+    "tests/typed/test_registry.py",
+    "tests/typed/test_store.py",
+    "tests/typed/test_whole_values.py",
 )
 """Together, they use every runtime dependency."""
+FURTHER_TESTS = ("tests/config", "tests/node/observe", "tests/typed")
+"""For `scripts/test --all`."""
 
 
 def lower_bounds() -> dict[str, Version]:
@@ -69,8 +82,9 @@ def test_the_smoke_tests_pass_with_the_oldest_dependencies(tmp_path):
     bounds = lower_bounds()
     assert {name: installed.get(name) for name in bounds} == bounds, "run scripts/lock --keep"
 
+    further = FURTHER_TESTS if os.environ.get(ALL_VARIABLE) else ("-m", "not slow")
     ran = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *SMOKE_TESTS],
+        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *SMOKE_TESTS, *further],
         cwd=ROOT,
         env={**os.environ, "PYTHONPATH": str(tmp_path)},
         capture_output=True,

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests import selections, tiers
+from tests.support import samples
 
 pytestmark = pytest.mark.process
 
@@ -39,6 +40,8 @@ def collect(root: Path, *options: str) -> tuple[set[str], set[str]]:
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / f"{name}.py").write_text(f"import pytest\n{source}{IMPORTED}")
     shutil.copy(tiers.__file__, root / "tests")
+    (root / "tests/support").mkdir(exist_ok=True)
+    shutil.copy(samples.__file__, root / "tests/support")
     paths = " ".join(f"{name}.py" for name in ("tests/test_mixed", "integration/test_other"))
     listed = f"\nQUICK.clear()\nQUICK['why'] = {paths!r}\n"
     (root / "tests/selections.py").write_text(Path(selections.__file__).read_text() + listed)

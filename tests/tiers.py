@@ -15,6 +15,7 @@ import pytest
 from hypothesis import settings
 
 from tests.selections import SELECTIONS, paths_of
+from tests.support.samples import amount
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -30,7 +31,7 @@ _MARKS_THE_MODULE = re.compile(rf"^pytestmark = .*\bmark\.({'|'.join(NEEDS)})\b"
 
 # No deadline per example: the machine may be busy, and a slow example is not a failure
 # (pytest-timeout ends a hanging test). The printed blob reproduces a failure.
-settings.register_profile("full", deadline=None, print_blob=True)
+settings.register_profile("full", deadline=None, print_blob=True, max_examples=amount(100, sampled=40))
 settings.register_profile("quick", settings.get_profile("full"), max_examples=15)
 
 

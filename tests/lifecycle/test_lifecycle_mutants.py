@@ -25,7 +25,7 @@ def test_a_mutant_is_detected(name: str) -> None:
     shutil.rmtree(outcome.directory)
 
 
-@pytest.mark.parametrize("name", slow_after(3, MUTANTS))
+@pytest.mark.parametrize("name", slow_after(1, MUTANTS))
 def test_the_steps_of_a_mutant_hold_without_it(name: str) -> None:
     healthy = run(0, parse(MUTANTS[name].steps))
     assert not healthy.failure, healthy.report()

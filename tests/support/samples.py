@@ -26,6 +26,11 @@ def sample(cases: Iterable[_T], one_in: int) -> list[_T]:
     return [cases[at] for at in sorted(random.sample(range(len(cases)), -(-len(cases) // one_in)))]
 
 
+def amount(full: int, *, sampled: int) -> int:
+    """How often a test repeats an operation whose number it does not depend on."""
+    return full if os.environ.get(ALL_VARIABLE) else sampled
+
+
 def slow_after(count: int, cases: Iterable[Any]) -> list[Any]:
     """For `parametrize` with one argument: the cases after the first `count` are marked slow."""
     return [

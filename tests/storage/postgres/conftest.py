@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import pytest
 
-SEEDS = 2
+SEEDS = 1
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
