@@ -121,9 +121,11 @@ def encoded(codec: Codec[T], value: T) -> bytes:
         lost = lost_field(value, back) if is_ours else None
         if is_ours and lost is None and (ordered := with_sorted_sets(value, data)) != data:
             data, back = ordered, codec.decode(ordered)
-        if (again := codec.encode(back)) != data and is_ours:
-            again = with_sorted_sets(back, again)
-        if lost is None and (again == data or is_same(codec, value, data)):
+        first, again = data, codec.encode(back)
+        if again != first and is_ours and lost is None:  # any set may come back in another order
+            first = with_sorted_sets(back, first, every=True)
+            again = with_sorted_sets(back, again, every=True)
+        if lost is None and (again == first or is_same(codec, value, data)):
             return data
     except Exception as error:  # a class's own validation may raise anything
         raise InvalidRequest(f"this {type(value).__name__} cannot be stored: {fault(error)}") from error

@@ -28,18 +28,22 @@ _items = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-def with_sorted_sets(value: Any, data: bytes) -> bytes:
-    """`data` is the JSON of the value. A part that does not have the value's structure stays as it is."""
-    if b"[" not in data or not _holds_set(value):
+def with_sorted_sets(value: Any, data: bytes, *, every: bool = False) -> bytes:
+    """`data` is the JSON of the value. A part that does not have the value's structure stays as it is.
+    `every` also sorts the sets that otherwise keep their order, for a comparison."""
+    if b"[" not in data or not _holds_set(value, every):
         return data
     if getattr(value, "__pydantic_root_model__", False):
-        return with_sorted_sets(value.root, data)
+        return with_sorted_sets(value.root, data, every=every)
     parts, fields = list(_parts(value)), fields_of(type(value))
     is_array = data.startswith(b"[") and not isinstance(
         value, msgspec.Struct
     )  # a tag would shift its fields
     if is_array and len(items := _items(data)) == len(parts):
-        written = [with_sorted_sets(part, bytes(item)) for part, item in zip(parts, items, strict=True)]
+        written = [
+            with_sorted_sets(part, bytes(item), every=every)
+            for part, item in zip(parts, items, strict=True)
+        ]
         return b"[%b]" % b",".join(sorted(written) if isinstance(value, set | frozenset) else written)
     if data.startswith(b"{"):
         members = _members(data)
@@ -47,15 +51,17 @@ def with_sorted_sets(value: Any, data: bytes) -> bytes:
         if isinstance(value, OrderedDict):  # its JSON can have another order
             keys = map(str, value)
         held = dict(zip(keys, parts, strict=False))
-        pairs = [(key, with_sorted_sets(held.get(key), bytes(raw))) for key, raw in members.items()]
+        pairs = [
+            (key, with_sorted_sets(held.get(key), bytes(raw), every=every)) for key, raw in members.items()
+        ]
         return b"{%b}" % b",".join(b"%b:%b" % (msgspec.json.encode(key), raw) for key, raw in pairs)
     return data
 
 
-def _holds_set(value: Any) -> bool:
+def _holds_set(value: Any, every: bool) -> bool:
     if isinstance(value, set | frozenset):
-        return not all(map(_has_same_hash_everywhere, value))
-    return any(_holds_set(part) for part in _parts(value) if type(part) not in _SCALARS)
+        return every or not all(map(_has_same_hash_everywhere, value))
+    return any(_holds_set(part, every) for part in _parts(value) if type(part) not in _SCALARS)
 
 
 def _has_same_hash_everywhere(member: Any) -> bool:

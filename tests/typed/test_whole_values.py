@@ -1,6 +1,7 @@
 """What an event may be converted to, and what it may not lose."""
 
 import dataclasses
+import itertools
 import warnings
 from collections import defaultdict
 from datetime import UTC, datetime
@@ -223,3 +224,16 @@ def test_a_downcast_may_not_lose_a_field_that_equality_ignores():
     assert types.to_event(Noted(1)).data == b'{"total":1}'
     with pytest.raises(InvalidRequest, match="as version 1: note "):
         types.to_event(Noted(1, "fragile"))
+
+
+def test_a_set_of_numbers_may_come_back_in_another_order():
+    class Picked(pydantic.BaseModel):
+        numbers: frozenset[int]
+        _cache: int = 0
+
+    types = EventTypes()
+    types.register("Picked")(Picked)
+    for numbers in itertools.permutations((0, -3, 5)):  # the last two collide in the hash table
+        value = Picked(numbers=frozenset(numbers))
+        value._cache = 1  # so that `==` does not find the copy equal
+        assert types.to_value(types.to_event(value)).numbers == value.numbers
