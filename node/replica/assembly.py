@@ -449,7 +449,13 @@ def _build_requests(
         hosts=replica.hosts,
         hands_over=replica.is_handing_over,
     )
-    wait_queue = WaitQueue(core.leader_of, instruments, min(settings.limits.queue_capacity, WAITING_MAX))
+    remote = context.storage if isinstance(context.storage, Remote) else None
+    wait_queue = WaitQueue(
+        core.leader_of,
+        instruments,
+        min(settings.limits.queue_capacity, WAITING_MAX),
+        outage=lambda: None if remote is None else remote.outage,
+    )
     forwarding = Forwarding(context.network, router, instruments, clocks.steady, wait_queue.retry)
     batcher = Batcher(
         driver,
@@ -482,7 +488,6 @@ def _build_requests(
         on_fault=faults.met,
         waiting_bytes_max=settings.limits.held_bytes_max // 4,  # the rest is for other requests
     )
-    remote = context.storage if isinstance(context.storage, Remote) else None
     service = Service(
         router,
         batcher,
@@ -500,7 +505,6 @@ def _build_requests(
         deletion_refusal=context.deletion_refusal,
         ordering_refusal=context.ordering_refusal,
         format_4_refusal=context.format_4_refusal,
-        outage=lambda: None if remote is None else remote.outage,
     )
     return service, batcher
 

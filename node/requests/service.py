@@ -59,13 +59,7 @@ from allsource.node.requests.routing.wait_queue import RetryQueue, WaitQueue, le
 from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.model.appends.append import partition_of_append
 from allsource.storage.model.appends.append_fields import NO_OPTIONS, options_in, options_of
-from allsource.storage.model.errors import (
-    AllsourceError,
-    InvalidRequest,
-    Overloaded,
-    QueueFull,
-    Unavailable,
-)
+from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded, QueueFull
 from allsource.storage.model.events import check_event_type
 from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import (
@@ -115,14 +109,11 @@ class Service:
         deletion_refusal: Callable[[], AllsourceError | None] = lambda: None,
         format_4_refusal: Callable[[str], AllsourceError | None] = lambda feature: None,
         ordering_refusal: Callable[[], AllsourceError | None] = lambda: None,
-        outage: Callable[[], str | None] = lambda: None,
     ) -> None:
         """`describe` builds the response to `GET /v1/cluster`. `scheduler` limits how many retries start in
         one loop iteration. At most `in_flight_max` requests, of `held_bytes_max` bytes in total, may be in
         flight. `deletion_refusal` returns why deletions are not allowed now, and `format_4_refusal` why a
-        feature of log format 4 is not. `ordering_refusal` does so for ordered reads. `outage` returns why
-        the storage's server is unavailable."""
-        self._outage = outage
+        feature of log format 4 is not. `ordering_refusal` does so for ordered reads."""
         self.format_4_refusal = format_4_refusal
         self.deletion_refusal = deletion_refusal
         self._ordering_refusal = ordering_refusal
@@ -293,17 +284,12 @@ class Service:
 
         The router is consulted once per partition. Thousands of requests may wait for one election, and
         routing each of them every few milliseconds would starve that election.
-
-        Nothing waits for a leader while the storage's server is unavailable. If the nodes share that
-        server, no election can end and no leader accepts an append, however healthy they look.
         """
         wait_queue = self._wait_queue
         self._retries.add(wait_queue.take_local())
+        wait_queue.refuse_during_outage()
         for partition in wait_queue.partitions():
             decision = self._router.route_again(partition)
-            if (outage := self._outage()) is not None:
-                error = Unavailable(f"request rejected: {outage}; nothing was done", partition=partition)
-                wait_queue.refuse(partition, error)  # an append in doubt stays, and is routed below
             if not isinstance(decision, Unroutable):
                 self._retries.add(wait_queue.take(partition))
             elif not decision.is_worth_a_wait:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import RequestContext
-from allsource.storage.model.errors import AllsourceError, NotOwner, Overloaded, ShuttingDown
+from allsource.storage.model.errors import AllsourceError, NotOwner, Overloaded, ShuttingDown, Unavailable
 
 _AT_ONCE = 32
 
@@ -21,10 +21,16 @@ class WaitQueue:
     """The requests that wait for a route."""
 
     def __init__(
-        self, leader_of: Callable[[int], str | None], instruments: Instruments, waiting_max: int
+        self,
+        leader_of: Callable[[int], str | None],
+        instruments: Instruments,
+        waiting_max: int,
+        outage: Callable[[], str | None] = lambda: None,
     ) -> None:
         """`leader_of` returns a partition's leader as this node knows it, as a hint for a peer whose
-        request is sent back. At most `waiting_max` requests may wait."""
+        request is sent back. At most `waiting_max` requests may wait. `outage` returns why the storage's
+        server is unavailable."""
+        self._outage = outage
         self._leader_of = leader_of
         self._instruments = instruments
         self._waiting_max = waiting_max
@@ -80,6 +86,15 @@ class WaitQueue:
                 self.retry(context)
             else:
                 self._refuse(context, error)
+
+    def refuse_during_outage(self) -> None:
+        """Like `refuse` for all partitions, if the storage's server is unavailable. If the nodes share that
+        server, no election can end and no leader accepts an append, however healthy they look."""
+        outage = self._outage()
+        if outage is not None:
+            message = f"request rejected: {outage}; nothing was done"
+            for partition in self.partitions():
+                self.refuse(partition, Unavailable(message, partition=partition))
 
     def close(self) -> None:
         """Fail all waiting requests, and any that arrive later."""
