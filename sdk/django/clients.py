@@ -19,7 +19,8 @@ _OPENING_S = 5.0
 
 @dataclass
 class _Shared:
-    lock: threading.Lock = field(default_factory=threading.Lock)
+    lock: threading.Lock = field(default_factory=lambda: threading.Lock())
+    """Looked up late, because gevent may patch `threading` after this module is imported."""
     client: BlockingClient | None = None
 
 

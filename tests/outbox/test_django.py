@@ -271,6 +271,18 @@ def test_routers_other_vendors_and_the_check(sqlite: Shop, node: MemoryNode, tmp
     )
 
 
+def test_greenlets_share_the_client_if_gevent_patches_after_the_import(sqlite, node, tmp_path):
+    Project(tmp_path, node, default=sqlite).run(
+        """
+        import gevent.monkey
+
+        gevent.monkey.patch_all(ssl=False)
+        requests = [gevent.spawn(get_client) for _ in range(2)]
+        assert requests[0].get() is requests[1].get()
+        """
+    )
+
+
 def test_the_client_is_shared_by_threads_and_not_with_a_child(
     sqlite: Shop, node: MemoryNode, tmp_path: Path
 ) -> None:
