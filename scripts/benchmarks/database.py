@@ -5,7 +5,7 @@ systems reverses from round to round. A run takes about four minutes.
 
 --seconds     The length of each delivery load. Commands run for half as long.
 --per-second  The rates at which events are offered, at random times.
---idle        The seconds without events after which a worker is idle. It is then watched for twice as long.
+--idle        The seconds without events after which a worker is idle. It is then watched 8 times as long.
 --statements  Also list the statements of the idle worker.
 """
 
@@ -119,7 +119,7 @@ async def idle_workers(url: str, idle_s: float, *, statements: bool) -> None:
             connections = await server.fetchval(CONNECTIONS)
             await server.execute("SELECT pg_stat_statements_reset()")
             began = time.monotonic()
-            await asyncio.sleep(2 * idle_s)
+            await asyncio.sleep(8 * idle_s)  # by default, each long poll is renewed twice
             counts, seconds = await server.fetch(STATEMENTS), time.monotonic() - began
             if not await asyncio.wait_for(stop(), DRAIN_S):
                 raise RuntimeError("the worker has failed: see above")

@@ -1,4 +1,5 @@
-"""Wakes the long polls of a client. One statement reads the ends of all partitions for all of them.
+"""Wakes the long polls of a client. One statement reads the ends of all partitions for all of them, and a
+second one the streams and types of the new events.
 
 LISTEN would need a session, which a pooler does not give, and NOTIFY would serialize the commits. So the
 loop polls, and slows down while nothing is appended. This process's own appends wake it at once.
@@ -8,31 +9,60 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable
 from contextlib import suppress
-from typing import NamedTuple
+from dataclasses import dataclass, field
+from itertools import starmap
+from typing import Any
 
 from allsource.database.queues import BatchedRead, Tasks
 from allsource.database.store import Store
 from allsource.storage.model.backoff import BUSY_POLL_S, poll_interval_s
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import DELETIONS
-from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.reads.pages import PageRead, ReadPartition
 
+PASSED_OVER_S = 1.0
+"""A long poll returns this long after an event that its filter excludes, so that its cursor advances."""
 _INSPECTED_MAX = 256
 """After more new events than this, all long polls of the partition are woken."""
 
 _ENDS = "SELECT last_position FROM partitions ORDER BY partition_id"
 _NEW_EVENTS = """
-    SELECT stream_id, tag FROM events WHERE partition_id = $1 AND position BETWEEN $2 AND $3
-    ORDER BY position
+    SELECT new.*
+    FROM unnest($1::integer[], $2::bigint[], $3::bigint[]) AS w (partition, seen, last), LATERAL (
+        SELECT partition_id, position, stream_id, tag, event_type FROM events
+        WHERE partition_id = w.partition AND position > w.seen AND position <= w.last
+        ORDER BY position) AS new
 """
 
 
-class _Waiter(NamedTuple):
-    source: EventSource
+@dataclass(slots=True, eq=False)
+class _Waiter:
+    read: PageRead
+    partition: int
+    position: int
+    """Up to here, the partition has nothing for the read."""
     history: int
-    woken: asyncio.Event
+    woken: asyncio.Event = field(default_factory=asyncio.Event)
+    passing: asyncio.TimerHandle | None = None
+
+    def inspect(self, rows: list[Any], end: int) -> None:
+        """Wake up if the partition's new events, up to the position `end`, concern the read."""
+        new = [row[2:] for row in rows if row[1] > self.position]
+        if len(new) < end - self.position or any(starmap(self._wants, new)):
+            self.woken.set()
+        elif isinstance(self.read, ReadPartition) and self.passing is None:
+            self.passing = asyncio.get_running_loop().call_later(PASSED_OVER_S, self.woken.set)
+        self.position = end
+
+    def _wants(self, stream: str, tag: str | None, event_type: str) -> bool:
+        read = self.read
+        if stream.startswith(DELETIONS):
+            return True
+        if not isinstance(read, ReadPartition):
+            return read[0] in (stream, tag)
+        has_type = (not read.types or event_type in read.types) and event_type not in read.not_types
+        return has_type and stream.startswith(read.prefixes or read.prefix)
 
 
 class LongPolls:
@@ -42,8 +72,7 @@ class LongPolls:
         self._store, self._tasks = store, tasks
         self._ends = [0] * store.partition_count
         self._reads = BatchedRead(tasks, self._read_ends)
-        self._waiters: dict[_Waiter, int] = {}
-        """Each with the position of its partition up to which its source has nothing new."""
+        self._waiters: set[_Waiter] = set()
         self._loop: asyncio.Task[None] | None = None
         self._changed_at = 0.0
 
@@ -55,11 +84,11 @@ class LongPolls:
         """Where the partition ends now."""
         return await self._reads.get(partition)
 
-    async def wait(self, source: EventSource, position: int, until: float) -> bool:
+    async def wait(self, read: PageRead, position: int, until: float) -> bool:
         """Return True when a read that saw the partition up to `position` may have another outcome, or
         False at the time `until`."""
-        waiter = _Waiter(source, self._store.history, asyncio.Event())
-        self._waiters[waiter] = position
+        waiter = _Waiter(read, self._store.source_of(read).partition, position, self._store.history)
+        self._waiters.add(waiter)
         if self._loop is None or self._loop.done():
             self._changed_at = self._changed_at or asyncio.get_running_loop().time()
             self._loop = self._tasks.start(self._repeat())
@@ -69,7 +98,7 @@ class LongPolls:
                     await waiter.woken.wait()
             return waiter.woken.is_set()
         finally:
-            del self._waiters[waiter]
+            self._waiters.remove(waiter)
 
     async def _read_ends(self, partitions: list[int]) -> list[int]:
         ends = [end for (end,) in await self._store.fetch(_ENDS)]
@@ -84,7 +113,8 @@ class LongPolls:
             try:
                 await self._poll()
             except AllsourceError:  # their own reads report it
-                _wake(self._waiters)
+                for waiter in self._waiters:
+                    waiter.woken.set()
             await asyncio.sleep(BUSY_POLL_S)
             idle_s = asyncio.get_running_loop().time() - self._changed_at
             with suppress(TimeoutError):
@@ -92,29 +122,20 @@ class LongPolls:
                     await has_appended.wait()
 
     async def _poll(self) -> None:
-        waiters = dict(self._waiters)  # a later one may have seen more than the statement does
+        waiters = list(self._waiters)  # a later one may have seen more than the statement does
         await self.end(0)
         ends, history = self._ends, self._store.history
-        uncertain: dict[int, list[_Waiter]] = defaultdict(list)
-        for waiter, position in waiters.items():
-            kind, partition, _ = waiter.source
-            new = ends[partition] - position
-            if waiter.history != history or not 0 <= new <= (0 if kind == "partition" else _INSPECTED_MAX):
+        behind: dict[int, list[_Waiter]] = defaultdict(list)
+        for waiter in waiters:
+            new = ends[waiter.partition] - waiter.position
+            if waiter.history != history or not 0 <= new <= _INSPECTED_MAX:
                 waiter.woken.set()
             elif new:
-                uncertain[partition].append(waiter)
-        for partition, some in uncertain.items():
-            await self._inspect(some, partition, min(map(waiters.__getitem__, some)) + 1, ends[partition])
-
-    async def _inspect(self, waiters: list[_Waiter], partition: int, first: int, last: int) -> None:
-        """Wake those readers of streams and tags whom the events at these positions concern."""
-        rows = await self._store.fetch(_NEW_EVENTS, partition, first, last)
-        has_deletions = len(rows) <= last - first or any(stream.startswith(DELETIONS) for stream, _ in rows)
-        names = {name for row in rows for name in row}
-        _wake(waiter for waiter in waiters if has_deletions or waiter.source.name in names)
-        self._waiters.update({waiter: last for waiter in waiters if waiter in self._waiters})
-
-
-def _wake(waiters: Iterable[_Waiter]) -> None:
-    for waiter in waiters:
-        waiter.woken.set()
+                behind[waiter.partition].append(waiter)
+        if behind:
+            seen = [min(waiter.position for waiter in some) for some in behind.values()]
+            rows = await self._store.fetch(_NEW_EVENTS, list(behind), seen, [ends[each] for each in behind])
+            for partition, some in behind.items():
+                own = [row for row in rows if row[0] == partition]
+                for waiter in some:
+                    waiter.inspect(own, ends[partition])

@@ -37,6 +37,7 @@ from allsource.storage.model.reads.pages import (
     StreamPage,
     TagPage,
 )
+from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.groups import is_bookkeeping
 from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres.deleting import STREAM_STATES, state_in
@@ -65,6 +66,12 @@ _SOURCES = {
 }
 """For each kind of source: the condition for its events, the column of their numbers, and the query for its
 newest number and a stream's metadata."""
+_HEADS = f"""
+    SELECT ({LAST_POSITION.replace("$1", "w.partition")}), head.*
+    FROM unnest($1::integer[], $2::text[]) WITH ORDINALITY AS w (partition, stream, number),
+         LATERAL ({_SOURCES["stream"][2].replace("$2", "w.stream")} OFFSET 0) AS head
+    ORDER BY number
+"""
 _IS_RECORD = f"starts_with(stream_id, '{DELETIONS}')"
 _IS_WANTED = f"""
     stream_id ^@ ANY ($5::text[]) AND event_type <> ALL ($7::text[])
@@ -115,8 +122,8 @@ _EVENT_AT = 10
 
 
 class _Scan(NamedTuple):
-    head: Any
-    """The first row, which has a stream's metadata."""
+    metadata: Sequence[Any]
+    """Of a stream: its two times and its deletion state."""
     partition_end: int
     newest: int
     events: list[Event]
@@ -141,10 +148,9 @@ async def _scan(store: Store, read: PageRead, *, has_data: bool = True) -> _Scan
         )
     )
     await store.check_history(read)
-    head, last = rows[0], rows[-1]
-    end, newest, low, high = head[:4]
+    (end, newest, low, high, *metadata), last = rows[0][:7], rows[-1]
     if last["ordinal"] is None:
-        return _Scan(head, end, newest, [], 0, max(0, high + 1 - low) if read.limit else 0, 0)
+        return _Scan(metadata, end, newest, [], 0, max(0, high + 1 - low) if read.limit else 0, 0)
     events = labelled_events_of([row[_EVENT_AT:] for row in rows])
     number, reached_us = source.number_of(events[-1]), events[-1].timestamp_us
     if not last["wanted"]:
@@ -155,7 +161,7 @@ async def _scan(store: Store, read: PageRead, *, has_data: bool = True) -> _Scan
         number = high if forward else low  # the remaining numbers are deleted
     following, covered = (number + 1, number + 1 - low) if forward else (number - 1, high + 1 - number)
     next_from = following if low <= following <= high else 0
-    return _Scan(head, end, newest, events, next_from, covered - last["ordinal"], reached_us)
+    return _Scan(metadata, end, newest, events, next_from, covered - last["ordinal"], reached_us)
 
 
 async def page_of(store: Store, read: PageRead) -> tuple[Page, int]:
@@ -164,7 +170,7 @@ async def page_of(store: Store, read: PageRead) -> tuple[Page, int]:
     partition = store.source_of(read).partition
     if isinstance(read, ReadTag) and read.query is not None:
         found = await store.search(read)
-        scan = _Scan(None, 0, found.last_number, found.events, found.next_from, 0, 0)
+        scan = _Scan((), 0, found.last_number, found.events, found.next_from, 0, 0)
     else:
         scan = await _scan(store, read)
     if isinstance(read, ReadStream):
@@ -181,7 +187,7 @@ async def page_of(store: Store, read: PageRead) -> tuple[Page, int]:
 
 def _stream_page(read: ReadStream, partition: int, scan: _Scan) -> StreamPage:
     """For a long poll, a missing or deleted stream is an empty one."""
-    stream, (created_at, updated_at, stored_state) = read.stream, scan.head[4:7]
+    stream, (created_at, updated_at, stored_state) = read.stream, scan.metadata
     if not scan.newest:
         if read.waits:
             return StreamPage(stream, partition, 0, 0, 0, 0, read.forward, ())
@@ -200,6 +206,22 @@ def _stream_page(read: ReadStream, partition: int, scan: _Scan) -> StreamPage:
         removals=None if read.limit or state is INTACT else state.removals,
         labels=labels,
     )
+
+
+async def heads(store: Store, streams: list[EventSource]) -> list[Any]:
+    """A row for each stream, for `end_of_stream`."""
+    return await store.fetch(_HEADS, [each.partition for each in streams], [each.name for each in streams])
+
+
+async def end_of_stream(store: Store, read: ReadStream, head: Any) -> tuple[Page, int] | None:
+    """Like `page_of`, if the stream's head shows that the read finds no event."""
+    end, newest, *metadata = head
+    if newest and not (read.forward and read.from_version > newest):
+        return None
+    await store.check_history(read)
+    return _stream_page(
+        read, store.source_of(read).partition, _Scan(metadata, end, newest, [], 0, 0, 0)
+    ), end
 
 
 async def end_of_partition(store: Store, read: PageRead, end: int) -> PartitionPage:

@@ -26,6 +26,7 @@ from allsource.storage.embedded.append_order import PartitionTurns
 from allsource.storage.model.appends.append_results import unknown_because
 from allsource.storage.model.clock import newest_timestamp
 from allsource.storage.model.errors import AllsourceError, Overloaded, StorageFault, Unavailable
+from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.reads.pages import Page, newest_of
 
 Outcome = Result | AllsourceError
@@ -33,8 +34,10 @@ Outcome = Result | AllsourceError
 _RESERVE_SHARE, _RESERVE_MAX_S = 0.2, 0.5
 """An append does not start in this last part of its timeout. Otherwise every append in a long queue would
 start just before its deadline, and end with an unknown outcome."""
-_POLL_SHARE = 0.8
+_POLL_SHARE = 0.9
 """The part of its timeout for which a long poll waits."""
+_POLL_STEP_S = 12.0
+"""Long polls end at multiples of this time, so that their successors share statements."""
 _REOPEN_S = 0.25
 
 READS: dict[type, Callable[[Store, Any], Coroutine[Any, Any, Result]]] = {
@@ -62,6 +65,7 @@ class Service:
         )
         self._turns: dict[str, PartitionTurns] = defaultdict(PartitionTurns)
         self._marks = BatchedRead(self._tasks, store.marks)
+        self._heads = BatchedRead(self._tasks, partial(pages.heads, store))
         self._polls = LongPolls(store, self._tasks)
         self._groups: dict[str, GroupLog] = {}
         self._deadlines: set[asyncio.Timeout] = set()
@@ -162,34 +166,33 @@ class Service:
                 self._groups[read.group] = GroupLog(self._store, self._tasks, read.group)
             return await self._groups[read.group].beat(read)
         if isinstance(read, PageRead):
-            return await (self._long_poll(read, call) if read.waits else self._page(read, call))
+            return await self._page(read, call)
         return await self._queues[type(read)].run(partial(READS[type(read)], self._store, read))
 
     async def _page(self, read: PageRead, call: Call) -> Page:
-        # Members and ordered readers ask for the ends of all partitions at once.
-        if _is_beyond(read, self._polls.known_end(call.partition)):
-            end = await self._polls.end(call.partition)
-            if _is_beyond(read, end):
-                return await pages.end_of_partition(self._store, read, end)
-        return (await self._fetch_page(read, call))[0]
-
-    async def _long_poll(self, read: PageRead, call: Call) -> Page:
-        source, now = self._store.source_of(read), asyncio.get_running_loop().time()
+        now = asyncio.get_running_loop().time()
         until, first = now + _POLL_SHARE * (call.deadline - now), max(read[1], 1)
-        page: Page
-        if _is_beyond(read, self._polls.known_end(call.partition)):
-            page, end = await pages.end_of_partition(self._store, read, first - 1), first - 1
-        else:
-            page, end = await self._fetch_page(read, call)
-        while newest_of(page) < first and await self._polls.wait(source, end, until):
+        if until - now > 2 * _POLL_STEP_S:
+            until -= until % _POLL_STEP_S
+        page, end = await self._empty_page(read) or await self._fetch_page(read, call)
+        while read.waits and newest_of(page) < first and await self._polls.wait(read, end, until):
             page, end = await self._fetch_page(read, call)
         return page
+
+    async def _empty_page(self, read: PageRead) -> tuple[Page, int] | None:
+        """Members and subscriptions send hundreds of reads at once that find nothing. These share a
+        statement. Returns None if the read needs its own."""
+        store = self._store
+        if isinstance(read, requests.ReadStream) and (read.waits or read.stream.startswith(GROUPS)):
+            return await pages.end_of_stream(store, read, await self._heads.get(store.source_of(read)))
+        if isinstance(read, requests.ReadPartition) and read.forward:
+            partition, seen = read.partition, read.from_position - 1
+            if seen >= self._polls.known_end(partition):
+                end = seen if read.waits else await self._polls.end(partition)
+                if seen >= end:
+                    return await pages.end_of_partition(store, read, end), end
+        return None
 
     async def _fetch_page(self, read: PageRead, call: Call) -> tuple[Page, int]:
         queue = self._queues["subscriptions" if call.waits else "pages"]
         return await queue.run(partial(pages.page_of, self._store, read))
-
-
-def _is_beyond(read: PageRead, end: int) -> bool:
-    """Whether it reads a partition that ends with this position, and would find nothing."""
-    return isinstance(read, requests.ReadPartition) and read.forward and read.from_position > end

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager, closing
 import pytest
 
 from allsource import Backoff, EventsDeleted, HandlerFailed, NewEvent, Notice, SqliteTable
+from allsource.client.client import uses_database
 from allsource.client.consuming.attempts import PLACEHOLDER, Attempts, without_data
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.storage.model.deletion.stored_errors import REMOVED
@@ -251,7 +252,8 @@ async def test_a_group_works_on_after_its_stored_error_is_removed_and_gets_no_no
     assert "4711" in (await group.parked())[0].error
     await client.erase("a")
     assert "4711" not in (await group.parked())[0].error
-    await until(error_is_erased)
+    if not uses_database(client):  # which rewrites the link in the erasure's transaction
+        await until(error_is_erased)
     await fill(client, "b", 1)
     async with running(client.consumer("g", **options)(handle)):
         await caught_up(client)
