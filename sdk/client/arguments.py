@@ -11,6 +11,7 @@ import ssl
 from collections.abc import Iterable
 from contextlib import nullcontext
 from pathlib import Path
+from typing import Literal
 
 from allsource.client.cluster_map import Address, read_address
 from allsource.cluster.protocol.requests import (
@@ -48,6 +49,8 @@ from allsource.storage.model.stream_names.groups import check_group, stream_of_g
 SECRET_CHARACTERS_MAX = 1024
 NAME_CHARACTERS_MAX = 255
 """The handshake's limit."""
+DatabaseUse = Literal["application", "command", "export"]
+"""Only an application's client fires timers and applies retention. An export's reads as of one moment."""
 
 
 # -- a client

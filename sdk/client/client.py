@@ -131,8 +131,7 @@ class Client(ClientWrites):
     ) -> None:
         self._causation = flag("causation", causation)
         self._database = arguments.database_of(addresses)
-        self._maintains = True
-        """Whether it fires the timers of a database, and applies its retention policies."""
+        self._database_use: arguments.DatabaseUse = "application"
         if self._database:
             import_module(_DATABASE).check_address(self._database)
             secret = ""
@@ -180,7 +179,7 @@ class Client(ClientWrites):
 
     async def _open_database(self) -> None:
         self._dispatcher = dispatcher = import_module(_DATABASE).DatabaseDispatcher(
-            self._inflight, self._clock, self._database, maintains=self._maintains
+            self._inflight, self._clock, self._database, self._database_use
         )
         await dispatcher.open(self._timeout_s)
 
@@ -363,7 +362,13 @@ def uses_database(client: Client) -> bool:
 
 def without_maintenance(client: Client) -> Client:
     """Make a client that is not open yet leave a database's timers and retention to the application."""
-    client._maintains = False
+    client._database_use = "command"
+    return client
+
+
+def for_export(client: Client) -> Client:
+    """Like `without_maintenance`, and make the client read a database as of one moment."""
+    client._database_use = "export"
     return client
 
 

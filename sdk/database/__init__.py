@@ -12,6 +12,7 @@ Modules
     listings    the pages that only `export` and searches by id need, and timers
     long_polls  one polling loop for all subscriptions
     heartbeats  coordinates consumer groups
+    repeatable_read  the store of `export`, which reads in one transaction
 
 Constraints
     The client loads `dispatch` by name, because its static imports must not reach a backend.

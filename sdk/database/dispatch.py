@@ -12,9 +12,11 @@ from collections.abc import Coroutine
 from contextvars import Context
 from typing import Any, TypeVar
 
+from allsource.client.arguments import DatabaseUse
 from allsource.client.calls import Call, error_at_deadline
 from allsource.client.dispatch import Dispatcher
 from allsource.client.inflight import InflightLimit
+from allsource.database.repeatable_read import RepeatableReadStore
 from allsource.database.service import Outcome, Service
 from allsource.database.store import Store
 from allsource.storage.concurrency.loop_thread import LoopThread
@@ -39,9 +41,9 @@ def check_address(url: str) -> None:
 class DatabaseDispatcher(Dispatcher):
     """A dispatcher that sends every call to one service. The service enforces the deadlines."""
 
-    def __init__(self, inflight: InflightLimit, clock: HybridClock, url: str, *, maintains: bool) -> None:
+    def __init__(self, inflight: InflightLimit, clock: HybridClock, url: str, use: DatabaseUse) -> None:
         super().__init__(inflight, clock, lambda _: None)
-        store = Store(url, maintains=maintains)
+        store = (RepeatableReadStore if use == "export" else Store)(url, maintains=use == "application")
         self.map.learn_cluster(store.partition_count, {})
         self._service = Service(store)
         self._thread = None if current_owner() else LoopThread()

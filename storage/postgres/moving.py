@@ -15,7 +15,7 @@ from allsource.storage.postgres.failures import MOVED
 
 _ROW = "move"
 _FUNCTION = f"""
-    CREATE FUNCTION refuse_after_move() RETURNS trigger LANGUAGE plpgsql AS $$
+    CREATE OR REPLACE FUNCTION refuse_after_move() RETURNS trigger LANGUAGE plpgsql AS $$
     BEGIN
         RAISE 'the store is read-only, because `allsource move` takes it to %. Nothing was written.'
               ' Once that command has succeeded, use the address of the cluster', TG_ARGV[0]

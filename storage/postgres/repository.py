@@ -117,6 +117,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     _compresses = False
     _poll_every_s = 0.25
+    _pool_class = Pool
     _frozen_s: float = SILENCE_S
     """How long a process that is frozen during a write may hold its partition's lock."""
 
@@ -142,7 +143,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         """
         super().__init__(limits=limits, clock_us=clock_us, deduplication_window_s=deduplication_window_s)
         self.target = parse_target(url, schema)
-        self._pool = Pool(
+        self._pool = self._pool_class(
             self.target,
             size=int(self.target.parameters.get("pool_size", pool_size)),
             acquire_timeout_s=acquire_timeout_s,
@@ -167,7 +168,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
         async def open_schema(connection: Any) -> None:
             nonlocal is_needed, may_fire
-            await prepare(connection, self.target, SchemaOwner(REPOSITORY, PARTITION_COUNT))
+            await self._prepare(connection)
             is_needed = await connection.fetchval(MAY_SCAVENGE)
             may_fire = await connection.fetchval(f"SELECT {timers.MAY_FIRE}")
             self._has_label_tables = await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}")
@@ -177,6 +178,9 @@ class PostgresEventStreamRepository(EventStreamRepository):
         self._scavenger.open(is_needed=is_needed)
         self._firing.open(is_needed=may_fire)  # another process may set timers at any time
         return self
+
+    async def _prepare(self, connection: Any) -> None:
+        await prepare(connection, self.target, SchemaOwner(REPOSITORY, PARTITION_COUNT))
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -54,6 +54,7 @@ from allsource.cli.transfer.stream_state.timers import (
     without_removed,
 )
 from allsource.client import Client, Event, StoredBatch, Subscription
+from allsource.client.client import for_export
 from allsource.node.admission.redaction import HIDDEN_STREAM
 from allsource.storage.model.deletion.deletions import DeletionState
 from allsource.storage.model.errors import AccessDenied, HistoryChanged, InvalidRequest
@@ -231,7 +232,7 @@ class Export:
         self._deletion_cursor: DeletionCursor = {}
 
     async def run(self, target: Target, path: Path) -> None:
-        async with target.connect() as client:
+        async with for_export(target.connect()) as client:
             if str(path) == "-":
                 await self.write_to(client, sys.stdout.buffer)
                 return

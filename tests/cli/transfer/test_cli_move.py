@@ -16,6 +16,7 @@ import pytest
 
 from allsource import HandlerFailed, Mark, NewEvent, Park, RetentionPolicy, SqliteTable, Timer
 from allsource.cli.app import run
+from allsource.cli.transfer.exporter import export
 from allsource.cli.transfer.importer.storing import Storing
 from allsource.cli.transfer.move import moving
 from allsource.cli.transfer.move.groups import MovedGroup
@@ -27,6 +28,7 @@ from allsource.storage.model.stream_names.groups import scope_mark, scope_of
 from allsource.storage.repository import open_repository
 from allsource.typed import Aggregate, EventTypes, Typed
 from tests.node.users import grant
+from tests.support.postgres import sql
 from tests.support.transfers import in_database, starting
 from tests.waiting import DEADLINE_S
 
@@ -302,6 +304,9 @@ def test_the_guard_holds_until_the_move_is_abandoned(source, start):
     source.add("s-0", 8)
     assert "not empty" in move(source, first, status=1)
 
+    interrupted(source, second, moving._Moving, "_copy_marks")
+    # `pg_restore --clean` of an earlier dump leaves the guard's function behind.
+    sql(source.node.address, "DROP TRIGGER moved ON partitions; DELETE FROM meta WHERE name = 'move'")
     interrupted(source, second, moving, "copy_timers")
     assert (run(abandon), run([*abandon, "--force"])) == (1, 0)
     source.db.move_marks(0, [Mark("offset", 1, 1)])
@@ -371,6 +376,22 @@ def test_keys_and_snapshots_stay_valid_and_cursors_do_not(source, start):
     assert len(folded) < 10
     with pytest.raises(HistoryChanged), cluster.db.subscribe(after=cursor) as events:
         next(iter(events))
+
+
+def test_an_export_ends_while_the_application_keeps_changing_timers(source, start, monkeypatch):
+    pending_at, rounds = export.pending_at, []
+
+    async def after_a_write(*arguments):
+        rounds.append(source.db.append("s-0", NewEvent.json("T", 9), timers=[timer("t", 1, 9)]))
+        assert len(rounds) < 3
+        return await pending_at(*arguments)
+
+    source.db.append("s-0", NewEvent.json("T", 8), timers=[timer("t", 1, 8)])
+    monkeypatch.setattr(export, "pending_at", after_a_write)
+    source.export()
+    copy = start()
+    copy.load()
+    assert (copy.data("s-0"), [each.event.data for each in copy.db.timers("s-0")]) == ({1: 0, 2: 8}, [b"8"])
 
 
 def test_wrong_addresses_are_refused(source, start, own_url):
