@@ -78,9 +78,10 @@ def read_address(text: str) -> Address:
     match = _ADDRESS.fullmatch(text) if isinstance(text, str) else None
     if match and 0 < int(match[3]) < 65_536:
         return match[1] or match[2], int(match[3])
+    shown = "a URL with a user" if "@" in str(text) else describe_value(text)  # it may have a password
     raise InvalidRequest(
         "an address is host:port, with a node's native port, like 127.0.0.1:7101 or [::1]:7101,"
-        f" not {describe_value(text)}"
+        f" not {shown}"
     )
 
 

@@ -24,12 +24,13 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.storage.model.appends.append import check_append
 from allsource.storage.model.chunks import CheckedEvents
-from allsource.storage.model.errors import HistoryChanged
+from allsource.storage.model.errors import HistoryChanged, StorageFault
 from allsource.storage.model.history import lineage_details
 from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.reads.finding import Found, Search
 from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.postgres.migrate import allow_deletions, take_turn
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
 
 POOL_SIZE = 4
@@ -42,6 +43,10 @@ _MARKS = """
     LEFT JOIN LATERAL (
         SELECT * FROM marks WHERE partition_id = w.partition AND name = w.name LIMIT 1) AS mark ON true
     ORDER BY number
+"""
+_WOULD_HIDE_TABLES = """
+    SELECT $1::text = current_user AND to_regnamespace(quote_ident($1)) IS NULL AND EXISTS (
+        SELECT FROM pg_settings WHERE name = 'search_path' AND strpos(reset_val, '$user') > 0)
 """
 
 _T = TypeVar("_T")
@@ -66,6 +71,19 @@ class Store(PostgresEventStreamRepository):
         if not self._maintains:
             await self._stop_background_work()
         return self
+
+    async def _prepare(self, connection: Any) -> None:
+        if await connection.fetchval(_WOULD_HIDE_TABLES, self.target.schema):
+            raise StorageFault(
+                f"{self.target.description} was not created, because it has the name of the role. It would"
+                " come first on the search path, hide the application's tables and receive its new ones."
+                " Add ?schema=NAME to the address, or run: ALTER ROLE CURRENT_USER SET search_path = public"
+            )
+        await take_turn(connection, self.target, self._frozen_s)
+        is_new = await connection.fetchval("SELECT to_regclass('store') IS NULL")
+        await super()._prepare(connection)
+        if is_new:  # `pg_restore --clean` fails on objects that were added after its dump
+            await allow_deletions(connection, self.target)
 
     # -- for the other modules
 

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from allsource.client.read_models.tables import TABLE as MARKS
+from allsource.storage.postgres.target import SCHEMA
 
 _OUTBOX, _RELAY = "allsource_outbox", "allsource_outbox_relay"
 
@@ -81,6 +82,9 @@ def _reflect_rowid(inspector: Any, table: Any, column: dict[str, Any]) -> None:
 
 
 def include_name(name: str | None, type_: str, parent_names: Mapping[Any, str | None]) -> bool:
-    """Hide the tables of the outbox and of read models from Alembic's autogenerate: pass this function as
-    `include_name` to `context.configure` in `env.py`. Use either this or `add_tables`, not both."""
+    """Hide the tables of the outbox and of read models, and the schema `allsource`, from Alembic's
+    autogenerate: pass this function as `include_name` to `context.configure` in `env.py`. Use either this
+    or `add_tables`, not both."""
+    if type_ == "schema":
+        return name != SCHEMA
     return type_ != "table" or name not in (_OUTBOX, _RELAY, MARKS)

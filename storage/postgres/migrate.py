@@ -64,6 +64,12 @@ LOCK_HOLDER = """
 """
 _HOLDER_IS_ACTIVE = f"SELECT clock_timestamp() - state_change < interval '5 s' {LOCK_HOLDER}"
 """A running node uses its connection every second (`writer`)."""
+_TRY_LOCK = _LOCK.replace("pg_advisory", "pg_try_advisory")
+_END_FROZEN = f"""
+    SELECT pg_terminate_backend(pid) {LOCK_HOLDER.replace("allsource node", "allsource migrations")}
+      AND usename = current_user AND wait_event = 'ClientRead'
+      AND state_change < clock_timestamp() - make_interval(secs => $2)
+"""
 _TABLE = """
     CREATE TABLE IF NOT EXISTS allsource_migrations (
         version integer PRIMARY KEY, name text NOT NULL, applied_at timestamptz NOT NULL DEFAULT now())
@@ -157,6 +163,15 @@ async def _prepare(connection: Any, target: Target, wanted: SchemaOwner, lock_ti
     if progress is not None:
         progress.finish()
     return identity
+
+
+async def take_turn(connection: Any, target: Target, frozen_s: float) -> None:
+    """Take the lock of `prepare` for the open transaction. It waits for a migration of any length, but ends
+    the session of a holder that has sent nothing for `frozen_s`."""
+    while not await connection.fetchval(_TRY_LOCK, target.schema):
+        await asyncio.sleep(0.05)
+        await connection.execute("SELECT pg_stat_clear_snapshot()")
+        await connection.execute(_END_FROZEN, target.schema, frozen_s)
 
 
 async def take_schema(connection: Any, target: Target, timeout_s: float) -> None:

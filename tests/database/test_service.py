@@ -11,7 +11,10 @@ from datetime import UTC, datetime, timedelta
 from typing import get_args
 
 import pytest
+import sqlalchemy as sa
 import time_machine
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
 
 from allsource.client import (
     BlockingClient,
@@ -25,13 +28,16 @@ from allsource.client import (
 )
 from allsource.client.arguments import database_of
 from allsource.client.client import without_maintenance
+from allsource.client.paging import abandon
 from allsource.cluster.protocol import requests
-from allsource.database import service
+from allsource.database import long_polls, pages, service
 from allsource.database.store import Store
+from allsource.outbox import include_name
 from allsource.repository import open_repository
 from allsource.storage.model.errors import Overloaded, StorageFault
 from allsource.storage.model.partition import partition_of
 from allsource.storage.postgres.driver import connect
+from allsource.storage.postgres.migrate import take_turn
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.searching import PAGE_BYTES
 from allsource.storage.postgres.target import parse_target
@@ -87,6 +93,66 @@ async def test_a_wrong_address_is_an_error_without_the_password(postgres_server)
         await Client(postgres_server.dsn.replace("@/postgres", ":hunter2@/missing"), timeout_s=60).open()
     assert "hunter2" not in f"{invalid.value} {refused.value}"
     await until(lambda: set(threading.enumerate()) <= before)
+
+
+def test_the_password_of_another_kind_of_url_is_not_shown():
+    with pytest.raises(InvalidRequest) as invalid:
+        Client("postgis://app:hunter2@127.0.0.1/shop")
+    assert "hunter2" not in str(invalid.value)
+
+
+async def test_the_store_and_the_applications_tables_stay_apart(postgres_server):
+    postgres_server.psql("CREATE ROLE allsource LOGIN; CREATE DATABASE apart OWNER allsource")
+    url = postgres_server.dsn.replace("postgres@/postgres", "allsource@/apart")
+    with pytest.raises(ConnectionRefused, match="search path") as refused:
+        await Client(url, timeout_s=60).open()
+    sql(url, refused.value.message.partition("run: ")[2])
+    engine = sa.create_engine(url.replace(":", "+psycopg:", 1), poolclass=sa.NullPool)
+    async with Client(url, timeout_s=60):
+        with engine.connect() as connection:
+            options = {"include_schemas": True, "include_name": include_name}
+            assert (
+                compare_metadata(MigrationContext.configure(connection, opts=options), sa.MetaData()) == []
+            )
+
+
+async def test_only_a_long_poll_with_a_matching_event_reads_a_page(client, monkeypatch):
+    reads, page_of = [], pages.page_of
+    monkeypatch.setattr(pages, "page_of", lambda store, read: reads.append(read) or page_of(store, read))
+    monkeypatch.setattr(long_polls, "PASSED_OVER_S", 600)
+    waits = {"local": True, "waits": True}
+    wanted, *others = [
+        *[requests.ReadPartition(partition_of("{t}"), 1, types=(kind,), **waits) for kind in "TU"],
+        *[requests.ReadStream(f"{{t}}{number}", 1, **waits) for number in range(20)],
+    ]
+    calls = [await client._start(read, 600) for read in (wanted, *others)]
+    await until(lambda: len(client._dispatcher._service._polls._waiters) == len(calls))
+    await client.append("{t}s", NewEvent.json("T"))
+    assert len((await calls[0].future).events()) == 1
+    assert reads == [wanted]
+    abandon(calls)
+
+
+async def test_a_dump_from_before_the_first_deletion_is_restored_in_place(postgres_server, own_url):
+    async with Client(own_url, timeout_s=60) as client:
+        await client.append("s", NewEvent.json("T"))
+        dump = postgres_server._run(
+            "pg_dump", "-c", "-n", parse_target(own_url).schema, postgres_server.dsn
+        )
+        await client.delete("s")
+    postgres_server.psql(dump)
+    async with Client(own_url, timeout_s=60) as client:
+        assert await types_of(client, "s") == ["T"]
+
+
+async def test_a_process_that_freezes_while_it_opens_does_not_block_others(own_url, monkeypatch):
+    monkeypatch.setattr(Store, "_frozen_s", 1)
+    frozen = await connect(target := parse_target(own_url))
+    await frozen.execute("BEGIN")
+    await take_turn(frozen, target, 1)
+    await frozen.prepare("SELECT", name="")  # no timeout of the server covers the wait for Bind
+    async with asyncio.timeout(DEADLINE_S), Client(own_url, timeout_s=60):
+        await until(frozen.is_closed)
 
 
 async def test_the_guide_stores_an_event_that_a_repository_shares(own_url, client, monkeypatch):
