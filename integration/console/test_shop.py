@@ -22,10 +22,8 @@ from integration.console.shop import Shop
 from integration.deploy.tools import DEPLOY, run, tool
 from integration.harness import CLIENT_SECRET, PATIENCE_S
 from tests.storage.postgres_server import PostgresServer
-from tests.support.samples import amount
 
-ORDERS = amount(5000, sampled=2000)
-STEP = ORDERS // 10
+ORDERS, STEP = 5000, 500
 COMMITTED = [number for number in range(1, ORDERS + 1) if number % 10]
 STUCK = uuid.UUID(int=ORDERS + 1)
 PLACE_STUCK = f"""

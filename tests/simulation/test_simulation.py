@@ -29,9 +29,8 @@ SEEDS_PER_TEST = 10
         0,
         *(
             pytest.param(start, marks=pytest.mark.long)
-            for start in range(SEEDS_PER_TEST, 150, SEEDS_PER_TEST)
+            for start in range(SEEDS_PER_TEST, 300, SEEDS_PER_TEST)
         ),
-        *(pytest.param(start, marks=pytest.mark.slow) for start in range(150, 300, SEEDS_PER_TEST)),
     ],
 )
 def test_schedules_hold(start: int) -> None:
