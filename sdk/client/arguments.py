@@ -23,6 +23,7 @@ from allsource.cluster.protocol.requests import (
     ReadRequest,
     ReadStream,
     ReadTag,
+    ReadTimers,
 )
 from allsource.cluster.sockets.tls import for_openssl, trusting
 from allsource.config import compat
@@ -133,6 +134,13 @@ def deprecated_expected(expected: Expectation, expected_version: Expectation) ->
 
 
 # -- reading
+
+
+class ReadAllTimers(ReadTimers):
+    """List the pending timers of all partitions. Only a database serves it: its table of timers is not
+    ordered by partition, so a read of each would scan it."""
+
+    __slots__ = ()
 
 
 def mark_read(partition: int, name: str, *, consistency: Consistency, token: str) -> ReadMark:

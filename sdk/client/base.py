@@ -25,6 +25,7 @@ _T = TypeVar("_T")
 class ClientBase:
     """The lowest layer of `Client`, which sets these attributes."""
 
+    _database: str
     _timeout_s: float
     _compress: bool
     _inflight: InflightLimit

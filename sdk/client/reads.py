@@ -348,8 +348,9 @@ class ClientReads(ClientBase):
         return self._scan_timers(prefix_of(prefix))
 
     async def _scan_timers(self, prefix: Prefix) -> AsyncGenerator[PendingTimer, None]:
-        for partition in range(self._open_dispatcher().map.partitions):
-            async for page in paging.timer_pages(self._send, ReadTimers(partition)):
+        of_each = map(ReadTimers, range(self._partition_count()))
+        for first in [arguments.ReadAllTimers(0)] if self._database else of_each:
+            async for page in paging.timer_pages(self._send, first):
                 for timer in page.timers():
                     if timer.stream.startswith(prefix):
                         yield timer

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 from uuid import UUID
 
+from allsource.client.arguments import ReadAllTimers
 from allsource.cluster.protocol.requests import (
     DeletedPage,
     FindEventId,
@@ -98,7 +99,7 @@ async def _timer_streams(store: Store, read: ReadTimers) -> tuple[list[str], str
     needs_ended = read.at_position is not None or read.fired_after is not None
     rows, names, size = await store.fetch(_TIMER_SIZES, read.after, needs_ended), [], 0
     for name, record_bytes in rows:
-        if partition_of(name, store.partition_count) == read.partition:
+        if isinstance(read, ReadAllTimers) or partition_of(name, store.partition_count) == read.partition:
             names.append(name)
             if (size := size + record_bytes) >= PAGE_BYTES:
                 return names, name

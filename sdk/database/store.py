@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from typing import Any, Self, TypeVar
 
 from allsource.cluster.protocol.requests import (
@@ -30,7 +31,9 @@ from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.reads.finding import Found, Search
 from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.postgres.driver import untraced
 from allsource.storage.postgres.migrate import allow_deletions, take_turn
+from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
 
 POOL_SIZE = 4
@@ -52,10 +55,19 @@ _WOULD_HIDE_TABLES = """
 _T = TypeVar("_T")
 
 
+class _UntracedPool(Pool):
+    @asynccontextmanager
+    async def connection(self) -> AsyncIterator[Any]:
+        with untraced():
+            async with super().connection() as connection:
+                yield connection
+
+
 class Store(PostgresEventStreamRepository):
     """Unless it `maintains` the store, it fires no timers and does not scavenge in the background."""
 
     _frozen_s = 10
+    _pool_class: type[Pool] = _UntracedPool
 
     def __init__(self, url: str, *, maintains: bool = True) -> None:
         super().__init__(url, pool_size=POOL_SIZE)

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 
 from allsource.client.read_models.search_path import hidden_copies
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, StorageFault, Unavailable
-from allsource.storage.postgres.driver import dial, quoted
+from allsource.storage.postgres.driver import dial, quoted, untraced
 from allsource.storage.postgres.failures import connection_errors, explain, is_lost
 from allsource.storage.postgres.target import parse_target
 
@@ -120,7 +120,8 @@ class _Postgres:
                 self._isolation = None
             try:
                 async with asyncio.timeout(_STATEMENT_S):
-                    yield
+                    with untraced():
+                        yield
             except BaseException as error:
                 await self.close()  # which also rolls back
                 if isinstance(error, connection_errors()):

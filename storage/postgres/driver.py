@@ -12,7 +12,9 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+import sys
 from collections.abc import Awaitable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlencode
@@ -37,6 +39,17 @@ _SOCKET_OPTIONS = {
 _GSSENC_REQUEST = bytes.fromhex("00000008 04d21630")
 """A message to which a server responds with one byte, before any authentication."""
 IS_WRITABLE = "current_setting('transaction_read_only') = 'off'"
+
+
+def untraced() -> AbstractContextManager[object]:
+    """Give the statements in the block a parent span that is not sampled. If the application instruments
+    asyncpg with OpenTelemetry, each poll would otherwise be a trace."""
+    trace: Any = sys.modules.get("opentelemetry.trace")
+    if not hasattr(trace, "use_span"):
+        return nullcontext()
+    parent = trace.NonRecordingSpan(trace.SpanContext(1, 1, is_remote=False))
+    block: AbstractContextManager[object] = trace.use_span(parent)
+    return block
 
 
 def quoted(name: str) -> str:

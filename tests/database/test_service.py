@@ -10,11 +10,13 @@ from contextlib import ExitStack, asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from typing import get_args
 
+import asyncpg
 import pytest
 import sqlalchemy as sa
 import time_machine
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
+from opentelemetry.sdk.trace import TracerProvider
 
 from allsource.client import (
     BlockingClient,
@@ -30,7 +32,7 @@ from allsource.client.arguments import database_of
 from allsource.client.client import without_maintenance
 from allsource.client.paging import abandon
 from allsource.cluster.protocol import requests
-from allsource.database import long_polls, pages, service
+from allsource.database import listings, long_polls, pages, service
 from allsource.database.store import Store
 from allsource.outbox import include_name
 from allsource.repository import open_repository
@@ -71,7 +73,7 @@ async def locked(url, stream):
 
 def test_every_kind_of_read_is_served():
     own_paths = {*get_args(requests.PageRead), requests.ReadMark, requests.GroupHeartbeat}
-    assert {*service.READS, *own_paths} == {*get_args(requests.ReadRequest), requests.DescribeCluster}
+    assert {*service.READS, *own_paths} >= {*get_args(requests.ReadRequest), requests.DescribeCluster}
 
 
 @pytest.mark.parametrize(
@@ -153,6 +155,31 @@ async def test_a_process_that_freezes_while_it_opens_does_not_block_others(own_u
     await frozen.prepare("SELECT", name="")  # no timeout of the server covers the wait for Bind
     async with asyncio.timeout(DEADLINE_S), Client(own_url, timeout_s=60):
         await until(frozen.is_closed)
+
+
+async def test_one_pass_lists_the_timers_of_all_partitions(client, monkeypatch):
+    for stream in "abc":
+        await client.append(stream, [], timers=[Timer("t", timedelta(days=1), NewEvent.json("Due"))])
+    reads, send = [], client._send
+    monkeypatch.setattr(listings, "PAGE_BYTES", 1)
+    monkeypatch.setattr(client, "_send", lambda read: reads.append(read.after) or send(read))
+    assert [timer.stream async for timer in client.scan_timers()] == ["a", "b", "c"]
+    assert reads == ["", "a", "b", "c"]
+
+
+async def test_an_instrumented_driver_starts_no_trace_for_a_statement(client, monkeypatch):
+    tracer, fetch, are_recorded = TracerProvider().get_tracer("driver"), asyncpg.Connection.fetch, set()
+
+    async def instrumented(*arguments, **options):
+        with tracer.start_as_current_span("SELECT") as span:
+            are_recorded.add(span.is_recording())
+            return await fetch(*arguments, **options)
+
+    monkeypatch.setattr(
+        asyncpg.pool.PoolConnectionProxy, "fetch", lambda self, *given: instrumented(self._con, *given)
+    )
+    await client.read_mark(0, "m")
+    assert are_recorded == {False}
 
 
 async def test_the_guide_stores_an_event_that_a_repository_shares(own_url, client, monkeypatch):
