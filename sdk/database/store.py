@@ -48,7 +48,7 @@ _MARKS = """
     ORDER BY number
 """
 _WOULD_HIDE_TABLES = """
-    SELECT $1::text = current_user AND to_regnamespace(quote_ident($1)) IS NULL AND EXISTS (
+    SELECT $1::text = current_user AND EXISTS (
         SELECT FROM pg_settings WHERE name = 'search_path' AND strpos(reset_val, '$user') > 0)
 """
 
@@ -85,14 +85,14 @@ class Store(PostgresEventStreamRepository):
         return self
 
     async def _prepare(self, connection: Any) -> None:
-        if await connection.fetchval(_WOULD_HIDE_TABLES, self.target.schema):
-            raise StorageFault(
-                f"{self.target.description} was not created, because it has the name of the role. It would"
-                " come first on the search path, hide the application's tables and receive its new ones."
-                " Add ?schema=NAME to the address, or run: ALTER ROLE CURRENT_USER SET search_path = public"
-            )
         await take_turn(connection, self.target, self._frozen_s)
         is_new = await connection.fetchval("SELECT to_regclass('store') IS NULL")
+        if is_new and await connection.fetchval(_WOULD_HIDE_TABLES, self.target.schema):
+            raise StorageFault(
+                f"{self.target.description} has the name of the role, so it is first on the search path."
+                " No store was created, because its tables would hide the application's and mix with them."
+                " Add ?schema=NAME to the address, or run: ALTER ROLE CURRENT_USER SET search_path = public"
+            )
         await super()._prepare(connection)
         if is_new:  # `pg_restore --clean` fails on objects that were added after its dump
             await allow_deletions(connection, self.target)

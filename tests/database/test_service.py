@@ -108,6 +108,9 @@ async def test_the_store_and_the_applications_tables_stay_apart(postgres_server)
     url = postgres_server.dsn.replace("postgres@/postgres", "allsource@/apart")
     with pytest.raises(ConnectionRefused, match="search path") as refused:
         await Client(url, timeout_s=60).open()
+    sql(url, "CREATE SCHEMA allsource")
+    with pytest.raises(ConnectionRefused, match="search path"):
+        await Client(url, timeout_s=60).open()
     sql(url, refused.value.message.partition("run: ")[2])
     engine = sa.create_engine(url.replace(":", "+psycopg:", 1), poolclass=sa.NullPool)
     async with Client(url, timeout_s=60):
@@ -231,6 +234,7 @@ async def test_a_small_server_is_enough(postgres_server, own_url, is_pooled):
     """The owner of an empty schema, with two connections, or a pooler in transaction mode."""
     name, handled = parse_target(own_url).schema, []
     postgres_server.psql(f"CREATE ROLE {name} LOGIN; CREATE SCHEMA AUTHORIZATION {name}")
+    postgres_server.psql(f"ALTER ROLE {name} SET search_path = public")
     with ExitStack() as stack:
         url = own_url.replace("postgres@", f"{name}@")
         if is_pooled:

@@ -40,8 +40,8 @@ BAD = partition_of("bad", 8)
 
 
 @pytest.fixture
-def node(new_store) -> Iterator[MemoryNode]:
-    with new_store(partitions=8) as node:
+def node(new_store, request) -> Iterator[MemoryNode]:
+    with new_store(partitions=getattr(request, "param", 8)) as node:
         yield node
 
 
@@ -121,6 +121,7 @@ if child:
 """
 
 
+@pytest.mark.parametrize("node", [32], indirect=True)  # as a database has in another process
 async def test_forked_processes_share_the_partitions(node: MemoryNode, client: Client) -> None:
     """The consumer is created before the fork."""
     command = (sys.executable, "-c", FORKS, node.address, node.secret)
@@ -129,7 +130,8 @@ async def test_forked_processes_share_the_partitions(node: MemoryNode, client: C
     try:
         async with asyncio.timeout(60):
             shares: list[int] = []
-            while shares != [4, 4]:
+            while shares != [16, 16]:
+                await asyncio.sleep(0.1)
                 state = await client.group("g").state()
                 holders = [one.member for one in state.partitions]
                 shares = [holders.count(member) for member in state.members]
