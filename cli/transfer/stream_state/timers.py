@@ -45,6 +45,7 @@ from allsource.cli.transfer.export_format.lines import (
     TimerLine,
     founding_digest,
 )
+from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.records import read_timer_record
 from allsource.cli.transfer.stream_state.erased_timers import erasing_ended
 from allsource.cli.transfer.stream_state.old_copies import (
@@ -424,6 +425,8 @@ class InputTimers:
         destination = Destination(client, partitions)
         events = await self._events_of_reaches(destination, is_unordered=is_unordered)
         unlisted = await self._unlisted(client)
+        streams = sorted({*self._newest, *self._gone, *self._ended})
+        progress = ProgressLine("imported the timers of", "streams")
 
         async def store_stream(stream: str) -> None:
             timers = self._newest.get(stream, {})
@@ -436,11 +439,15 @@ class InputTimers:
                 ended = ended._replace(reaches=events.reaches(self._reaches[stream]))
                 await self._store_ended(destination, ended, place, keep_times=keep_times)
             await self._set_pending(destination, stream)
+            progress.passed(1, progress.events / len(streams))
 
         async with erasing_ended(
             destination, self._header, self._barriers, keep_times=keep_times, partial=self._partial
         ):
-            await for_each(sorted({*self._newest, *self._gone, *self._ended}), store_stream)
+            try:
+                await for_each(streams, store_stream)
+            finally:
+                progress.end()
         if self._is_too_old:
             note(_ENDED_LEFT_OUT.format("import"))
         remaining = await self._unlisted(client) if unlisted else {}

@@ -394,6 +394,12 @@ def test_an_export_ends_while_the_application_keeps_changing_timers(source, star
     assert (copy.data("s-0"), [each.event.data for each in copy.db.timers("s-0")]) == ({1: 0, 2: 8}, [b"8"])
 
 
+def test_the_copy_of_timers_shows_its_progress(source, start, monkeypatch):
+    monkeypatch.setattr("allsource.cli.transfer.progress._ELSEWHERE_S", 0)
+    source.db.append("s-0", [], timers=[timer("t", 1, 0)])
+    assert "the timers of 1 stream" in move(source, start())
+
+
 def test_wrong_addresses_are_refused(source, start, own_url):
     cluster = start()
     assert cluster.run("move", "127.0.0.1:1")[0] == 2
