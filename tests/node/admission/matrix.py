@@ -420,6 +420,7 @@ COMMANDS = [
     Command("export NEW --prefix order-", READ_ORDERS),
     Command("import ORDERS --again", frozenset({"importer"})),  # it compares, and moves a mark
     Command("import LINES", APPEND_ORDERS),
+    Command("move DATABASE", NOBODY),  # it needs several roles
     Command("truncate order-1 --before 1 --yes", DELETE_ORDERS),
     Command("truncate --prefix order- --before 2 --dry-run", frozenset({"order-deleter"})),  # it lists them
     Command("erase order-1 --yes", DELETE_ORDERS),

@@ -12,12 +12,13 @@ import pytest
 
 from allsource.cli.app import cli, run
 from allsource.cli.targets import SECRET_VARIABLE
-from allsource.client import NewEvent
+from allsource.client import BlockingClient, NewEvent
 from allsource.outbox import Outbox
 from allsource.storage.model.errors import AccessDenied
 from allsource.testing.node import MemoryNode
 from tests.node.admission.matrix import COMMANDS, USERS, WITH_FILES_ALONE, Command
 from tests.node.users import listed, token_of, write_users
+from tests.storage.postgres_server import PostgresServer
 
 FILE = """\
 cluster_name: test
@@ -113,8 +114,25 @@ def test_an_unknown_token_is_reported(shop: Shop, capsys: pytest.CaptureFixture[
         assert f"[{code}]" in capsys.readouterr().err
 
 
+@pytest.fixture
+def row(request: pytest.FixtureRequest) -> Iterator[Command]:
+    given = request.param
+    if "DATABASE" not in given.line:
+        yield given
+        return
+    with PostgresServer() as server, BlockingClient(server.dsn, timeout_s=60):
+        yield given._replace(line=given.line.replace("DATABASE", server.dsn))
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("row", COMMANDS, ids=lambda row: row.line)
+@pytest.mark.parametrize(
+    "row",
+    [
+        pytest.param(row, id=row.line, marks=[pytest.mark.postgres] * ("DATABASE" in row.line))
+        for row in COMMANDS
+    ],
+    indirect=True,
+)
 def test_a_command_follows_the_matrix(shop: Shop, row: Command, capsys: pytest.CaptureFixture[str]) -> None:
     served, refused = set(), set()
     for user in USERS:
