@@ -11,7 +11,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -23,7 +23,7 @@ from scripts.benchmarks.manual.blocks import markers
 from scripts.benchmarks.manual.tables import tables
 from scripts.benchmarks.peers.command import SYSTEMS
 from scripts.benchmarks.peers.report import BLOCK, CHART
-from scripts.benchmarks.peers.system import Unavailable
+from scripts.benchmarks.peers.system import Servers, Unavailable
 from scripts.benchmarks.peers.workloads import WORKLOADS
 from tests.support.toolchains import node
 
@@ -236,3 +236,15 @@ def test_the_typescript_client_is_measured_beside_the_python_client(scratch):
     table = run(sys.executable, ROOT / "scripts/bench.py", "typescript", *options)
     assert len(re.findall(r"(?:Python|nodeFetch|fetch) +[1-9][\d,]* +\d+\.\d\d ", table)) == 6 * 3
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+async def test_a_server_that_misses_the_first_signal_is_stopped(tmp_path):
+    program = (
+        "import signal as s, time;"
+        "s.signal(s.SIGTERM, lambda *_: s.signal(s.SIGTERM, s.SIG_DFL));"
+        "print('ready', flush=True); time.sleep(60)"
+    )
+    async with AsyncExitStack() as stack:
+        server = Servers(tmp_path, stack, signal.SIGTERM).start("deaf", sys.executable, "-c", program)
+        wait_for(lambda: "ready" in (tmp_path / "deaf.log").read_text(), "the server")
+    assert await server.ended(60) == -signal.SIGTERM

@@ -150,8 +150,10 @@ class Servers:
         raise RuntimeError(f"gave up waiting for {what}{self._last_lines()}") from last
 
     def _end(self, process: NodeProcess) -> None:
-        if process.running:
+        # A shell's background job inherits SIGQUIT as ignored, so a server that is starting can miss it.
+        while process.running:
             os.killpg(process.pid, self._stop)
+            time.sleep(0.05)
         process.reap()
 
     def _log(self, name: str) -> Path:
