@@ -43,8 +43,8 @@ async def _timers_late_ms(store: Store) -> int:
     """For how long the oldest pending timer has been due."""
     if not (await store.fetch(timers.EVER_USED))[0][0]:
         return 0
-    ((due_us,),) = await store.fetch("SELECT min(queued_us) FROM timers")
-    return max(0, time_ns() // 1000 - int(due_us)) // 1000 if due_us else 0
+    due_us = await timers.earliest(store.fetch)
+    return max(0, time_ns() // 1000 - due_us) // 1000
 
 
 async def _why_no_writes(store: Store) -> str:

@@ -181,8 +181,6 @@ def _is_rejection(error: AllsourceError) -> bool:
     """Whether the store refuses this row, and may accept others."""
     if isinstance(error, AccessDenied) and error.details.get("role") == "consume":  # of the marks
         return False
-    if error.details.get("reason") == "moved":  # the cluster will accept the row
-        return False
     if error.details.get("reason") == "moved":  # the relay on the cluster will store the row
         return False
     return isinstance(error, Rejected) and not isinstance(error, _NOT_THE_ROWS_FAULT)

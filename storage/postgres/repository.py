@@ -311,10 +311,6 @@ class PostgresEventStreamRepository(EventStreamRepository):
         """The current history. It is up to date with every statement that the pool has completed."""
         return self._pool.histories.current
 
-    @property
-    def _founding(self) -> Lineage:
-        return self._pool.histories.founding
-
     def _history_of(self, source: EventSource) -> int:
         return self._history
 

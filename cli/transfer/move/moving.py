@@ -17,6 +17,7 @@ from io import BufferedReader
 import click
 from msgspec.structs import replace
 
+from allsource.cli.database import store_at
 from allsource.cli.output import note, say
 from allsource.cli.targets import Target
 from allsource.cli.transfer.destination import CALL_S, Destination
@@ -42,7 +43,7 @@ _UNFINISHED = (
 async def move_store(url: str, target: Target, marks: str | None) -> None:
     """Begin or continue a move. `marks` is the value of `--marks`."""
     source = Target((url,), "", timeout_s=max(target.timeout_s, CALL_S))
-    async with source.connect() as database, Store(url, maintains=False) as store:
+    async with source.connect() as database, store_at(url) as store:
         async with target.connect() as client:
             view = await client.cluster()
             name = f"cluster {view['cluster_id']!r} at {', '.join(target.addresses)}"
@@ -54,7 +55,7 @@ async def move_store(url: str, target: Target, marks: str | None) -> None:
 
 async def abandon_move(url: str, *, force: bool) -> None:
     """Remove the guard of an unfinished move."""
-    async with Store(url, maintains=False) as store:
+    async with store_at(url) as store:
         move = await store._transact(read_move)
         if move is None:
             say(f"{store.target.description} has no move to abandon")
