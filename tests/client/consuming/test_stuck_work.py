@@ -73,8 +73,9 @@ async def test_a_retry_of_a_batch_names_its_first_event_and_ends_with_its_member
     @client.consumer("g")
     async def successor(event, context): ...
 
-    async with running(successor):
-        assert (await caught_up(client)).retries == ()
+    async with running(successor):  # it continues the retry, and records the end in the background
+        await caught_up(client)
+        await until_state(client, lambda state: not state.retries)
 
 
 async def test_the_error_of_a_retry_goes_with_its_event(client):
