@@ -195,7 +195,8 @@ def resume(target: Target, yes: bool, dry_run: bool) -> int:
     _echo_policies(stored.policies)
     prefixes = [policy.prefix for policy in stored.policies]
     if _change(target, stored, None, prefixes, asks=bool(prefixes) and not yes, dry_run=dry_run):
-        say("retention is resumed; the cluster applies the policies in the background")
+        who = "the application's clients apply" if target.database else "the cluster applies"
+        say(f"retention is resumed; {who} the policies in the background")
     return 0
 
 
@@ -228,6 +229,7 @@ def _change(
     try:
         if target.database:
             preview = run_loop(_preview_in_database(target.database, policies, tuple(prefixes)))
+            preview["suspended"] = old.suspended and new is not None
         else:
             preview = run_loop(_preview(target, ClusterStatus.read(old.view), new))
         _show(preview, len(old.view["partitions"]))

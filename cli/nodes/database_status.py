@@ -30,10 +30,12 @@ async def database_view(url: str, counting_s: float) -> dict[str, Any]:
             "timers_late_ms": await _timers_late_ms(store),
             "retention_holds": None,
         }
-        policies, holds = tuple(await store.retention()), Holds()
+        stored, holds = await store.stored_policies(), Holds()
+        if stored.suspended:
+            view["suspended_policies"] = [policy.as_json() for policy in stored.policies]
         with suppress(TimeoutError):
             async with asyncio.timeout(counting_s):
-                for expired in await preview(store.fetch, policies, time_ns() // 1000):
+                for expired in await preview(store.fetch, stored.in_effect, time_ns() // 1000):
                     holds.add(expired)
             view["retention_holds"] = [hold._asdict() for hold in holds.listed()]
         return view

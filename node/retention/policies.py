@@ -18,15 +18,13 @@ from allsource.node.admission.redaction import Reply
 from allsource.node.admission.users import User
 from allsource.node.observe.audit import Audit
 from allsource.node.requests.internal import SubmitSystem, call
-from allsource.storage.model.appends.append import AppendPart, policies_set_by
+from allsource.storage.model.appends.append import policies_set_by, policy_request
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.deletion.retention import (
     RESUMED,
-    SUSPENDED,
     Policies,
     StoredPolicies,
     changed_prefixes,
-    policy_chunks,
 )
 from allsource.storage.model.errors import AllsourceError, NotFound, WrongExpectedVersion
 from allsource.storage.model.expected import ANY
@@ -92,9 +90,8 @@ async def _store(
             raise WrongExpectedVersion(POLICY_STREAM, expected, old.version)
         prefixes = affected_prefixes(old, new, resumes=resumes)
         authorize(user, prefixes)
-        chunks = policy_chunks(new, event_id, RESUMED if resumes else SUSPENDED if old.suspended else b"")
+        request = policy_request(new, event_id, old.version, old.next_metadata(resumes=resumes))
         try:
-            request = AppendRequest((AppendPart(POLICY_STREAM, old.version, chunks),))
             return await call(submit, request, AppendResult), prefixes
         except WrongExpectedVersion:
             if expected != ANY:

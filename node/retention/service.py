@@ -342,7 +342,7 @@ class Retention:
     async def _attempt(self, *, exact: bool) -> bool:
         """Returns False if the policies changed meanwhile."""
         stored = self._learn(await read_policies(self._submit))
-        policies = () if stored.suspended else stored.policies
+        policies = stored.in_effect
         names, hosted = await self._groups_for(policies), self._data_groups()
         if any(policy.size for policy in policies):  # an outdated replica may count deleted events
             hosted = await self._current(hosted, ())

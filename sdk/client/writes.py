@@ -22,7 +22,6 @@ from allsource.storage.appending.sending import append_in_context
 from allsource.storage.model import queries
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.appends.append import (
-    AppendPart,
     append_part,
     deletion_request,
     partition_of_append,
@@ -39,7 +38,6 @@ from allsource.storage.model.deletion.retention import (
     RetentionPolicy,
     StoredPolicies,
     policies_of,
-    policy_chunks,
 )
 from allsource.storage.model.errors import NotFound
 from allsource.storage.model.events import Event, Events, new_event_id
@@ -281,8 +279,8 @@ class ClientWrites(ClientReads):
         policies, version, suspended = stored = await self._policies(timeout_s)
         stored.check(known)
         if suspended:
-            part = AppendPart(POLICY_STREAM, version, policy_chunks(policies, new_event_id(), RESUMED))
-            await self._append_reserved(AppendRequest((part,)), timeout_s)
+            request = policy_request(policies, new_event_id(), version, RESUMED)
+            await self._append_reserved(request, timeout_s)
 
     async def _policies(self, timeout_s: float | None) -> StoredPolicies:
         try:

@@ -27,7 +27,7 @@ from allsource.storage.embedded.append_order import PartitionTurns
 from allsource.storage.model.appends.append_results import unknown_because
 from allsource.storage.model.clock import newest_timestamp
 from allsource.storage.model.errors import AllsourceError, Overloaded, StorageFault, Unavailable
-from allsource.storage.model.partition import GROUPS
+from allsource.storage.model.partition import GROUPS, POLICY_STREAM
 from allsource.storage.model.reads.pages import Page, newest_of
 
 Outcome = Result | AllsourceError
@@ -167,6 +167,8 @@ class Service:
             if read.group not in self._groups:
                 self._groups[read.group] = GroupLog(self._store, self._tasks, read.group)
             return await self._groups[read.group].beat(read)
+        if isinstance(read, requests.ReadStream) and read.stream == POLICY_STREAM:
+            await self._queues["policies"].run(self._store.stored_policies)
         if isinstance(read, PageRead):
             return await self._page(read, call)
         return await self._queues[type(read)].run(partial(READS[type(read)], self._store, read))

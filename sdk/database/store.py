@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Self, TypeVar
@@ -23,9 +24,18 @@ from allsource.cluster.protocol.requests import (
     StatsPage,
     StreamsPage,
 )
-from allsource.storage.model.appends.append import check_append
+from allsource.storage.model.appends.append import check_append, policy_request
 from allsource.storage.model.chunks import CheckedEvents
-from allsource.storage.model.errors import HistoryChanged, StorageFault
+from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
+from allsource.storage.model.errors import (
+    HistoryChanged,
+    NotFound,
+    Rejected,
+    StorageFault,
+    Unavailable,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.events import new_event_id
 from allsource.storage.model.history import lineage_details
 from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
 from allsource.storage.model.queries import StreamsRead
@@ -51,6 +61,9 @@ _WOULD_HIDE_TABLES = """
     SELECT $1::text = current_user AND EXISTS (
         SELECT FROM pg_settings WHERE name = 'search_path' AND strpos(reset_val, '$user') > 0)
 """
+
+_SUSPENSION = "%s was restored from a dump, so retention is suspended until `allsource retention resume`"
+_log = logging.getLogger("allsource.storage")
 
 _T = TypeVar("_T")
 
@@ -97,7 +110,35 @@ class Store(PostgresEventStreamRepository):
         if is_new:  # `pg_restore --clean` fails on objects that were added after its dump
             await allow_deletions(connection, self.target)
 
+    async def _stored_policies(self) -> StoredPolicies:
+        """Policies that came with a dump are suspended, because they would delete the restored events. The
+        first process that reads them stores that. A plain repository does not, as it could not resume."""
+        try:
+            newest = await self._read(ReadStream(POLICY_STREAM, limit=1, forward=False))
+        except NotFound:
+            return StoredPolicies()
+        if not newest:
+            return await super()._stored_policies()
+        policies, version, suspended = stored = StoredPolicies.of(newest[0])
+        is_from_dump = self._pool.histories.is_from_dump(newest[0].partition, newest[0].position)
+        if suspended or not (policies and is_from_dump):
+            return stored
+        try:
+            await self._append_own(policy_request(policies, new_event_id(), version, SUSPENDED))
+        except WrongExpectedVersion:
+            return await self._stored_policies()
+        except Unavailable:
+            raise
+        except (StorageFault, Rejected):  # the role may not write, or the store has moved
+            return stored._replace(suspended=True)
+        _log.warning(_SUSPENSION, self.target.description)
+        return StoredPolicies(policies, version + 1, suspended=True)
+
     # -- for the other modules
+
+    async def stored_policies(self) -> StoredPolicies:
+        """The retention policies. Afterwards their stream shows a suspension too."""
+        return await self._stored_policies()
 
     async def fetch(self, query: str, *arguments: Any) -> list[Any]:
         """Run one statement, and return its rows."""

@@ -639,9 +639,10 @@ class EventStreamRepository(ABC):
     async def retention(self, *, timeout_s: float | None = None) -> list[RetentionPolicy]:
         """Return the retention policies."""
         async with self._call(timeout_s):
-            return list(await self._policies())
+            return list((await self._stored_policies()).policies)
 
     async def _policies(self) -> Policies:
+        """The policies that scavenging applies."""
         return (await self._stored_policies()).policies
 
     async def _stored_policies(self) -> StoredPolicies:

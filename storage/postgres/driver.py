@@ -13,7 +13,7 @@ import asyncio
 import socket
 import ssl
 import sys
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, TypeVar
@@ -24,6 +24,8 @@ from allsource.storage.postgres.failures import connection_errors, driver, expla
 from allsource.storage.postgres.target import Server, Target
 
 T = TypeVar("T")
+Fetch = Callable[..., Awaitable[list[Any]]]
+"""Runs a statement with its arguments, and returns the rows."""
 
 NO_CHECKPOINTS = "use pg_dump, or copy the server's data directory as PostgreSQL's manual says"
 SILENCE_S = 30

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
 
 from allsource.storage.groups.group_records import apply_link, parked_event
 from allsource.storage.model.cleanup.retention_plan import GroupPosition, position_in
@@ -16,12 +15,12 @@ from allsource.storage.model.stream_names.groups import (
     mark_of_group,
     parked_stream,
 )
+from allsource.storage.postgres.driver import Fetch
 from allsource.storage.postgres.lookups import prefix_end
 from allsource.storage.postgres.tables import EVENT_COLUMNS, events_of
 
 LINKS_AT_ONCE = 1000
 
-_Fetch = Callable[..., Awaitable[list[Any]]]
 
 # `lookups` explains the form of the statements.
 _GROUPS = """
@@ -40,7 +39,7 @@ _LINKS = f"""
 """
 
 
-async def positions(fetch: _Fetch, partitions: Sequence[int]) -> dict[int, list[GroupPosition]]:
+async def positions(fetch: Fetch, partitions: Sequence[int]) -> dict[int, list[GroupPosition]]:
     """The existing groups in each of these partitions, without their parked events."""
     streams = await fetch(_GROUPS, GROUPS, prefix_end(GROUPS))
     names = [group_of_stream(stream) for stream, newest in streams if group_exists(newest)]
@@ -52,7 +51,7 @@ async def positions(fetch: _Fetch, partitions: Sequence[int]) -> dict[int, list[
     return {each: [position_in(marks[each].get, name) for name in names] for each in partitions}
 
 
-async def progress(fetch: _Fetch, pause: Callable[[], Awaitable[None]]) -> dict[int, list[GroupPosition]]:
+async def progress(fetch: Fetch, pause: Callable[[], Awaitable[None]]) -> dict[int, list[GroupPosition]]:
     """The groups in each partition, with their parked events. One append parks an event and moves the
     position past it, so the positions are read first."""
     found = await positions(fetch, range(PARTITION_COUNT))
@@ -63,7 +62,7 @@ async def progress(fetch: _Fetch, pause: Callable[[], Awaitable[None]]) -> dict[
     }
 
 
-async def _parked(fetch: _Fetch, group: str, pause: Callable[[], Awaitable[None]]) -> dict[str, list[int]]:
+async def _parked(fetch: Fetch, group: str, pause: Callable[[], Awaitable[None]]) -> dict[str, list[int]]:
     """`GroupPosition.parked`, for all partitions."""
     events: dict[str, dict[int, tuple[str, int]]] = {
         parked_stream(group, partition, PARTITION_COUNT): {} for partition in range(PARTITION_COUNT)

@@ -24,7 +24,7 @@ import msgspec
 from allsource.storage.model.errors import Corrupt, Unavailable
 from allsource.storage.model.history import CONTINUED, Fork, Lineage, current_history, history_id
 from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.postgres.driver import IS_WRITABLE, literal, quoted
+from allsource.storage.postgres.driver import IS_WRITABLE, Fetch, literal, quoted
 from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.lookups import last_until
 from allsource.storage.postgres.migrate import repository_lineage
@@ -76,6 +76,7 @@ class RecordedFork(msgspec.Struct, frozen=True):
 
     history: int
     ends: tuple[int, ...]
+    is_from_dump: bool = False
 
 
 class _Record(msgspec.Struct, frozen=True):
@@ -98,10 +99,14 @@ class Histories(NamedTuple):
         """The id of the history in which the schema continues."""
         return self.forks[-1].history if self.forks else current_history(self.founding)
 
+    def is_from_dump(self, partition: int, position: int) -> bool:
+        """Whether the event at this position was restored from a dump."""
+        return any(fork.is_from_dump and position <= fork.ends[partition] for fork in self.forks)
+
     async def lineage(
         self,
         source: EventSource,
-        fetch: Callable[..., Awaitable[list[Any]]],
+        fetch: Fetch,
         newest: Callable[[EventSource], Awaitable[int]],
     ) -> Lineage:
         """The forks of a source, by its own numbers. Deleted events have no position any more, so those
@@ -145,7 +150,7 @@ async def load_histories(connection: Any, target: Target) -> Histories:
         if (ends := await connection.fetchval(_ENDS)) is None:
             raise Unavailable(f"{target.description} is incomplete, as during a restore; nothing happened")
         identity = DataIdentity(tables, started, recovered, timeline)
-        updated = _updated(record, identity, RecordedFork(history_id(uuid4().bytes), tuple(ends)))
+        updated = _updated(record, identity, history_id(uuid4().bytes), tuple(ends))
         stored = await connection.fetchval(_REPLACE, stored, msgspec.json.encode(updated))
         record, is_final = _decode(stored, target), True
     condition = f"encode(sha256({record_sql}), 'hex') = '{sha256(stored).hexdigest()}'"
@@ -158,9 +163,12 @@ async def load_histories(connection: Any, target: Target) -> Histories:
     return Histories(founding, record.forks if record else (), condition, is_final)
 
 
-def _updated(record: _Record | None, identity: DataIdentity, fork: RecordedFork) -> _Record:
+def _updated(
+    record: _Record | None, identity: DataIdentity, history: int, ends: tuple[int, ...]
+) -> _Record:
     if record is None:
         return _Record(identity)
+    fork = RecordedFork(history, ends, is_from_dump=identity.tables != record.identity.tables)
     return _Record(identity, record.forks if identity.continues(record.identity) else (*record.forks, fork))
 
 

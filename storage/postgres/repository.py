@@ -36,11 +36,12 @@ from allsource.storage.embedded.append_order import PartitionTurns
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, ScavengeResult
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
-from allsource.storage.model.appends.append import AppendRequest
+from allsource.storage.model.appends.append import AppendRequest, policies_set_by, policy_request
 from allsource.storage.model.appends.append_fields import options_in
 from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.backoff import backoff_s
-from allsource.storage.model.chunks import CheckedEvents
+from allsource.storage.model.chunks import CheckedEvents, unpack_chunks
+from allsource.storage.model.deletion.retention import RESUMED, SUSPENDED, Policies
 from allsource.storage.model.errors import CheckpointsUnsupported, NotFound, Overloaded, StreamDeleted
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage
@@ -303,6 +304,19 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     async def _scavenge(self, run: Run) -> ScavengeResult:
         return await self._scavenging.run(run)
+
+    async def _policies(self) -> Policies:
+        """A client that shares the store may have suspended them."""
+        return (await self._stored_policies()).in_effect
+
+    async def _append_own(self, request: AppendRequest) -> AppendResult:
+        """A change of the policies keeps their suspension, as on a node."""
+        if (part := request.parts[0]).stream == POLICY_STREAM:
+            new, (event_id, _, _, metadata, _) = policies_set_by(request), unpack_chunks(part.chunks)[0]
+            if metadata != SUSPENDED:
+                metadata = (await self._stored_policies()).next_metadata(resumes=metadata == RESUMED)
+            request = policy_request(new, event_id, part.expected, metadata)
+        return await super()._append_own(request)
 
     # -- reading
 

@@ -36,6 +36,7 @@ from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres import deleting, group_positions, purging
 from allsource.storage.postgres.appending import Appending
 from allsource.storage.postgres.deleting import STREAM_STATES, state_in
+from allsource.storage.postgres.driver import Fetch
 from allsource.storage.postgres.failures import connection_errors, explain
 from allsource.storage.postgres.lookups import last_until, prefix_end
 from allsource.storage.postgres.migrate import allow_deletions
@@ -80,16 +81,13 @@ _ERRORS_PURGED = f"DELETE FROM meta WHERE name = '{UNPURGED}' AND value = $1"
 _TABLE_SIZE = "SELECT pg_total_relation_size('events')"
 
 
-_Fetch = Callable[..., Awaitable[list[Any]]]
-
-
-async def unpurged(fetch: _Fetch) -> int:
+async def unpurged(fetch: Fetch) -> int:
     """How many deletions have happened since the last purge."""
     ((records, purged),) = await fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
     return int(records) - int(purged or 0)
 
 
-async def preview(fetch: _Fetch, policies: Policies, now_us: int) -> list[Expired]:
+async def preview(fetch: Fetch, policies: Policies, now_us: int) -> list[Expired]:
     """What the policies would delete now. It is an upper bound for a policy with both `max_count` and
     `max_bytes`, because a run measures the size after it has applied the count."""
     by_stream: dict[str, Expired] = {}
@@ -265,7 +263,7 @@ class Stream(NamedTuple):
 class Planner:
     """Plans the rounds of one repository."""
 
-    def __init__(self, fetch: _Fetch) -> None:
+    def __init__(self, fetch: Fetch) -> None:
         self._fetch = fetch
         self._groups: dict[int, list[GroupPosition]] = {}
         self._sizes: dict[str, dict[str, tuple[DeletionState, int, int]]] = {}

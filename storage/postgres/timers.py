@@ -7,16 +7,15 @@ place of the marks with which a log finds its records (`model.timer_state.timer_
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from typing import Any
 
 from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.entry import Place, TimerRecord
 from allsource.storage.model.timer_state.timer_records import StreamTimers, timers_in
+from allsource.storage.postgres.driver import Fetch
 from allsource.storage.postgres.log_tables import HAS_LABELS, RAISE_FORMAT_FOR_LABELS
 from allsource.storage.reading.timers import NEVER, DueStreams, QueuePage
-
-Fetch = Callable[..., Awaitable[list[Any]]]
 
 STREAMS_AT_ONCE = 64
 

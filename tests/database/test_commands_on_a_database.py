@@ -163,6 +163,22 @@ def test_the_commands_work_on_a_database_and_fire_no_timer(on_database, url):
 
 
 @pytest.mark.postgres
+def test_the_commands_show_and_end_the_suspension_after_a_restore(on_database, url, postgres_server):
+    for number in range(3):
+        on_database(f"append a {number} --type T")
+    on_database("retention set a --max-count 1 --yes")
+    postgres_server.psql(postgres_server.dump(parse_target(url).schema))
+    for line, expected in [
+        ("status", "suspended since a restore"),
+        ("retention set a --max-count 2 --yes", "1 event of 1 stream once retention is resumed"),
+        ("scavenge", "retention deleted 0 events"),
+        ("retention resume --yes", "1 event of 1 stream now"),
+        ("scavenge", "retention deleted 1 event"),
+    ]:
+        assert expected in on_database(line), line
+
+
+@pytest.mark.postgres
 def test_only_a_command_that_stores_events_creates_the_store(on_database, url):
     for line in ("status", "streams", "groups list", "scavenge", "retention list", "delete a --yes"):
         assert "has no event store" in on_database(line, 1)

@@ -109,6 +109,8 @@ class _Moving:
     async def _check(self, move: Move) -> None:
         source, client = await Source.read(self.database, self.store), self.cluster.client
         obstacles = source.obstacles(self.cluster.partitions, move.marks)
+        if await self.database.is_retention_suspended():
+            obstacles.append("a restore has suspended retention: run `allsource retention resume` first")
         await client.retention()  # raises `AccessDenied` for an application's user
         streams = await client.list_streams(limit=1)  # likewise for one who may not read all streams
         if not (await newest_of(self.cluster)).is_unused or [_ async for _ in client.scan_timers()]:

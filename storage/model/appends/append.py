@@ -266,9 +266,11 @@ def deletion_in(request: AppendRequest) -> Deletion | None:
     return command_in(part.chunks)
 
 
-def policy_request(policies: Policies, event_id: bytes, version: int) -> AppendRequest:
+def policy_request(
+    policies: Policies, event_id: bytes, version: int, metadata: bytes = b""
+) -> AppendRequest:
     """The append that replaces the retention policies of this version, which is 0 before the first."""
-    return AppendRequest((AppendPart(POLICY_STREAM, version, policy_chunks(policies, event_id)),))
+    return AppendRequest((AppendPart(POLICY_STREAM, version, policy_chunks(policies, event_id, metadata)),))
 
 
 def policies_set_by(request: AppendRequest) -> Policies:

@@ -200,6 +200,15 @@ class StoredPolicies(NamedTuple):
         """Decode the event. Raises `InvalidRequest`."""
         return cls(stored_policies(event.type, event.data), event.version, event.metadata == SUSPENDED)
 
+    @property
+    def in_effect(self) -> Policies:
+        """The policies that may delete events now."""
+        return () if self.suspended else self.policies
+
+    def next_metadata(self, *, resumes: bool) -> bytes:
+        """The metadata of the event that replaces these policies."""
+        return RESUMED if resumes else SUSPENDED if self.suspended else b""
+
     def check(self, expected: Policies | None) -> None:
         """Raise `WrongExpectedVersion` unless these are the `expected` policies. None expects any."""
         if expected not in (None, self.policies):

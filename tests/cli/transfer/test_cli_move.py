@@ -25,6 +25,7 @@ from allsource.outbox.schema import CREATE
 from allsource.outbox.term import _is_rejection
 from allsource.storage.model.errors import HistoryChanged, Rejected
 from allsource.storage.model.stream_names.groups import scope_mark, scope_of
+from allsource.storage.postgres.target import parse_target
 from allsource.storage.repository import open_repository
 from allsource.typed import Aggregate, EventTypes, Typed
 from tests.node.users import grant
@@ -261,6 +262,14 @@ def test_each_refusal_leaves_the_database_usable(source, start, model, postgres_
     assert [cluster.db.read_mark(1, name).position for name in ("offset", "outbox:elsewhere:0")] == [7, 5]
     cluster.add("s-0", 8)
     assert model.follow(cluster) == list(range(9))
+
+
+def test_suspended_policies_do_not_take_effect_by_a_move(source, start, own_url, postgres_server):
+    source.db.set_retention([RetentionPolicy("s-", max_count=1)])
+    postgres_server.psql(postgres_server.dump(parse_target(own_url).schema))
+    assert "retention resume" in move(source, cluster := start(), status=1)
+    source.db.resume_retention()
+    assert "1 retention policy moved" in move(source, cluster)
 
 
 def test_an_append_just_before_the_guard_refuses_the_move(source, start, monkeypatch):

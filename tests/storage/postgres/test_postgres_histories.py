@@ -156,6 +156,7 @@ async def test_a_crash_starts_a_history_and_a_clean_restart_does_not(server, sch
             server.restart(gently=gently)
             await asyncio.gather(*[append(events, "New", stream=f"s-{number}") for number in range(4)])
             assert await fork_count(events) == forks
+        assert not events._pool.histories.forks[0].is_from_dump, "that would suspend retention"
     server.restart(gently=True)
     server.psql("SELECT pg_stat_reset_shared('archiver')")  # as the manual advises for a file copy
     async with open_repository(url.replace("postgres@", "plain@")) as events:
