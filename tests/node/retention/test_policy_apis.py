@@ -17,8 +17,7 @@ from allsource import (
 )
 from allsource.cli.app import run
 from allsource.cli.targets import SECRET_VARIABLE
-from allsource.node.retention import policies as changes
-from allsource.storage.model.deletion.retention import SUSPENDED, policy_chunks
+from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
 from allsource.testing.node import MemoryNode
 from tests.node.members import DEADLINE_S
 from tests.node.users import grant, listed, token_of, write_users
@@ -279,7 +278,7 @@ def test_the_command_lists_previews_and_resumes_suspended_policies(node, capsys,
     monkeypatch.setenv(SECRET_VARIABLE, node.secret)
     with node.blocking_client() as client:
         with monkeypatch.context() as patch:  # store them as a restore does
-            patch.setattr(changes, "policy_chunks", lambda *given: policy_chunks(*given[:2], SUSPENDED))
+            patch.setattr(StoredPolicies, "next_metadata", lambda self, resumes: SUSPENDED)
             client.set_retention([METRICS])
         asyncio.run(eventually(lambda: asyncio.to_thread(lambda: client.cluster()["suspended_policies"])))
         for line in (
