@@ -38,6 +38,8 @@ _DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())"
 _STARTED = "extract(epoch FROM pg_postmaster_start_time())::text"
 _RECOVERED = "extract(epoch FROM (pg_stat_get_archiver()).stats_reset)::text"
 _TIMELINE = "left(pg_walfile_name(pg_current_wal_lsn()), 8)"
+_SYSTEM = "(pg_control_system()).system_identifier::text"
+_CATALOG = "(pg_control_system()).catalog_version_no::text"
 _ENDS = """
     SELECT ends
     FROM store, (SELECT ARRAY(SELECT last_position FROM partitions ORDER BY partition_id)) AS p (ends)
@@ -61,6 +63,16 @@ class DataIdentity(msgspec.Struct, frozen=True):
     """When its statistics were reset. Crash recovery does that, as does the start from a base backup."""
     timeline: str
     """A promotion starts a new one."""
+    system: str = ""
+    """The identifier that `initdb` has chosen. Standbys and base backups share it."""
+    catalog: str = ""
+    """The version of the system catalogs, which changes with a major release."""
+
+    def is_dump_of(self, earlier: DataIdentity) -> bool:
+        """Whether the data was restored from a dump. Two new servers assign the same object ids to it.
+        `pg_upgrade` also takes the ids to a new server, but to one of another release."""
+        is_new_server = self.system != earlier.system and self.catalog == earlier.catalog
+        return self.tables != earlier.tables or is_new_server
 
     def continues(self, earlier: DataIdentity) -> bool:
         """Whether a server that has started since `earlier` is known to have all its commits."""
@@ -146,10 +158,10 @@ async def load_histories(connection: Any, target: Target) -> Histories:
     record = _decode(stored, target)
     is_final = record is not None and (record.identity.tables, record.identity.started) == (tables, started)
     if may_record and started and not is_final:
-        recovered, timeline = [await _if_revealed(connection, sql) for sql in (_RECOVERED, _TIMELINE)]
+        server = [await _if_revealed(connection, sql) for sql in (_RECOVERED, _TIMELINE, _SYSTEM, _CATALOG)]
         if (ends := await connection.fetchval(_ENDS)) is None:
             raise Unavailable(f"{target.description} is incomplete, as during a restore; nothing happened")
-        identity = DataIdentity(tables, started, recovered, timeline)
+        identity = DataIdentity(tables, started, *server)
         updated = _updated(record, identity, history_id(uuid4().bytes), tuple(ends))
         stored = await connection.fetchval(_REPLACE, stored, msgspec.json.encode(updated))
         record, is_final = _decode(stored, target), True
@@ -168,7 +180,7 @@ def _updated(
 ) -> _Record:
     if record is None:
         return _Record(identity)
-    fork = RecordedFork(history, ends, is_from_dump=identity.tables != record.identity.tables)
+    fork = RecordedFork(history, ends, identity.is_dump_of(record.identity))
     return _Record(identity, record.forks if identity.continues(record.identity) else (*record.forks, fork))
 
 

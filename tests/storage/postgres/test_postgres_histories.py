@@ -15,6 +15,7 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.queries import MarksIn
 from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.postgres.histories import DataIdentity
 from allsource.storage.repository import open_repository
 from tests.storage.postgres_proxies import Relay, pgbouncer
 from tests.storage.postgres_server import DEADLINE_S, PostgresServer
@@ -203,3 +204,26 @@ async def test_sessions_that_outlast_a_promotion_do_not_mix_histories(server, sc
             while late._history != early._history:
                 await held.enter_async_context(late._pool.connection())
         assert [event.type for event in await late.read_stream(STREAM)] == ["Kept", "New", "Last"]
+
+
+async def test_a_dump_is_recognized_on_a_new_server_that_assigns_the_same_object_ids(server, schema, url):
+    async with open_repository(url) as events:
+        await append(events, "Kept")
+    dump, object_ids = server.dump(schema), set()
+    for restores in (1, 2):
+        with PostgresServer() as new:
+            new.psql(f"CREATE SCHEMA {schema};\n{dump}")
+            object_ids.add(new.psql(f"SELECT '{schema}.meta'::regclass::oid"))
+            async with open_repository(f"{new.dsn}&schema={schema}") as events:
+                assert [fork.is_from_dump for fork in events._pool.histories.forks] == [True] * restores
+            dump = new.dump(schema)
+    assert len(object_ids) == 1
+
+
+def test_a_major_upgrade_or_a_hidden_identifier_is_no_restore():
+    def identity(system, catalog):
+        return DataIdentity("5/16400", "", "", "", system, catalog)
+
+    assert identity("b", "17").is_dump_of(identity("a", "17"))
+    assert not identity("b", "18").is_dump_of(identity("a", "17"))
+    assert not identity("", "").is_dump_of(identity("a", "17"))
