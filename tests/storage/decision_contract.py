@@ -2,7 +2,7 @@
 
 `steps` generates valid and invalid appends that reach every branch. `expected_outcome` computes the
 expected outcome with the pure decision over a log of dictionaries. Every repository is compared with it
-here, and a partition's leader in `tests/node/requests/test_batcher.py`.
+here, and a partition's leader in `tests/node/requests/test_ingest_decisions.py`.
 """
 
 from __future__ import annotations
@@ -70,10 +70,10 @@ async def outcome(call: Awaitable[AppendResult]) -> Any:
     return comparable(result)
 
 
-def expected_outcome(log: PureLog, step: Step) -> Any:
+def expected_outcome(log: PureLog, step: Step, limits: Limits = LIMITS) -> Any:
     """The expected outcome of the step."""
     try:
-        return comparable(log.append(packed(step), LIMITS))
+        return comparable(log.append(packed(step), limits))
     except AllsourceError as error:
         return comparable(error)
 

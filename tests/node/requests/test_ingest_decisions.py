@@ -5,25 +5,54 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from allsource.storage.model.errors import InvalidRequest
+import pytest
+
+from allsource.config.schema import Limits
+from allsource.storage.model.errors import InvalidRequest, TooLarge
 from tests.node.requests.write_path import P, WritePath
-from tests.storage.decision_contract import LIMITS, comparable, drawn_seed, expected_outcome, packed, steps
+from tests.storage.decision_contract import (
+    LIMITS,
+    Step,
+    comparable,
+    drawn_seed,
+    expected_outcome,
+    packed,
+    steps,
+)
 from tests.storage.model.pure_log import PureLog
 
 
-def test_every_outcome_matches_the_pure_decision() -> None:
+def outcome_on_a_node(log: PureLog, step: Step) -> Any:
+    """An oversized append with a stored first id is compared as a retry, because the limits may have been
+    higher at its first attempt."""
+    wanted = expected_outcome(log, step)
+    if wanted[0] is TooLarge and log.place_of_append(step.appends[0].events[0].id):
+        return expected_outcome(log, step, Limits())
+    return wanted
+
+
+def settle(write_path: WritePath) -> None:
+    """An oversized retry is handed back while its first attempt is not committed."""
+    write_path.settle()
+    while write_path.retried:
+        write_path.batcher.submit(write_path.retried.pop())
+    write_path.settle()
+
+
+@pytest.mark.parametrize("seed", [None, 7, 8], ids=["drawn", "oversized-pending", "oversized-committed"])
+def test_every_outcome_matches_the_pure_decision(seed: int | None) -> None:
     """This includes appends that are decided in one loop iteration, and so depend on uncommitted ones."""
-    random, write_path, log = Random(drawn_seed()), WritePath(limits=LIMITS), PureLog(P)
+    random, write_path, log = Random(seed or drawn_seed()), WritePath(limits=LIMITS), PureLog(P)
     asked: list[tuple[Any, list[Any]]] = []
     for appends in steps(random, 400):
-        wanted = expected_outcome(log, appends)
+        wanted = outcome_on_a_node(log, appends)
         try:
             _, answers = write_path.ask(packed(appends))
         except InvalidRequest as error:  # as the caller's API would report it
             answers = [error]
         asked.append((wanted, answers))
         if random.random() < 0.3:
-            write_path.settle()
-    write_path.settle()
+            settle(write_path)
+    settle(write_path)
     for wanted, answers in asked:
         assert [comparable(answer) for answer in answers] == [wanted]
