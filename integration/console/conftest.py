@@ -1,8 +1,8 @@
-"""One browser and two clusters for all tests of the console.
+"""One browser for all tests of the console, and two clusters for each module.
 
 The tests use Playwright's synchronous API, which occupies the main thread's event loop. So no test or
 fixture here can be `async` (use `cluster.run`), and Playwright stops when this folder's tests have ended.
-The clusters are shared: give streams, groups and users names that no other test uses.
+A module's tests share its clusters: give streams, groups and users names that no other test uses.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Keep this folder's tests together in a shuffled run, so that the shared fixtures start once."""
+    """Keep this folder's tests together in a shuffled run, so that the browser starts once."""
     folder = Path(__file__).parent
     items.sort(key=lambda item: item.path.parent == folder)
 
@@ -57,7 +57,7 @@ def browser() -> Iterator[Browser]:
         yield browser
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def _three_nodes(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     with running(tmp_path_factory.mktemp("cluster"), 3) as nodes:
         yield nodes
@@ -72,7 +72,7 @@ def cluster(_three_nodes: Nodes) -> Nodes:
     return _three_nodes
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def secured(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     """One node that requires a token; see `sign_in` and `Nodes.add_user`."""
     with running(tmp_path_factory.mktemp("secured"), 1, auth={"users_file": USERS_FILE}) as nodes:

@@ -24,7 +24,6 @@ def test_a_renewals_invoice_leads_back_to_the_request(
         send("PUT", customer, {"email": f"{uuid4()}@example.com"})
         started = send("POST", f"{customer}/subscriptions", {"plan": "pro", "since": months_ago(2)})
         (third,) = until(lambda: send("GET", f"{customer}/invoices")[2:], "the second renewal")
-        release.stop("worker")  # so that its groups have no members when the next test begins
 
     page.goto(cluster.url(f"/stream?id=invoice-{third['invoice']}&open=1"))
     section = page.get_by_role("region", name="Causes and effects")
