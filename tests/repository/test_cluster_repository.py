@@ -18,6 +18,7 @@ from allsource.storage.model.errors import InvalidRequest, OutcomeUnknown, Stora
 from allsource.storage.model.events import Event, NewEvent
 from allsource.testing.node import MemoryNode
 from tests.storage.calls_contract import Awaited, CallsContract
+from tests.storage.decision_contract import against_the_pure_decision, drawn_seed, outcome_on_a_node
 from tests.storage.deletion_contract import DeletionContract, Scavenge
 from tests.storage.repository_contract import Clock, RepositoryBackend, RepositoryContract
 from tests.waiting import until
@@ -139,6 +140,10 @@ class TestClusterRepository(RepositoryContract):
         backend = ClusterBackend()
         yield backend
         backend.close()
+
+    @pytest.mark.parametrize("seed", [None, 3484950470], ids=["drawn", "oversized-retry"])
+    async def test_every_outcome_is_that_of_the_pure_decision(self, backend, seed):
+        await against_the_pure_decision(backend, seed or drawn_seed(), outcome_on_a_node)
 
 
 @pytest.mark.long

@@ -8,7 +8,7 @@ here, and a partition's leader in `tests/node/requests/test_ingest_decisions.py`
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any, NamedTuple
 
@@ -49,7 +49,7 @@ class Step(NamedTuple):
 def drawn_seed() -> int:
     """A new seed for each run, or the one to replay. Prints the command that replays it."""
     seed = int(os.environ.get(SEED_VARIABLE) or Random().randrange(1 << 32))
-    print(f"{SEED_VARIABLE}={seed} pytest tests/storage tests/node/requests -k pure_decision")
+    print(f"{SEED_VARIABLE}={seed} pytest tests -k pure_decision")
     return seed
 
 
@@ -76,6 +76,15 @@ def expected_outcome(log: PureLog, step: Step, limits: Limits = LIMITS) -> Any:
         return comparable(log.append(packed(step), limits))
     except AllsourceError as error:
         return comparable(error)
+
+
+def outcome_on_a_node(log: PureLog, step: Step) -> Any:
+    """An oversized append with a stored first id is compared as a retry, because the limits may have been
+    higher at its first attempt."""
+    wanted = expected_outcome(log, step)
+    if wanted[0] is TooLarge and log.place_of_append(step.appends[0].events[0].id):
+        return expected_outcome(log, step, Limits())
+    return wanted
 
 
 def packed(step: Step) -> AppendRequest:
@@ -206,12 +215,14 @@ def _wrong(random: Random, one: tuple[StreamAppend, ...]) -> tuple[StreamAppend,
     )
 
 
-async def against_the_pure_decision(backend: RepositoryBackend, seed: int) -> None:
+async def against_the_pure_decision(
+    backend: RepositoryBackend, seed: int, model: Callable[[PureLog, Step], Any] = expected_outcome
+) -> None:
     """Compare a repository with the model."""
     log = PureLog(PARTITION)
     async with backend.make(limits=LIMITS) as events:
         for step in steps(Random(seed), 150):
-            assert await outcome(asked(events, step)) == expected_outcome(log, step), step
+            assert await outcome(asked(events, step)) == model(log, step), step
         for name in ("m", "n"):
             mark = log.mark(name)
             assert await events.get_mark(PARTITION, name) == (mark and Mark(name, *mark[:2]))

@@ -7,28 +7,17 @@ from typing import Any
 
 import pytest
 
-from allsource.config.schema import Limits
-from allsource.storage.model.errors import InvalidRequest, TooLarge
+from allsource.storage.model.errors import InvalidRequest
 from tests.node.requests.write_path import P, WritePath
 from tests.storage.decision_contract import (
     LIMITS,
-    Step,
     comparable,
     drawn_seed,
-    expected_outcome,
+    outcome_on_a_node,
     packed,
     steps,
 )
 from tests.storage.model.pure_log import PureLog
-
-
-def outcome_on_a_node(log: PureLog, step: Step) -> Any:
-    """An oversized append with a stored first id is compared as a retry, because the limits may have been
-    higher at its first attempt."""
-    wanted = expected_outcome(log, step)
-    if wanted[0] is TooLarge and log.place_of_append(step.appends[0].events[0].id):
-        return expected_outcome(log, step, Limits())
-    return wanted
 
 
 def settle(write_path: WritePath) -> None:
