@@ -230,6 +230,8 @@ class NodeConnection(Connection[DiallerEvent]):
         if not _REPORTS_UNACKNOWLEDGED or self._transport is None:
             return 0
         connected = self._transport.get_extra_info("socket")
+        if connected is None:  # TLS reports the loss of its socket in the next loop iteration
+            return 0
         try:
             return int.from_bytes(fcntl.ioctl(connected, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
         except (OSError, ValueError):  # it is closed already
