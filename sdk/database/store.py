@@ -29,13 +29,12 @@ from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
 from allsource.storage.model.errors import (
     HistoryChanged,
-    NotFound,
     Rejected,
     StorageFault,
     Unavailable,
     WrongExpectedVersion,
 )
-from allsource.storage.model.events import new_event_id
+from allsource.storage.model.events import Event, new_event_id
 from allsource.storage.model.history import lineage_details
 from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
 from allsource.storage.model.queries import StreamsRead
@@ -110,17 +109,11 @@ class Store(PostgresEventStreamRepository):
         if is_new:  # `pg_restore --clean` fails on objects that were added after its dump
             await allow_deletions(connection, self.target)
 
-    async def _stored_policies(self) -> StoredPolicies:
+    async def _policies_in(self, newest: Event) -> StoredPolicies:
         """Policies that came with a dump are suspended, because they would delete the restored events. The
         first process that reads them stores that. A plain repository does not, as it could not resume."""
-        try:
-            newest = await self._read(ReadStream(POLICY_STREAM, limit=1, forward=False))
-        except NotFound:
-            return StoredPolicies()
-        if not newest:
-            return await super()._stored_policies()
-        policies, version, suspended = stored = StoredPolicies.of(newest[0])
-        is_from_dump = self._pool.histories.is_from_dump(newest[0].partition, newest[0].position)
+        policies, version, suspended = stored = StoredPolicies.of(newest)
+        is_from_dump = self._pool.histories.is_from_dump(newest.partition, newest.position)
         if suspended or not (policies and is_from_dump):
             return stored
         try:

@@ -648,10 +648,13 @@ class EventStreamRepository(ABC):
     async def _stored_policies(self) -> StoredPolicies:
         try:
             if newest := await self._read(ReadStream(POLICY_STREAM, limit=1, forward=False)):
-                return StoredPolicies.of(newest[0])
+                return await self._policies_in(newest[0])
             return StoredPolicies(version=await self.get_watermark(POLICY_STREAM))
         except NotFound:
             return StoredPolicies()
+
+    async def _policies_in(self, newest: Event) -> StoredPolicies:
+        return StoredPolicies.of(newest)
 
     async def set_retention(
         self,
