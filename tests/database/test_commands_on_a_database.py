@@ -179,6 +179,20 @@ def test_the_commands_show_and_end_the_suspension_after_a_restore(on_database, u
 
 
 @pytest.mark.postgres
+def test_export_and_deletion_work_while_retention_is_suspended(on_database, url, postgres_server, tmp_path):
+    for number in range(3):
+        on_database(f"append a {number} --type Restored")
+    on_database("retention set a --max-count 1 --yes")
+    postgres_server.psql(postgres_server.dump(parse_target(url).schema))
+    for file in (tmp_path / "before.ndjson", tmp_path / "after.ndjson"):
+        on_database(f"export {file}")
+        assert file.read_text().count('"Restored"') == 3
+        assert "suspended since a restore" in on_database("status")
+    assert "deleted 3 events" in on_database("delete a --yes")
+    assert "suspended since a restore" in on_database("status")
+
+
+@pytest.mark.postgres
 def test_only_a_command_that_stores_events_creates_the_store(on_database, url):
     for line in ("status", "streams", "groups list", "scavenge", "retention list", "delete a --yes"):
         assert "has no event store" in on_database(line, 1)
