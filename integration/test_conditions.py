@@ -7,7 +7,7 @@ import asyncio
 from allsource.client import Client
 from allsource.storage.model.partition import partition_of_tag
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, wait_for
-from tests.storage.decision_contract import drawn_seed
+from tests.seeds import draw_seed
 from tests.support.conditional_writers import TAG, WRITERS, Record, Writer, complaints
 
 KILLS = 3
@@ -15,7 +15,7 @@ APPENDS_BETWEEN = 100
 
 
 async def test_no_append_should_have_failed_while_leaders_are_killed(clusters: Clusters) -> None:
-    cluster, seed, record = await clusters.start(3), drawn_seed(), Record()
+    cluster, seed, record = await clusters.start(3), draw_seed(), Record()
     partition, is_over = partition_of_tag(TAG, cluster.settings.partitions), False
 
     async def write(client: Client, number: int) -> None:

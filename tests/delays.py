@@ -17,7 +17,7 @@ def pytest_addoption(parser):
 
 @pytest.fixture(autouse=True, scope="session")
 def _delayed_loops(pytestconfig):
-    rate, random = pytestconfig.getoption("delay_rate"), Random(pytestconfig.getoption("randomly_seed", 0))
+    rate, random = pytestconfig.getoption("delay_rate"), Random(pytestconfig.getoption("seed"))
     run_once = asyncio.BaseEventLoop._run_once
 
     def delayed(loop):

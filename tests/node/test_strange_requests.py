@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import os
 import random
 from typing import Any
 
@@ -25,8 +24,7 @@ from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, TooLarge
 from tests.node.appends import append, events
 from tests.node.members import DEADLINE_S, Cluster, streams_in
-
-SEED = int(os.environ.get("ALLSOURCE_FUZZ_SEED", "20261124"))
+from tests.seeds import draw_seed
 
 _NUMBERS = (0, 1, 7, 8, 100, 2**31, 2**63 - 1, 2**63, 2**64 - 1, -1, -2, -3, True, 1.5)
 _TEXTS = (
@@ -116,8 +114,7 @@ async def answers_of(cluster: Cluster, node: str, items: list[RequestItem]) -> d
 
 
 async def test_malformed_requests_get_individual_responses_through_every_node() -> None:
-    print(f"replay: ALLSOURCE_FUZZ_SEED={SEED} pytest tests/node/test_strange_requests.py")
-    chance = random.Random(SEED)
+    chance = random.Random(draw_seed())
     async with Cluster(3) as cluster:
         terms = {p: cluster.leader(p).core.term_of(p) for p in range(8)}
         for _ in range(60):

@@ -17,8 +17,9 @@ from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.errors import InvalidRequest, OutcomeUnknown, StorageFault, Unavailable
 from allsource.storage.model.events import Event, NewEvent
 from allsource.testing.node import MemoryNode
+from tests.seeds import draw_seed
 from tests.storage.calls_contract import Awaited, CallsContract
-from tests.storage.decision_contract import against_the_pure_decision, drawn_seed, outcome_on_a_node
+from tests.storage.decision_contract import against_the_pure_decision, outcome_on_a_node
 from tests.storage.deletion_contract import DeletionContract, Scavenge
 from tests.storage.repository_contract import Clock, RepositoryBackend, RepositoryContract
 from tests.waiting import until
@@ -143,7 +144,7 @@ class TestClusterRepository(RepositoryContract):
 
     @pytest.mark.parametrize("seed", [None, 3484950470], ids=["drawn", "oversized-retry"])
     async def test_every_outcome_is_that_of_the_pure_decision(self, backend, seed):
-        await against_the_pure_decision(backend, seed or drawn_seed(), outcome_on_a_node)
+        await against_the_pure_decision(backend, seed or draw_seed(), outcome_on_a_node)
 
 
 @pytest.mark.long

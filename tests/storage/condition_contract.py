@@ -24,7 +24,7 @@ from allsource.storage.model.timers import Timer
 from allsource.storage.postgres import searching
 from allsource.storage.reading import conditions
 from allsource.storage.repository import EventStreamRepository
-from tests.storage.decision_contract import drawn_seed
+from tests.seeds import draw_seed
 from tests.storage.repository_backend import new
 from tests.support.conditional_writers import TAG, WRITERS, complaints, write_together
 
@@ -178,7 +178,7 @@ class ConditionContract:
             assert sum(isinstance(outcome, ConditionFailed) for outcome in outcomes) == 7, outcomes
 
     async def test_a_replay_confirms_random_conditions(self, events: EventStreamRepository) -> None:
-        record = await write_together(events, drawn_seed(), range(WRITERS), rounds=6)
+        record = await write_together(events, draw_seed(), range(WRITERS), rounds=6)
         assert list(complaints(record, await events.read_tag(TAG, limit=None))) == []
         assert record.rejected
 

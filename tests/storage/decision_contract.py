@@ -7,7 +7,6 @@ here, and a partition's leader in `tests/node/requests/test_ingest_decisions.py`
 
 from __future__ import annotations
 
-import os
 from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any, NamedTuple
@@ -29,12 +28,12 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.queries import append_request, marks_alone
 from allsource.storage.repository import EventStreamRepository
+from tests.seeds import draw_seed
 from tests.storage.model.pure_log import PureLog
 from tests.storage.repository_backend import RepositoryBackend, new, sharing_a_partition
 
 STREAMS = (*sharing_a_partition(3), "part-0{shared}-again")
 PARTITION = partition_of(STREAMS[0])
-SEED_VARIABLE = "ALLSOURCE_TEST_SEED"
 LIMITS = Limits(append_events_max=6, append_bytes_max=2000, event_bytes_max=300)
 
 
@@ -44,13 +43,6 @@ class Step(NamedTuple):
     appends: tuple[StreamAppend, ...]
     expected_tag: int | None = None
     marks: tuple[Mark, ...] = ()
-
-
-def drawn_seed() -> int:
-    """A new seed for each run, or the one to replay. Prints the command that replays it."""
-    seed = int(os.environ.get(SEED_VARIABLE) or Random().randrange(1 << 32))
-    print(f"{SEED_VARIABLE}={seed} pytest tests -k pure_decision")
-    return seed
 
 
 def comparable(answer: AppendResult | AllsourceError) -> Any:
@@ -344,4 +336,4 @@ class DecisionContract:
             assert await events.count_streams() == 0
 
     async def test_every_outcome_is_that_of_the_pure_decision(self, backend: RepositoryBackend) -> None:
-        await against_the_pure_decision(backend, drawn_seed())
+        await against_the_pure_decision(backend, draw_seed())

@@ -33,6 +33,7 @@ from allsource.storage.model.reads.notices import Notice
 from allsource.storage.model.stream_names.snapshots import stream_of_snapshots
 from allsource.storage.repository import EventStreamRepository
 from allsource.storage.subscriptions.subscription import Subscription
+from tests.seeds import draw_seed
 from tests.storage.following_contract import PATIENCE_S, numbers, payloads, take
 from tests.storage.repository_backend import Clock, RepositoryBackend
 
@@ -698,8 +699,7 @@ class DeletionContract:
                 await events.append("c", numbers(4, 4))
 
     async def test_random_deletions_agree_with_a_model(self, store: Store) -> None:
-        seed = Random().randrange(1 << 32)
-        print("seed", seed)
+        seed = draw_seed()
         random, events = Random(seed), store.events
         streams = [A, B, "c{t}"]
         heads = dict.fromkeys(streams, 0)

@@ -15,6 +15,7 @@ from allsource.storage.model.events import BINARY, Event, NewEvent
 from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import partition_of
 from allsource.storage.repository import EventStreamRepository
+from tests.seeds import draw_seed
 from tests.storage.repository_backend import new
 
 STREAMS = ["a", "b", "c", "d", "e{t}", "f{t}", "g{u}"]
@@ -75,7 +76,7 @@ class LabelContract:
                 assert {event.labels for event in await events.read_stream("b{t}")} == {("z",)}
 
     async def test_find_returns_what_a_filtered_scan_would(self, events: EventStreamRepository) -> None:
-        print("seed", seed := Random().getrandbits(32))
+        seed = draw_seed()
         stored = await fill(events, random := Random(seed))
         for _ in range(30):
             item = Match(
@@ -112,7 +113,7 @@ class LabelContract:
     async def test_a_query_returns_the_events_that_match_any_item(
         self, events: EventStreamRepository
     ) -> None:
-        print("seed", seed := Random().getrandbits(32))
+        seed = draw_seed()
         random = Random(seed)
         stored = [event for event in await fill(events, random) if "{t}" in event.stream]
         last = (await events.append("e{t}", new(1))).tag_number
@@ -152,7 +153,7 @@ class LabelContract:
             _ = plain.last_number
 
     async def test_erase_by_label(self, events: EventStreamRepository) -> None:
-        print("seed", seed := Random().getrandbits(32))
+        seed = draw_seed()
         await fill(events, Random(seed))
         await events.append("d", new(2), labels=["green", "red"])
         before = [event async for event in events.scan()]

@@ -23,8 +23,8 @@ class Drawn:
 
 @pytest.fixture
 def random(request):
-    seed = request.config.getoption("randomly_seed")
-    print(f"replay with --randomly-seed={seed}")
+    seed = request.config.getoption("seed")
+    print(f"replay with --seed {seed}")
     return Random(f"{seed} {request.node.name}")
 
 

@@ -1,13 +1,12 @@
 """Invalid input must not make a real server crash, hang, grow or harm other connections.
 
 Every case closes at most its own connection. A well-behaved client stays connected throughout, and gets a
-response after each case. The seed is fixed and printed; `ALLSOURCE_FUZZ_SEED` selects another.
+response after each case.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import resource
 import struct
@@ -24,17 +23,12 @@ from allsource.cluster.protocol.requests import ClusterView, DescribeCluster
 from allsource.cluster.transport.server import Server
 from tests.cluster.live import Caller, Recorder, ended, serve, until
 from tests.cluster.protocol.wire_samples import BEAT, MESSAGES, REQUESTS, acceptor, client, dialler
+from tests.seeds import draw_seed
 
-SEED = int(os.environ.get("ALLSOURCE_FUZZ_SEED", "20261123"))
 GROWTH_BYTES_MAX = 96 << 20
 FRAME_BYTES_MAX = 1 << 20
 
 pytestmark = pytest.mark.usefixtures("hang_up")
-
-
-@pytest.fixture(autouse=True)
-def _say_the_seed() -> None:
-    print(f"replay: ALLSOURCE_FUZZ_SEED={SEED} pytest tests/cluster/protocol/test_fuzz.py")
 
 
 class Target:
@@ -112,7 +106,7 @@ def in_pieces(data: bytes, chance: random.Random) -> list[bytes]:
 
 @pytest.mark.parametrize("who", WHO)
 async def test_arbitrary_bytes(target: Target, who: str) -> None:
-    chance = random.Random(f"bytes {SEED} {who}")
+    chance = random.Random(draw_seed())
     for _ in range(40):
         data = chance.randbytes(chance.choice((1, 4, 5, 50, 3000)))
         if chance.random() < 0.5:  # a plausible length, so that the payload is parsed
@@ -124,7 +118,7 @@ async def test_arbitrary_bytes(target: Target, who: str) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("who", WHO)
 async def test_mutated_valid_frames(target: Target, who: str) -> None:
-    chance = random.Random(f"mutants {SEED} {who}")
+    chance = random.Random(draw_seed())
     for _ in range(60):
         data = bytearray(frames_of(WHO[who], chance))
         for _ in range(chance.choice((1, 1, 2, 8))):
@@ -145,7 +139,7 @@ async def test_mutated_valid_frames(target: Target, who: str) -> None:
 
 @pytest.mark.parametrize("who", WHO)
 async def test_truncated_frames(target: Target, who: str) -> None:
-    chance = random.Random(f"cut {SEED} {who}")
+    chance = random.Random(draw_seed())
     data = frames_of(WHO[who], chance)
     for end in chance.sample(range(len(data)), min(len(data), 30)):
         await target.shrugs_off(WHO[who], [data[:end]])
@@ -212,7 +206,7 @@ async def test_unauthenticated_memory_bombs_are_not_read(target: Target) -> None
 
 async def test_frames_from_the_wrong_role_are_rejected(target: Target) -> None:
     """A client that sends a peer's frames, or a second handshake, gets an error with the reason."""
-    chance = random.Random(SEED)
+    chance = random.Random(draw_seed())
     for data in (frames_of(WHO["peer"], chance), frames_of(WHO["peer's beats"], chance)):
         code = await refusal_of(target, client(), data)
         assert code not in ("", "internal")

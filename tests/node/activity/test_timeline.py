@@ -5,11 +5,11 @@ from __future__ import annotations
 from random import Random
 
 from allsource.node.activity.failovers import LeaderRecord, Timeline
+from tests.seeds import draw_seed
 
 
 def test_the_initial_state_and_the_changes_give_the_present_from_any_cursor() -> None:
-    seed = Random().randrange(1 << 32)
-    print(f"seed {seed}")
+    seed = draw_seed()
     random, timeline = Random(seed), Timeline(3, 0, changes_max=8)
     snapshots = [([None] * 3, {})]
     for now in range(300):

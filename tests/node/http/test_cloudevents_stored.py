@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import random
 from dataclasses import replace
 
@@ -15,6 +14,7 @@ from allsource.client import NewEvent
 from allsource.node.http.cloudevents.attributes import BATCH, STRUCTURED, event_id
 from allsource.node.http.cloudevents.outgoing import cloud_event
 from allsource.storage.model.events import BINARY, JSON, Event
+from tests.seeds import draw_seed
 from tests.support.nodes import Nodes, settings_in
 
 EVENT = {"specversion": "1.0", "id": "1", "source": "/s", "type": "T"}
@@ -116,8 +116,7 @@ INVALID = {
 
 
 def test_any_metadata_yields_a_valid_cloud_event():
-    seed = int(os.environ.get("ALLSOURCE_TEST_SEED") or random.randrange(1 << 32))
-    print(f"ALLSOURCE_TEST_SEED={seed}")
+    seed = draw_seed()
     draw = random.Random(seed)
     for _ in range(2000):
         good = {name: draw.choice(values) for name, values in VALID.items() if draw.random() < 0.8}

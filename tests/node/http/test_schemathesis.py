@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -31,12 +30,12 @@ from schemathesis.openapi.checks import RejectedPositiveData
 from schemathesis.specs.openapi.checks import AcceptedNegativeData
 
 from allsource.config.admin_key import SIGNATURE_HEADER, signature
+from tests.seeds import draw_seed
 from tests.support import cluster_routes as members
 from tests.support.nodes import Nodes, settings_in
 
 pytestmark = pytest.mark.long
 
-SEED_VARIABLE = "ALLSOURCE_TEST_SEED"
 
 UNTOLD = re.compile(
     "two events of one append have the same id"
@@ -163,8 +162,7 @@ def ask_all(
     url: str, path: str, effort: RequestCounts, untold: re.Pattern[str] = UNTOLD, **sent: Any
 ) -> None:
     """Send requests to all routes with matching paths, and fail with everything that was found."""
-    seed = int(os.environ.get(SEED_VARIABLE) or (1 if effort is QUICK else Random().randrange(1 << 32)))
-    print(f"{SEED_VARIABLE}={seed} pytest tests/node/http/test_schemathesis.py")
+    seed = draw_seed()
     judge = ResponseChecker(url, untold, **sent)
     for operation in operations(url, path):
         ask(operation, effort, seed, judge)

@@ -9,10 +9,10 @@ import pytest
 
 from allsource.storage.model.errors import InvalidRequest
 from tests.node.requests.write_path import P, WritePath
+from tests.seeds import draw_seed
 from tests.storage.decision_contract import (
     LIMITS,
     comparable,
-    drawn_seed,
     outcome_on_a_node,
     packed,
     steps,
@@ -31,7 +31,7 @@ def settle(write_path: WritePath) -> None:
 @pytest.mark.parametrize("seed", [None, 7, 8], ids=["drawn", "oversized-pending", "oversized-committed"])
 def test_every_outcome_matches_the_pure_decision(seed: int | None) -> None:
     """This includes appends that are decided in one loop iteration, and so depend on uncommitted ones."""
-    random, write_path, log = Random(seed or drawn_seed()), WritePath(limits=LIMITS), PureLog(P)
+    random, write_path, log = Random(seed or draw_seed()), WritePath(limits=LIMITS), PureLog(P)
     asked: list[tuple[Any, list[Any]]] = []
     for appends in steps(random, 400):
         wanted = outcome_on_a_node(log, appends)

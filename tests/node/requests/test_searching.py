@@ -18,6 +18,7 @@ from allsource.storage.model.reads.finding import (
 )
 from allsource.storage.reading.searching import LOOKUPS_MAX
 from tests.node.requests.read_path import Log
+from tests.seeds import draw_seed
 from tests.storage.logs import labelled
 
 
@@ -117,7 +118,7 @@ def test_a_long_run_of_hidden_events_does_not_show_in_a_page() -> None:
 
 @pytest.mark.parametrize("forward", [True, False])
 def test_a_cursor_resumes_anywhere_even_among_equal_timestamps(forward) -> None:
-    print("seed", seed := Random().getrandbits(32))
+    seed = draw_seed()
     random = Random(seed)
     logs = [
         log_of(*[("s", random.choice(["a", "a", "b"])) for _ in range(30)], per_entry=random.randint(1, 9))

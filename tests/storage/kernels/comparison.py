@@ -11,6 +11,7 @@ import gc
 import importlib.util
 import json
 import os
+import secrets
 import subprocess
 import sys
 import sysconfig
@@ -245,7 +246,7 @@ def run(native: ModuleType, name: str, seed: int, rounds: float, seconds: float 
 
 
 def run_with_sanitizers(
-    folder: Path, rounds: float, seconds: float, names: list[str], *options: str
+    folder: Path, seed: int, rounds: float, seconds: float, names: list[str], *options: str
 ) -> int:
     """Returns the exit status of a process that runs these properties on an instrumented build."""
     path = build(folder, *SANITIZERS, *options)
@@ -254,7 +255,7 @@ def run_with_sanitizers(
     variables = {"LD_PRELOAD": runtime, "PYTHONMALLOC": "malloc", "ASAN_OPTIONS": "detect_leaks=0"}
     program = (
         f"from math import inf; from tests.storage.kernels.comparison import *\nfor name in {names}:\n"
-        f"    print(run(load({str(path)!r}), name, Random().getrandbits(32), {rounds}, {seconds}))"
+        f"    print(run(load({str(path)!r}), name, {seed}, {rounds}, {seconds}))"
     )
     return subprocess.run([sys.executable, "-c", program], env=os.environ | variables, cwd=ROOT).returncode
 
@@ -262,4 +263,6 @@ def run_with_sanitizers(
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as work:
         chosen = sys.argv[2:] or list(PROPERTIES)
-        sys.exit(run_with_sanitizers(Path(work), float("inf"), float(sys.argv[1]), chosen))
+        sys.exit(
+            run_with_sanitizers(Path(work), secrets.randbits(32), float("inf"), float(sys.argv[1]), chosen)
+        )

@@ -1,7 +1,6 @@
 """The C kernels give the results and errors of their twins, and an installation without them works."""
 
 import os
-import random
 import shutil
 import subprocess
 import sys
@@ -14,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from allsource.storage import kernels
+from tests.seeds import draw_seed
 from tests.storage.kernels import comparison
 
 HAS_COMPILER = bool(shutil.which("gcc")) and Path(sysconfig.get_path("include"), "Python.h").exists()
@@ -62,7 +62,7 @@ def test_the_twins_replace_an_extension_that_cannot_run(monkeypatch, imported, r
 @needs_compiler
 @pytest.mark.parametrize("name", comparison.PROPERTIES)
 def test_a_kernel_agrees_with_its_twin(native, name):
-    assert comparison.run(native, name, random.getrandbits(32), ROUNDS) == ROUNDS
+    assert comparison.run(native, name, draw_seed(), ROUNDS) == ROUNDS
 
 
 @needs_compiler
@@ -100,7 +100,7 @@ def test_the_kernels_keep_no_memory(native):
 @pytest.mark.parametrize("options", [(), ("-DALLSOURCE_PORTABLE",)], ids=["vectors", "portable"])
 def test_the_sanitizers_find_nothing(tmp_path, options):
     names = list(comparison.PROPERTIES)[: 1 if options else None]
-    assert comparison.run_with_sanitizers(tmp_path, ROUNDS, float("inf"), names, *options) == 0
+    assert comparison.run_with_sanitizers(tmp_path, draw_seed(), ROUNDS, float("inf"), names, *options) == 0
 
 
 @needs_compiler

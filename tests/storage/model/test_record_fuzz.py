@@ -6,7 +6,6 @@ and splices of two records. Most mutations get correct checksums, so that they r
 
 from __future__ import annotations
 
-import os
 import struct
 import time
 import tracemalloc
@@ -39,19 +38,12 @@ from allsource.storage.model.entry import (
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.packing import pack
+from tests.seeds import draw_seed
 from tests.storage.logs import labelled, new_append, part, together
 
-SEED_VARIABLE = "ALLSOURCE_TEST_SEED"
 ROUNDS = 4000
 HEADER = struct.Struct(">IBBBHQQQIQI")
 HEADS_BYTES_AT = HEADER_BYTES - 4
-
-
-def drawn_seed() -> int:
-    """A new seed for each run, or the one to replay. Prints the command that replays it."""
-    seed = int(os.environ.get(SEED_VARIABLE) or Random().randrange(1 << 32))
-    print(f"{SEED_VARIABLE}={seed} pytest tests/storage/model/test_record_fuzz.py")
-    return seed
 
 
 def records(random: Random) -> list[bytes]:
@@ -276,7 +268,7 @@ def _check_meaning(entry: Entry) -> None:
 
 @pytest.mark.long
 def test_any_record_round_trips_or_is_corrupt() -> None:
-    random = Random(drawn_seed())
+    random = Random(draw_seed())
     valid = records(random)
     met: Counter[tuple[str, str]] = Counter()
     tracemalloc.start()

@@ -39,9 +39,9 @@ from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.repository import TRIES, PostgresEventStreamRepository
 from allsource.storage.postgres.target import parse_target
 from allsource.storage.repository import EventStreamRepository, open_repository
+from tests.seeds import draw_seed
 from tests.storage.clock_contract import EmbeddedClockContract
 from tests.storage.competing_writers import MANY, ONE, PROCESSES, CompetingWriters
-from tests.storage.decision_contract import drawn_seed
 from tests.storage.deletion_contract import DeletionContract
 from tests.storage.postgres_server import LossyProxy, PostgresServer
 from tests.storage.repository_contract import Clock, RepositoryBackend, RepositoryContract, new
@@ -582,7 +582,7 @@ async def test_each_version_has_one_winner_among_four_processes(
 
 
 async def test_a_replay_confirms_the_conditions_of_four_processes(postgres_url: str) -> None:
-    pipe, seed, each = asyncio.subprocess.PIPE, drawn_seed(), conditional_writers.WRITERS // PROCESSES
+    pipe, seed, each = asyncio.subprocess.PIPE, draw_seed(), conditional_writers.WRITERS // PROCESSES
     command = (sys.executable, "-m", conditional_writers.__name__, postgres_url, str(seed))
     processes = [
         await asyncio.create_subprocess_exec(
