@@ -36,7 +36,9 @@ FORMAT_5 = "a15e9f0e"
 """The first release with log format 5 and protocol 3."""
 RELEASE_0_6 = "f6e622ea"
 """The second release with log format 5 and protocol 3."""
-RELEASES = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, RELEASE_0_6)
+RELEASE_0_7 = "dcec6c95"
+"""The first release whose client runs on one database."""
+RELEASES = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, RELEASE_0_6, RELEASE_0_7)
 WITH_TABLES = RELEASES[RELEASES.index(FORMAT_5) :]
 """The releases that have an outbox."""
 WITH_COMMANDS = RELEASES[RELEASES.index(RELEASE_0_6) :]
