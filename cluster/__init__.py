@@ -5,6 +5,7 @@ Packages
     membership/  members, failure detection, placement and request routing (pure)
     protocol/    the native protocol without I/O: bytes in, bytes and events out. See PROTOCOL.md
     budgets/     limits on the connections, loop time and memory that others may use (pure)
+    consumer_groups/  assigns a group's partitions to its members, on a node and on one database (pure)
     sockets/     the socket code that clients share with nodes: a connection, dialling, TLS
     transport/   a node's sockets: the listener, and the links to its peers
     shell/       runs the consensus core against a clock, a storage and a sync thread

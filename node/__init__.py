@@ -17,7 +17,6 @@ routing and consensus in `cluster`, formats and indexes in `storage`.
     reconcile/         applies the cluster map, and proposes changes to it
     replica/           runs Raft on the event loop; monitors, quarantine and scrub
     requests/          the path of a request: routing, writes and reads
-    consumer_groups/   coordinates consumer groups
     admission/         users, authorization and limits
     audit/             the audit trail in the stream `$audit`
     http/, native/     the two listeners

@@ -19,6 +19,7 @@ import msgspec
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.consensus.reassignment import Reassignment
+from allsource.cluster.consumer_groups.coordinator import GroupMetrics
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.cluster_map import Member as MapMember
@@ -45,7 +46,6 @@ from allsource.config.version import VERSION
 from allsource.node.activity.traffic import stored_bytes
 from allsource.node.backups import backup_age_s
 from allsource.node.compiled import loading
-from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.differences import differences
 from allsource.node.group_states import GroupFigures, GroupStates
 from allsource.node.observe.certificate_watch import CertificateWatch

@@ -67,7 +67,7 @@ MAY_IMPORT = {
     "allsource.cli": ("allsource",),
     "allsource.database": (  # it assigns a group's partitions as a node does
         *("allsource.database", "allsource.client", "allsource.cluster.protocol", "allsource.storage"),
-        "allsource.node.consumer_groups.coordinator",
+        "allsource.cluster.consumer_groups.coordinator",
     ),
     "allsource.django": (
         *("allsource.django", "allsource.client", "allsource.storage.model"),

@@ -10,6 +10,7 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.budgets.time_slices import TimeSlices, YieldingTimeSlices
 from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
+from allsource.cluster.consumer_groups.host import GroupHost
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
@@ -22,7 +23,6 @@ from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.shell.replica import Links
 from allsource.config.schema import Settings
 from allsource.node.activity.recorder import ActivityRecorder
-from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.leadership import LeadershipLog
 from allsource.node.reconcile.controller import Controller

@@ -22,6 +22,7 @@ from typing import Any
 from allsource.cluster.budgets.request_inbox import RequestInbox
 from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.consensus.messages import ReadResult, RoleChange
+from allsource.cluster.consumer_groups.host import GroupHost
 from allsource.cluster.membership.router import HERE, SEND_BACK, Forward, RequestRouter, Unroutable
 from allsource.cluster.protocol.requests import (
     TYPES_MAX,
@@ -49,7 +50,6 @@ from allsource.cluster.protocol.requests import (
     Request,
     parse_token,
 )
-from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import Deadlines, Reply, RequestContext, RequestSource, respond
 from allsource.node.requests.read.long_polls import TICK_US, LongPolls

@@ -14,10 +14,10 @@ from functools import partial
 
 import msgspec
 
+from allsource.cluster.consumer_groups.coordinator import GroupCoordinator, MemberAssignment, SavedGroup
 from allsource.cluster.protocol.requests import GroupHeartbeat, MemberShare
 from allsource.database.queues import CallQueue, Tasks
 from allsource.database.store import Store
-from allsource.node.consumer_groups.coordinator import GroupCoordinator, MemberAssignment, SavedGroup
 from allsource.storage.model.stream_names.groups import PAUSED, stream_of_group
 
 _GROUP = f"""

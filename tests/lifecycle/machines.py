@@ -35,7 +35,7 @@ SHORT_TIMERS = {
     "client.consuming.partition_worker.MARK_EVERY_S": 0.01,
     "cluster.membership.clocks.FRESH_US": 500_000,
     "database.long_polls.PASSED_OVER_S": 0.05,
-    "node.consumer_groups.coordinator.SETTLING_US": 200_000,
+    "cluster.consumer_groups.coordinator.SETTLING_US": 200_000,
     "node.reconcile.controller.STEP_EVERY_S": 0.05,
     "node.reconcile.joining.PAUSE_S": 0.05,
     "node.replica.scavenger.REQUESTED_LIMIT_US": 0,

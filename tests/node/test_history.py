@@ -20,8 +20,8 @@ from allsource.cli.control.ports import free_ports
 from allsource.cli.transfer.importer.export_mark import ExportMark, Section
 from allsource.client import Backoff, HandlerFailed, HistoryChanged, NewEvent, SqliteTable
 from allsource.client.consuming import consumer as consumer_module
+from allsource.cluster.consumer_groups import coordinator
 from allsource.config.load import load_settings
-from allsource.node.consumer_groups import coordinator
 from allsource.node.replica import assembly
 from allsource.storage.model.history import ORIGIN
 from allsource.storage.model.partition import partition_of

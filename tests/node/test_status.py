@@ -9,13 +9,13 @@ from types import SimpleNamespace
 import pytest
 
 from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows
+from allsource.cluster.consumer_groups.coordinator import GroupMetrics
 from allsource.cluster.membership.changes import apply, founding_map, lose, members_of
 from allsource.cluster.membership.cluster_map import Member
 from allsource.cluster.protocol.requests import AppendResult, GroupHeartbeat
 from allsource.node import group_states
 from allsource.node import status as module
 from allsource.node.compiled import loading
-from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.status import STATUS_CACHE_US, NodeStatus, shared
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.entry import Mark

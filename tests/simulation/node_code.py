@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from allsource.cluster.budgets.time_slices import Scheduler, TimeSlices
 from allsource.cluster.consensus.messages import ReadResult, RoleChange
+from allsource.cluster.consumer_groups.host import GroupHost
 from allsource.cluster.membership.router import RequestRouter
 from allsource.cluster.protocol.codec import (
     decode_requests,
@@ -40,7 +41,6 @@ from allsource.cluster.protocol.requests import (
     TagPage,
     make_token,
 )
-from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.requests.context import RequestSource

@@ -21,7 +21,7 @@ from unittest import mock
 import allsource.client.consuming.claim as claim_module
 import allsource.client.consuming.consumer as consumer_module
 import allsource.client.consuming.parking as parking_module
-import allsource.node.consumer_groups.coordinator as coordinator_module
+import allsource.cluster.consumer_groups.coordinator as coordinator_module
 import allsource.storage.model.events as events_module
 import allsource.storage.subscriptions.subscription as subscription_module
 from allsource.client import Client

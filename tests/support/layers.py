@@ -24,7 +24,7 @@ PURE = (
     "allsource.node.admission.users",
     "allsource.node.admission.authorization",
     "allsource.node.admission.redaction",
-    "allsource.node.consumer_groups",
+    "allsource.cluster.consumer_groups",
     "allsource.node.differences",
     "allsource.node.http.timeouts",
     "allsource.node.observe.histogram",

@@ -29,7 +29,7 @@ from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Options
 from allsource.client.consuming.retry import pause, persist
 from allsource.client.consuming.store import Access
-from allsource.node.consumer_groups.coordinator import SESSION_US
+from allsource.cluster.consumer_groups.coordinator import SESSION_US
 from allsource.node.http.errors import MemberGone
 from allsource.node.http.groups.batches import Batch, Batches
 from allsource.node.http.groups.store import MemberStore

@@ -30,6 +30,7 @@ from typing import Any, NamedTuple, Protocol, TypeGuard
 
 from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.consensus.messages import ReadResult
+from allsource.cluster.consumer_groups.host import GroupHost
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     FindEvents,
@@ -53,7 +54,6 @@ from allsource.cluster.protocol.requests import (
     read_from,
 )
 from allsource.cluster.protocol.subscriptions import Page, newest_of
-from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import Consensus, RequestContext, RequestSource, Stage
 from allsource.node.requests.faults import OnFault, not_expected

@@ -15,7 +15,7 @@ from allsource.cli.app import run
 from allsource.cli.consumers import group_waits
 from allsource.client import NewEvent
 from allsource.client.consuming import consumer
-from allsource.node.consumer_groups import coordinator
+from allsource.cluster.consumer_groups import coordinator
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page, replaced
 from tests.waiting import until

@@ -24,8 +24,8 @@ from allsource.client import (
     SqliteTable,
 )
 from allsource.client.consuming import consumer
+from allsource.cluster.consumer_groups import coordinator
 from allsource.config.load import load_settings
-from allsource.node.consumer_groups import coordinator
 from allsource.node.daemon import start_node
 from allsource.storage.model.cleanup import scavenge
 from allsource.storage.model.recovery import restore_point

@@ -14,7 +14,7 @@ from allsource.client import (
     WaitTimeout,
 )
 from allsource.client.consuming import consumer, partition_worker
-from allsource.node.consumer_groups import coordinator
+from allsource.cluster.consumer_groups import coordinator
 from allsource.storage.model.deletion.stored_errors import CRASHED
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running, until_state

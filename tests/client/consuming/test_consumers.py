@@ -32,7 +32,7 @@ from allsource.client.consuming.claim import claim
 from allsource.client.consuming.consumer import Consumer, has_start
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.partition_worker import AHEAD, PartitionWorker
-from allsource.node.consumer_groups import coordinator
+from allsource.cluster.consumer_groups import coordinator
 from allsource.storage.groups.group_records import read_definition
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.groups import PARKED, REPLAYED, parked_stream, stream_of_group

@@ -12,7 +12,7 @@ from allsource.client import Backoff, HandlerFailed, NewEvent, Park, PartitionLo
 from allsource.client.consuming import consumer, outages, retry_reports, shared_state
 from allsource.client.consuming.database_errors import store_outage_in
 from allsource.client.errors import ClientClosed, WaitTimeout
-from allsource.node.consumer_groups import coordinator
+from allsource.cluster.consumer_groups import coordinator
 from allsource.storage.model import errors
 from allsource.storage.model.appends.append_results import unknown_because
 from allsource.storage.model.errors import NoOwner, OutcomeUnknown, Unavailable

@@ -18,7 +18,7 @@ from allsource.client import (
 )
 from allsource.client.consuming import consumer, ordered_worker, partition_worker
 from allsource.client.feed import ClientFeed
-from allsource.node.consumer_groups import coordinator
+from allsource.cluster.consumer_groups import coordinator
 from allsource.storage.model.appends.append import MARKS_MAX
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.reads.pages import ReadPartition

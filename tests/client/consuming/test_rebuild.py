@@ -8,7 +8,7 @@ import pytest
 from allsource.client import Client, EventsDeleted, InvalidRequest, NewEvent, PostgresTable, WaitTimeout
 from allsource.client.consuming import consumer, partition_worker
 from allsource.client.consuming.group import ConsumerGroup
-from allsource.node.consumer_groups import coordinator
+from allsource.cluster.consumer_groups import coordinator
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running
 from tests.node.users import grant, listed, token_of, write_users

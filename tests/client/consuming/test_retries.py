@@ -19,7 +19,7 @@ from allsource.client import (
     SqliteTable,
 )
 from allsource.client.consuming import consumer, retry_reports
-from allsource.node.consumer_groups import coordinator
+from allsource.cluster.consumer_groups import coordinator
 from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.stream_names.groups import mark_of_group
 from tests.client.consuming.members import running, until_state

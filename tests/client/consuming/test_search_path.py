@@ -21,7 +21,7 @@ from allsource.client import (
 from allsource.client.consuming import consumer
 from allsource.client.consuming.database_errors import Cause, cause_of
 from allsource.client.read_models import row_locks
-from allsource.node.consumer_groups import coordinator
+from allsource.cluster.consumer_groups import coordinator
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running
 from tests.storage.postgres_server import PostgresServer

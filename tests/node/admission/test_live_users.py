@@ -23,8 +23,8 @@ from allsource.client import (
     Unavailable,
 )
 from allsource.client.consuming import consumer as consumer_module
+from allsource.cluster.consumer_groups import coordinator
 from allsource.node.admission import watcher as watcher
-from allsource.node.consumer_groups import coordinator
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 from tests.waiting import until

@@ -10,7 +10,7 @@ import pytest
 
 from allsource.client import Backoff, HandlerFailed, NewEvent, SqliteTable
 from allsource.client.consuming import consumer
-from allsource.node.consumer_groups import coordinator
+from allsource.cluster.consumer_groups import coordinator
 from allsource.node.http.groups import routes
 from allsource.node.http.groups.store import ServiceStore
 from allsource.storage.groups import parked_index as parked

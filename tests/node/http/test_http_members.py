@@ -27,7 +27,7 @@ from allsource.client import (
 )
 from allsource.client.consuming import attempts, consumer, partition_worker, retry_reports
 from allsource.cluster.budgets.memory import MemoryAccount
-from allsource.node.consumer_groups import coordinator
+from allsource.cluster.consumer_groups import coordinator
 from allsource.node.http.connection import HttpConnection
 from allsource.node.http.errors import BatchLost, MemberGone
 from allsource.node.http.groups import member as hosted

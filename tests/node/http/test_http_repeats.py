@@ -17,13 +17,13 @@ from aiohttp.test_utils import TestServer, make_mocked_request
 
 from allsource.client import NewEvent
 from allsource.client.consuming import consumer
+from allsource.cluster.consumer_groups import coordinator
 from allsource.cluster.protocol.requests import ClusterView
 from allsource.config.admin_key import signed_headers
 from allsource.node.admission import pipeline
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.grants import Grant
 from allsource.node.admission.users import User
-from allsource.node.consumer_groups import coordinator
 from allsource.node.http import batches, receipts, repeats
 from allsource.node.http.callers import Caller
 from allsource.node.http.groups import joins

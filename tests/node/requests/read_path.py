@@ -7,6 +7,7 @@ from typing import Any
 
 from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.consensus.messages import ReadResult
+from allsource.cluster.consumer_groups.host import GroupHost
 from allsource.cluster.protocol.requests import (
     PartitionPage,
     ReadMark,
@@ -18,7 +19,6 @@ from allsource.cluster.protocol.requests import (
     parse_token,
 )
 from allsource.config.schema import Limits
-from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.requests.context import RequestContext

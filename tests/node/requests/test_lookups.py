@@ -9,6 +9,7 @@ from uuid import uuid4
 import pytest
 
 from allsource.cluster.budgets.time_slices import TimeSlices
+from allsource.cluster.consumer_groups.host import GroupHost
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     ListStreams,
@@ -18,7 +19,6 @@ from allsource.cluster.protocol.requests import (
     ReadStream,
     ReadTag,
 )
-from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.requests.context import RequestContext

@@ -1,7 +1,7 @@
-"""The node's side of consumer groups: assigns partitions to a group's members.
+"""Assigns partitions to the members of consumer groups, for nodes and for the clients of a database.
 
     coordinator   tracks one group's members, and assigns the partitions to them
-    host          the groups that this node coordinates
+    host          the groups that a node coordinates
 
 All modules are pure: the caller supplies the time. The leader of the partition that holds the stream
 `$group/NAME` coordinates the group NAME. The assignment is not stored, because safety does not depend on

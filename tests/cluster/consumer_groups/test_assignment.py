@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from allsource.node.consumer_groups.coordinator import assign_partitions
+from allsource.cluster.consumer_groups.coordinator import assign_partitions
 
 MEMBERS = st.sets(st.sampled_from([f"m{number}" for number in range(12)]), min_size=1)
 HOLDERS = st.dictionaries(st.integers(0, 31), st.sampled_from([f"m{number}" for number in range(12)]))

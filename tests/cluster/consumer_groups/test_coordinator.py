@@ -6,15 +6,15 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from allsource.cluster.protocol.requests import GroupHeartbeat, ReadStream, StreamPage
-from allsource.node.consumer_groups import host as host_module
-from allsource.node.consumer_groups.coordinator import (
+from allsource.cluster.consumer_groups import host as host_module
+from allsource.cluster.consumer_groups.coordinator import (
     SESSION_US,
     SETTLING_US,
     GroupCoordinator,
     MemberAssignment,
 )
-from allsource.node.consumer_groups.host import GroupHost
+from allsource.cluster.consumer_groups.host import GroupHost
+from allsource.cluster.protocol.requests import GroupHeartbeat, ReadStream, StreamPage
 from allsource.storage.model.errors import NotFound, Overloaded
 
 SECOND = 1_000_000

@@ -19,14 +19,14 @@ from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 
-from allsource.cluster.protocol.requests import GroupHeartbeat, MemberShare, ReadStream, of_types
-from allsource.node.consumer_groups.coordinator import (
+from allsource.cluster.consumer_groups.coordinator import (
     GROUPS_MAX,
     MEMBERS_MAX,
     SESSION_US,
     GroupCoordinator,
     GroupMetrics,
 )
+from allsource.cluster.protocol.requests import GroupHeartbeat, MemberShare, ReadStream, of_types
 from allsource.storage.model.errors import NotFound, Overloaded
 from allsource.storage.model.stream_names.group_filter import Definition, definition_in
 from allsource.storage.model.stream_names.groups import CREATED, DELETED, PAUSED, stream_of_group
