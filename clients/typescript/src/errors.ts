@@ -1,8 +1,9 @@
 /** The errors of the client. Each says whether the call may have had an effect. */
 
+import type { components } from "./api.js";
 import { recognizeCopies } from "./copies.js";
-import type { Schemas } from "./routes.js";
 
+type Schemas = components["schemas"];
 type NodeErrorCode = Schemas[Extract<keyof Schemas, `Error${number}`>]["error"];
 
 /** The stable code of an error. A newer node can send a code that is not listed. */
