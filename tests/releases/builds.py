@@ -43,6 +43,8 @@ WITH_TABLES = RELEASES[RELEASES.index(FORMAT_5) :]
 """The releases that have an outbox."""
 WITH_COMMANDS = RELEASES[RELEASES.index(RELEASE_0_6) :]
 """The releases that have idempotency keys and contexts."""
+WITH_DATABASE = RELEASES[RELEASES.index(RELEASE_0_7) :]
+"""The releases whose client runs on one database."""
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = Path(__file__).with_name("programs")

@@ -20,6 +20,11 @@ Since release 0.6, it also holds:
 
     commands/, postgres-commands.sql     a repository with snapshots, keys and contexts (`programs/bank.py`)
     node-commands/                       a node with the same, and with scoped snapshots and causes
+
+Since release 0.7, it also holds:
+
+    database.sql     a dump of one database that both programs used as their store: with groups, parked
+                     events, an outbox, timers and snapshots
 """
 
 from __future__ import annotations
@@ -36,7 +41,16 @@ from pathlib import Path
 
 from allsource.cli.control.cluster import ClusterProcess, write_config
 from allsource.storage.model.partition import partition_of
-from tests.releases.builds import FORMAT_1, PROGRAMS, ROOT, WITH_COMMANDS, WITH_TABLES, Build, build_of
+from tests.releases.builds import (
+    FORMAT_1,
+    PROGRAMS,
+    ROOT,
+    WITH_COMMANDS,
+    WITH_DATABASE,
+    WITH_TABLES,
+    Build,
+    build_of,
+)
 from tests.releases.stores import (
     ARCHIVES,
     BRANCH_TOKEN,
@@ -71,6 +85,16 @@ async def make(build: Build, out: Path) -> None:
             await make_features(build, server, out)
         if build.commit in WITH_COMMANDS:
             await make_commands(build, server, out)
+    if build.commit in WITH_DATABASE:
+        make_database(build, out)
+
+
+def make_database(build: Build, out: Path) -> None:
+    program = "import sys; from tests.releases.programs.bank import on_database; on_database(sys.argv[1])"
+    with PostgresServer() as server:
+        build.run(PROGRAMS / "use_tables.py", "begin", server.dsn, "", server.dsn)
+        (out / "database.json").write_text(build.run("-c", program, f"{server.dsn}&schema=bank", cwd=ROOT))
+        (out / "database.sql").write_text(dump(server, "information_schema", "--exclude-schema"))
 
 
 async def make_features(build: Build, server: PostgresServer, out: Path) -> None:

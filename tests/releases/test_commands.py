@@ -8,12 +8,13 @@ import pytest
 
 from allsource import Client, open_repository
 from allsource.cli.app import run
-from tests.releases.builds import WITH_COMMANDS
+from tests.releases.builds import WITH_COMMANDS, WITH_DATABASE
 from tests.releases.programs import bank
 from tests.releases.stores import BRANCH_TOKEN, config_with_users, reach, running, unpack
 from tests.support.nodes import _quiet  # noqa: F401
 
-pytestmark = [pytest.mark.long, pytest.mark.parametrize("commit", WITH_COMMANDS)]
+pytestmark = pytest.mark.long
+each_release = pytest.mark.parametrize("commit", WITH_COMMANDS)
 
 TOTAL, VERSION = sum(bank.AMOUNTS), len(bank.AMOUNTS)
 
@@ -32,17 +33,26 @@ async def node_of(commit, directory):
 
 
 @pytest.fixture(
-    params=["commands", pytest.param("postgres-commands", marks=pytest.mark.postgres), "node-commands"]
+    params=[
+        *((commit, name) for commit in WITH_COMMANDS for name in ("commands", "node-commands")),
+        *(
+            pytest.param((commit, "postgres-commands"), marks=pytest.mark.postgres)
+            for commit in WITH_COMMANDS
+        ),
+        *(pytest.param((commit, "database"), marks=pytest.mark.postgres) for commit in WITH_DATABASE),
+    ],
+    ids="-".join,
 )
 def place(request):
-    """The name of a store in the archive, and `load_dump` if the store needs it."""
-    return request.param, request.getfixturevalue("load_dump") if "postgres" in request.param else None
+    """A release, the name of a store in its archive, and `load_dump` if the store needs it."""
+    is_dump = request.node.get_closest_marker("postgres")
+    return *request.param, request.getfixturevalue("load_dump") if is_dump else None
 
 
 @pytest.fixture
-async def released(commit, place, tmp_path):
+async def released(place, tmp_path):
     """The open store, what the release has read from it, and by account the store of its user."""
-    name, load_dump = place
+    commit, name, load_dump = place
     recorded = recorded_in(commit, name, tmp_path)
     if name == "node-commands":
         async with (
@@ -51,11 +61,13 @@ async def released(commit, place, tmp_path):
         ):
             yield store, recorded, {**dict.fromkeys(bank.ACCOUNTS, store), bank.SCOPED_ACCOUNT: branch}
         return
-    if load_dump:
-        url = f"{await load_dump(commit, name)}&schema=commands"
+    if name == "database":
+        opening = Client(f"{await load_dump(commit, name)}&schema=bank", timeout_s=60)
+    elif load_dump:
+        opening = open_repository(f"{await load_dump(commit, name)}&schema=commands")
     else:
-        url = f"rocksdb://{unpack(commit, name, tmp_path)}"
-    async with open_repository(url) as store:
+        opening = open_repository(f"rocksdb://{unpack(commit, name, tmp_path)}")
+    async with opening as store:
         yield store, recorded, dict.fromkeys(bank.ACCOUNTS, store)
 
 
@@ -73,11 +85,12 @@ async def test_the_store_opens_whole_and_its_snapshots_are_events(released):
         assert name.startswith(f"{stream}~" if stream == bank.SCOPED_ACCOUNT else "snapshots-")
         assert [
             (event.type, event.json(), json.loads(event.metadata)["version"])
-            for event in await store.read_stream(name)
+            for event in await bank.events_of(store, name)
         ] == [("Snapshot", {"balance": 15}, 4), ("Snapshot", {"balance": TOTAL}, VERSION)]
 
 
 @pytest.mark.parametrize("name", ["commands", "node-commands/a"])
+@each_release
 def test_the_files_are_intact(commit, name, tmp_path):
     assert run(["verify", "--data-dir", str(unpack(commit, name, tmp_path))]) == 0
 
@@ -132,6 +145,7 @@ async def test_an_append_that_was_stored_in_a_context_is_a_retry_in_any_context(
     assert json.loads(timer.event.metadata) == {"actor": "ada"}
 
 
+@each_release
 async def test_a_handler_with_causation_repeats_nothing_that_the_release_stored(commit, tmp_path):
     recorded = recorded_in(commit, "node-commands", tmp_path)
     async with node_of(commit, tmp_path) as (store, address, secret):

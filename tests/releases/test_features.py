@@ -10,7 +10,7 @@ import pytest
 
 from allsource import NewEvent, StreamDeleted, TimerFired, open_repository
 from allsource.cli.control.cluster import write_config
-from tests.releases.builds import FORMAT_4, PROGRAMS, WITH_TABLES, build_of
+from tests.releases.builds import FORMAT_4, PROGRAMS, WITH_DATABASE, WITH_TABLES, build_of
 from tests.releases.stores import CLUSTERS, SETTINGS, running, unpack
 from tests.support.nodes import _quiet  # noqa: F401
 
@@ -63,15 +63,18 @@ async def test_an_application_continues_with_its_outbox_and_its_read_model(
     )
     async with running(write_config(directory, CLUSTERS[1], **SETTINGS)) as (nodes, _):
         (node,), secret = nodes.settings.nodes, nodes.settings.client_secret
-        line = [
-            sys.executable,
-            PROGRAMS / "use_tables.py",
-            "finish",
-            url,
-            secret,
-            f"{node.host}:{node.port}",
-        ]
-        done = await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, timeout=280)
+        await finish_application(url, secret, f"{node.host}:{node.port}")
+
+
+@pytest.mark.parametrize("commit", WITH_DATABASE)
+async def test_an_application_continues_on_one_database(commit, load_dump):
+    url = await load_dump(commit, "database")
+    await finish_application(url, "", url)
+
+
+async def finish_application(url, secret, address):
+    line = [sys.executable, PROGRAMS / "use_tables.py", "finish", url, secret, address]
+    done = await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == {
         "total": 511,

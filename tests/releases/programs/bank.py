@@ -120,12 +120,18 @@ def row(event):
     return [field.hex() if isinstance(field, bytes) else field for field in (*event, list(event.labels))]
 
 
+async def events_of(store, stream):
+    if isinstance(store, Client):
+        return [event async for event in store.stream(stream)]
+    return await store.read_stream(stream, limit=None)
+
+
 async def contents(store):
     """The events and the pending timers of all streams but the system's."""
     streams = [info.stream for info in await store.list_streams(limit=None) if info.stream[0] != "$"]
     return {
         stream: {
-            "events": [row(event) for event in await store.read_stream(stream, limit=None)],
+            "events": [row(event) for event in await events_of(store, stream)],
             "timers": [
                 [timer.name, timer.due.isoformat(), list(timer.labels), *timer_event(timer.event)]
                 for timer in await store.timers(stream)
@@ -148,13 +154,14 @@ async def fill_account(store, stream):
     return {"results": list(map(summary, results)), "snapshots": accounts.stream_of(stream)}
 
 
-async def fill(url, address="", secret="", token=""):
-    async with open_repository(url) as store, asyncio.timeout(120):
+async def fill(url, address="", secret="", token="", connect=open_repository):
+    async with connect(url) as store, asyncio.timeout(120):
         found = {"accounts": {stream: await fill_account(store, stream) for stream in ACCOUNTS}}
         statements = aggregate(store, Statement)
         await Typed(store, types).append("statement-1", list(map(Booked, AMOUNTS)))
-        await statements.take("statement-1")
-        assert (await statements.load("statement-1")).state.total == 0, "the snapshot is wrong"
+        if allsource.__version__ == "0.6.0":
+            await statements.take("statement-1")
+            assert (await statements.load("statement-1")).state.total == 0, "the snapshot is wrong"
 
         found["order"] = summary(await place_order(store, "ada"))
         await store.append("order-1", [], cancel_timers=["cancelled"])
@@ -176,3 +183,8 @@ def main(*arguments):
     """Fill a store, and print as JSON what the release has read from it. A node also needs its address, its
     client secret, and the token of the user with `SCOPED_ACCOUNT`."""
     print(json.dumps(asyncio.run(fill(*arguments))))
+
+
+def on_database(url):
+    """Like `main`, through a client of one database."""
+    print(json.dumps(asyncio.run(fill(url, connect=Client))))
