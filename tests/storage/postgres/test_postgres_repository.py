@@ -548,6 +548,9 @@ async def test_a_typical_append_planned_for_empty_tables_does_not_scan_full_ones
 
 
 async def test_the_newest_tag_number_takes_one_index_lookup(own_url: str, other: Any) -> None:
+    async with open_repository(own_url) as events:  # on an empty table, every plan is cheap
+        await events.append("a-{t}", [NewEvent.json("T") for _ in range(500)])
+    await other.execute("ANALYZE events")
     plan = await other.fetch("EXPLAIN SELECT max(tag_number) FROM events WHERE tag = 't'")
     assert "Backward using events_by_tag" in " ".join(row[0] for row in plan)
 
