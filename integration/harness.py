@@ -39,6 +39,10 @@ DEADLINE_S = 2 * PATIENCE_S
 Any other request finishes in time, however busy the machine is."""
 POLL_S = 0.05
 """Longer than in a drill, because the polls of waiting tests take CPU time from the others."""
+SUSPICION = "3s"
+"""Long, so that a busy machine deposes no leader. Peers notice a killed node at once, by its sockets."""
+QUICK_SUSPICION = "500ms"
+"""The product's default, for the tests of failure detection."""
 CROWDED_SUSPICION = "10s"
 """The suspicion timeout for a large cluster that has no faults. When eight nodes share a busy machine, one
 of them is always late for the default, so the leaders never settle."""
@@ -62,6 +66,7 @@ class Clusters:
         directory = self._directory / name
         directory.mkdir()
         settings.setdefault("limits", {"request_timeout": f"{int(DEADLINE_S)}s"})
+        settings.setdefault("suspicion_timeout", SUSPICION)
         ids = [f"n{number}" for number in range(1, nodes + 1)]
         return write_config(
             directory, ids, cluster_name=name, secret=SECRET, client_secret=CLIENT_SECRET, **settings
@@ -178,6 +183,7 @@ __all__ = [
     "CROWDED_SUSPICION",
     "DEADLINE_S",
     "PATIENCE_S",
+    "QUICK_SUSPICION",
     "Clusters",
     "append_body",
     "ask",

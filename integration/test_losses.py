@@ -22,6 +22,7 @@ from allsource.cli.drill.writers import Writers
 from allsource.storage.model.partition import partition_of
 from integration.harness import (
     PATIENCE_S,
+    QUICK_SUSPICION,
     Clusters,
     append_body,
     ask,
@@ -58,7 +59,7 @@ async def test_a_killed_leader_is_replaced_at_once_and_nothing_is_lost(clusters:
 async def test_a_paused_leader_is_replaced_and_acknowledges_nothing_stale(clusters: Clusters) -> None:
     """After the first round the writers' map is stale, so other nodes forward their requests to the paused
     node. Those requests must end when it loses leadership, not at their deadlines."""
-    cluster = await clusters.start(3)
+    cluster = await clusters.start(3, suspicion_timeout=QUICK_SUSPICION)
     async with written_to(cluster, SEED, PAUSE_S) as writers:
         random = Random(SEED)
         for _ in range(3):
@@ -88,7 +89,7 @@ async def test_nodes_with_unwritable_log_output_lose_nothing_in_failovers(
     clusters: Clusters,
 ) -> None:
     """Covers `node 2>&1 | tee` whose reader dies, a log on a full disk, and a reader that stalls."""
-    cluster = await clusters.adopt(clusters.config(3))
+    cluster = await clusters.adopt(clusters.config(3, suspicion_timeout=QUICK_SUSPICION))
     outputs: dict[str, int | Path] = {"n1": subprocess.PIPE, "n2": Path("/dev/full"), "n3": subprocess.PIPE}
     for node_id, output in outputs.items():
         command = node_command(cluster.config, node_id)
@@ -149,7 +150,7 @@ async def test_a_rolling_restart_by_sigterm_shows_writers_no_error(clusters: Clu
 
 
 async def test_requests_fail_fast_without_a_quorum_and_succeed_once_it_returns(clusters: Clusters) -> None:
-    cluster = await clusters.start(3)
+    cluster = await clusters.start(3, suspicion_timeout=QUICK_SUSPICION)
     path = "/v1/streams/lonely/events"
     assert (await ask(cluster, "n1", path, append_body("before")))[0] == 201
     await cluster.caught_up("n1")

@@ -27,10 +27,13 @@ from tests.node.members import settings_for
 
 DEADLINE_S = 60.0
 """Wall-clock time limit, enough for three complete in-process nodes on a busy machine."""
+SUSPICION_TIMEOUT_MS = 3000
+"""Long, so that a busy machine deposes no leader. A test of failure detection sets its own."""
 
 
 def settings_in(directory: Path, nodes: int, **others: Any) -> Settings:
     ports = free_ports(2 * nodes)
+    others.setdefault("suspicion_timeout_ms", SUSPICION_TIMEOUT_MS)
     return replace(
         settings_for(nodes),
         storage=StorageSettings(backend="rocksdb", write_buffer_bytes=1 << 20),
