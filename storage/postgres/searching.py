@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from allsource.storage.model.entry import NUMBERS_END
 from allsource.storage.model.labels import Match
@@ -34,14 +34,69 @@ LAST_NUMBER = f"""
 """
 
 
+class _Sequence(NamedTuple):
+    """The events that a search goes through: their condition, their numbering, and the newest number."""
+
+    key: str
+    number: str
+    last: str
+
+
+_TAG = _Sequence(key="tag = $2", number="tag_number", last=LAST_NUMBER)
+_PARTITION = _Sequence(
+    key="partition_id = $1", number="position", last=f"{LAST_POSITION} AND $2::text = ''"
+)
+
+
+class _Direction(NamedTuple):
+    """The SQL that differs between the directions. `start` and `beyond` are outside the searched range."""
+
+    start: str
+    beyond: int
+    after: str
+    order: str
+    nearest: str
+    furthest: str
+
+
+_FORWARD = _Direction(
+    start="greatest($5::bigint, low) - 1",
+    beyond=NUMBERS_END,
+    after=">",
+    order="ASC",
+    nearest="min",
+    furthest="max",
+)
+_BACKWARD = _Direction(
+    start="least($5::bigint, high) + 1", beyond=0, after="<", order="DESC", nearest="max", furthest="min"
+)
+
+# The ways to find the number that the next step examines.
+_NEXT_EVENT = """
+    SELECT {number} FROM events WHERE {key} AND {number} {after} leap.number
+    ORDER BY {number} {order} LIMIT 1"""
+_NEXT_LABELLED_EVENT = """
+    SELECT {nearest}((
+        SELECT {furthest}(coalesce((
+            SELECT {number} FROM event_labels WHERE {key} AND label = name AND {number} {after} leap.number
+            ORDER BY {number} {order} LIMIT 1), {beyond}))
+        FROM unnest(item_labels) AS name))
+    FROM items"""
+_NO_EVENT = "SELECT NULL::bigint"
+
+
 async def search(connection: Any, read: Search, *, has_label_tables: bool) -> Found:
     """One page of a search. `connection` may also be a pool."""
     query = read.query or (Match(),)
     steps = LOOKUPS_MAX // max(1, sum(len(item.labels) for item in query))
     since_us, until_us = (read.since_us, read.until_us) if isinstance(read, FindEvents) else (0, 0)
-    is_indexed = all(item.labels for item in query)
+    if all(item.labels for item in query):
+        next_number = _NEXT_LABELLED_EVENT if has_label_tables else _NO_EVENT
+    else:
+        next_number = _NEXT_EVENT
+    sequence, direction = _TAG if read.tag else _PARTITION, _FORWARD if read.forward else _BACKWARD
     rows = await connection.fetch(
-        _statement(read.tag != "", read.forward, is_indexed, has_label_tables),
+        _statement(sequence, direction, next_number, labels_column(has_label_tables)),
         read.partition if isinstance(read, FindEvents) else partition_of_tag(read.tag, PARTITION_COUNT),
         read.tag,
         json.dumps([item._asdict() for item in query]),
@@ -63,37 +118,21 @@ async def search(connection: Any, read: Search, *, has_label_tables: bool) -> Fo
 
 
 @cache
-def _statement(has_tag: bool, forward: bool, is_indexed: bool, has_label_tables: bool) -> str:
+def _statement(sequence: _Sequence, direction: _Direction, next_number: str, labels: str) -> str:
     """The statement for the arguments that `search` passes. It returns the matching events, and the event
-    of the last step if it has used all its steps. `is_indexed`: every item of the query has a label."""
-    key, number = ("tag = $2", "tag_number") if has_tag else ("partition_id = $1", "position")
-    last = LAST_NUMBER if has_tag else f"{LAST_POSITION} AND $2::text = ''"
+    of the last step if it has used all its steps."""
+    key, number, last = sequence
     low = f"CASE WHEN $6::timestamptz IS NULL THEN 0 ELSE {last_until(key, number, '< $6')} END + 1"
     high = f"CASE WHEN $7::timestamptz IS NULL THEN last ELSE {last_until(key, number, '<= $7')} END"
-    start, beyond, order = "greatest($5::bigint, low) - 1", NUMBERS_END, f"> leap.number ORDER BY {number}"
-    if not forward:
-        start, beyond, order = "least($5::bigint, high) + 1", 0, f"< leap.number ORDER BY {number} DESC"
-    nearest, furthest = ("min", "max") if forward else ("max", "min")
-    if not is_indexed:
-        following = f"SELECT {number} FROM events WHERE {key} AND {number} {order} LIMIT 1"
-    elif has_label_tables:
-        following = f"""
-            SELECT {nearest}((
-                SELECT {furthest}(coalesce((
-                    SELECT {number} FROM event_labels WHERE {key} AND label = name AND {number} {order}
-                    LIMIT 1), {beyond}))
-                FROM unnest(item_labels) AS name))
-            FROM items"""
-    else:
-        following = "SELECT NULL::bigint"
-    labels, size = labels_column(has_label_tables), "octet_length(data) + octet_length(metadata_bytes)"
+    following = next_number.format(**sequence._asdict(), **direction._asdict())
+    size = "octet_length(data) + octet_length(metadata_bytes)"
     return f"""
         WITH RECURSIVE items (item_labels, item_types) AS MATERIALIZED (
             SELECT * FROM json_to_recordset($3::text::json) AS item (labels text[], types text[])
         ), bounds AS MATERIALIZED (
             SELECT last, {low} AS low, {high} AS high FROM ({last}) AS newest (last)
         ), leap (number, step) AS (
-            SELECT {start}, 0 FROM bounds
+            SELECT {direction.start}, 0 FROM bounds
             UNION ALL
             SELECT following.number, step + 1 FROM leap, bounds, LATERAL ({following}) AS following (number)
             WHERE following.number BETWEEN low AND high AND step < $8::integer

@@ -76,7 +76,12 @@ class Run:
         )
         self.read = ReadOperation(2, 0, "s", 50, 55, OK, (None, None, C), (0, 0, 0))
         self.followed = Followed(
-            3, EventSource("stream", 0, "s"), Selection(stream="s"), 4, [(3, C)], [Skipped(50, 1, 4, 2)]
+            3,
+            EventSource("stream", 0, "s"),
+            Selection(stream="s"),
+            4,
+            [(3, C)],
+            [Skipped(at_us=50, first=1, next=4, deleted=2)],
         )
         self.replica = [self.log[0], make_gap(self.log[1], 2, 2), *self.log[2:]]
 
@@ -106,9 +111,9 @@ def test_a_correct_history_passes_and_a_local_read_may_precede_the_deletion():
         ("rejected", {"conflict": Denied("s", "stream_deleted")}, "removals"),
         ("rejected", {"conflict": Conflict("s", 1, 0)}, "expected_versions"),
         ("followed", {"skipped": []}, "spans"),
-        ("followed", {"skipped": [Skipped(50, 1, 4, 1)]}, "spans"),
-        ("followed", {"skipped": [Skipped(39, 1, 4, 2)]}, "spans"),
-        ("followed", {"skipped": [Skipped(50, 1, 4, 3)], "events": []}, "spans"),
+        ("followed", {"skipped": [Skipped(at_us=50, first=1, next=4, deleted=1)]}, "spans"),
+        ("followed", {"skipped": [Skipped(at_us=39, first=1, next=4, deleted=2)]}, "spans"),
+        ("followed", {"skipped": [Skipped(at_us=50, first=1, next=4, deleted=3)], "events": []}, "spans"),
     ],
 )
 def test_a_wrong_response_is_detected(what, changes, checker):

@@ -1,4 +1,8 @@
-"""What `import` has read of one export, and has not stored yet."""
+"""Buffers the lines of one export until `import` stores them.
+
+A gap in a stream's versions means either a truncation or lines that the file has lost. Only the end of the
+section shows that no line is missing, so everything from the first gap on stays in the buffer until then.
+"""
 
 from __future__ import annotations
 
@@ -19,31 +23,32 @@ from allsource.storage.model.deletion.deletions import DeletionState
 
 @dataclass
 class InputPart:
-    """One of the exports in the input, or the events before the first."""
+    """One of the exports in the input, or the events before the first export's header."""
 
     header: Header | None
     storing: Storing
     streams: InputStreams
     whole: bool
+    """Whether the export has whole streams, so that a gap in the versions implies a truncation."""
     timers: InputTimers
     order: CausalOrder | None = None
     is_finished: bool = False
     """Whether a run of `export` has ended since the last event."""
     mark: ExportMark | None = None
     imported: Section | None = None
-    """The last section that was imported earlier; None once the reader has passed it."""
+    """The last section that an earlier import stored. None once the reader is past that section."""
     passed: int = 0
-    """How many events were skipped on the way there."""
+    """The number of events that the reader has skipped because the earlier import stored them."""
     size: int = 0
     """The bytes that were read, counting one line break per record."""
     items: list[Stored | Removal] = field(default_factory=list)
-    """What was read but not yet stored."""
+    """The buffered events and deletions."""
     ended: Section | None = None
-    """The last section that ended among them."""
+    """The last section that ends within `items`."""
     held_from: int | None = None
-    """The index of the first gap among them that no section end has confirmed."""
+    """The index in `items` of the first unconfirmed gap."""
     held_at: int = 0
-    """The `size` at that gap."""
+    """The value of `size` when that gap was read."""
 
     def add(self, item: Stored) -> None:
         """Add an event, after the truncation that a gap before it implies."""
@@ -58,7 +63,7 @@ class InputPart:
         self.items.append(item)
 
     def section_end(self, end: SectionEnd) -> None:
-        """Confirm the gaps so far."""
+        """Confirm that the gaps so far are truncations."""
         self.held_from = None
         self.streams.section_end()
         self.timers.section_end(end)

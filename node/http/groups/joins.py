@@ -1,7 +1,8 @@
-"""Gives all copies of a join one member, at whichever node they arrive.
+"""Makes a join idempotent: every retry gets the same member, whichever node receives it.
 
-The first join whose member has started stores that member's nonce in a receipt. A part of the nonce is a
-digest of the node's id, so that any node can derive the member's name from it.
+A member's name consists of its node's id and a nonce. The first attempt that starts a member stores the
+nonce in a receipt. A receipt has no space for the node's id, so the nonce ends with a hash of that id, and
+a retry finds the node by hashing the id of each node.
 """
 
 from __future__ import annotations
@@ -40,21 +41,21 @@ class JoinReceipt:
         self._slot = ReceiptSlot(submit, partition, receipt_key(own, b""))
 
     async def earlier(self) -> tuple[str, str] | None:
-        """The member of an earlier copy. It may have ended."""
+        """The member that an earlier attempt started, even if that member has left since."""
         receipt = await self._slot.read()
         return None if receipt is None else await self._member(receipt)
 
     async def first(self, node: str, nonce: str) -> tuple[str, str]:
-        """Record this member, unless a concurrent copy has recorded its own."""
+        """Record this member, unless a concurrent attempt has recorded its own."""
         own = Receipt(Outcome.JOINED, int(nonce, 16))
         stored = await self._slot.store(own)
         return (node, nonce) if stored == own else await self._member(stored)
 
     async def _member(self, receipt: Receipt) -> tuple[str, str]:
-        """If its node has been removed, any other says that the member is gone."""
+        """The member that a receipt names. If its node was removed from the cluster, this names the first
+        node, which then tells the worker that the member is gone."""
         nonce = f"{receipt.detail:012x}"
         view = await call(self._slot.submit, DescribeCluster(), ClusterView)
         nodes: list[str] = [each["id"] for each in view.value["nodes"]]
-        return next(
-            (node for node in nodes if _nonce(nonce[:_RANDOM_DIGITS], node) == nonce), nodes[0]
-        ), nonce
+        hosts = (node for node in nodes if _nonce(nonce[:_RANDOM_DIGITS], node) == nonce)
+        return next(hosts, nodes[0]), nonce

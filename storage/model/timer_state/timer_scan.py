@@ -1,4 +1,11 @@
-"""Examines the timer records of many streams in steps, because each can have a quarter of a megabyte."""
+"""Examines the timer records of many streams without blocking the event loop.
+
+A stream's record can have a quarter of a megabyte, so the decision on a wide append is divided twice:
+
+* A *step* reads about `STEP_BYTES`, and then raises `StepEnds`. Other appends may change the log before the
+  next step, which therefore checks that each cached answer is still current.
+* A *pause* is a `yield` within a step. The caller may do other work meanwhile, but must not change the log.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +21,7 @@ STEP_BYTES = 512 << 10
 _Found = TypeVar("_Found")
 
 Pausing = Generator[None, None, _Found]
-"""Work that yields after each stream. Unlike between two steps, the log must not change during a pause."""
+"""A generator that pauses after each stream, and returns its result."""
 
 
 def finished(work: Pausing[_Found]) -> _Found:
@@ -28,12 +35,12 @@ def finished(work: Pausing[_Found]) -> _Found:
 
 
 class StepEnds(Exception):
-    """The decision must be repeated with the same `TimerScan`, after other work has had its turn."""
+    """The decision must be repeated with the same `TimerScan`, after other work has run."""
 
 
 class TimerScan:
-    """What the earlier steps of one append's decision have found. It must not outlive a change of leader,
-    who may put other records at the same places."""
+    """Caches the answers of one append's earlier steps. Discard it when the leader changes, because the
+    new leader may write other records at the same log positions."""
 
     def __init__(self) -> None:
         self._found: dict[tuple[object, str], tuple[MarkAt | None, Any]] = {}

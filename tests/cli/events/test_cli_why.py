@@ -46,15 +46,18 @@ def add(client):
 
 
 def outline(printed):
-    """Each list of the JSON output, with streams for events, reasons for gaps, and dots for the depth."""
+    """The lists of the JSON output that are not empty. An event is its stream, a gap is its reason, and an
+    indirect effect is the path that leads to it."""
 
-    def name(row):
-        return "." * row.get("depth", 0) + (
-            row["gap"]["reason"] if "gap" in row else row["event"]["stream"]
-        )
+    def paths(rows):
+        path = []
+        for row in rows:
+            name = row["gap"]["reason"] if "gap" in row else row["event"]["stream"]
+            path = [*path[: row.get("depth", 1) - 1], name]
+            yield " -> ".join(path)
 
     found = json.loads(printed)
-    return [" ".join(map(name, found[key])) for key in ("causes", "effects", "possible_effects")]
+    return {key: list(paths(found[key])) for key in ("causes", "effects", "possible_effects") if found[key]}
 
 
 def why(cli, event, *options):
@@ -70,9 +73,9 @@ def test_it_shows_the_causes_and_only_the_events_own_effects(cli, add, metadata)
     d = add("d", b)
     add("e", c)
     add("f", add("unrelated", **metadata))
-    assert why(cli, a) == ["", ".b ..d .c ..e", ""]
-    assert why(cli, b) == ["a", ".d", ""]
-    assert why(cli, d) == ["a b", "", ""]
+    assert why(cli, a) == {"effects": ["b", "b -> d", "c", "c -> e"]}
+    assert why(cli, b) == {"causes": ["a"], "effects": ["d"]}
+    assert why(cli, d) == {"causes": ["a", "b"]}
 
 
 def test_erased_and_deleted_events_are_gaps(cli, add, client):
@@ -85,12 +88,12 @@ def test_erased_and_deleted_events_are_gaps(cli, add, client):
     client.delete("deleted")
     client.delete("forever", forever=True)
     client.truncate("truncated", before=2)
-    assert [why(cli, each)[0] for each in last] == ["a erased", *["a deleted"] * 3]
-    gaps = ".erased ..z" + " .deleted ..z" * 3
-    assert why(cli, a) == ["", f".b {gaps}", ""]
-    assert why(cli, b) == ["a", "", gaps]
+    assert [why(cli, each)["causes"] for each in last] == [["a", "erased"], *[["a", "deleted"]] * 3]
+    gaps = ["erased", "erased -> z", *["deleted", "deleted -> z"] * 3]
+    assert why(cli, a) == {"effects": ["b", *gaps]}
+    assert why(cli, b) == {"causes": ["a"], "possible_effects": gaps}
     client.erase("a", versions=[a.version])
-    assert why(cli, a) == ["", f".b {gaps}", ""]
+    assert why(cli, a) == {"effects": ["b", *gaps]}
     assert [cli("why", *place)[0] for place in [("deleted", 1), ("truncated", 1), ("z", 99)]] == [1] * 3
 
 
@@ -99,8 +102,8 @@ def test_a_cause_that_the_user_may_not_read_is_a_gap(node, add, tmp_path, capsys
     add("open-last", add("closed", first, actor="secret"))
     (key := tmp_path / "token").write_text(token_of("ada").text)
     for stream, expected in [
-        ("open-last", ["open-first hidden", "", ""]),
-        ("open-first", ["", ".hidden ..open-last", ""]),
+        ("open-last", {"causes": ["open-first", "hidden"]}),
+        ("open-first", {"effects": ["hidden", "hidden -> open-last"]}),
     ]:
         assert run(["why", stream, "1", "--json", "--node", node.address, "--secret-file", str(key)]) == 0
         printed = capsys.readouterr().out
@@ -112,8 +115,8 @@ def test_a_cause_without_its_place_is_found_by_its_id(cli, add):
     a = add("a")
     unlabelled = add("b", causation_id=str(a.uuid).upper(), correlation_id=str(a.uuid))
     c = add("c", unlabelled, causation_version=10**6)
-    assert why(cli, c) == ["a b", "", ""]
-    assert why(cli, a) == ["", ".b ..c", ""]
+    assert why(cli, c) == {"causes": ["a", "b"]}
+    assert why(cli, a) == {"effects": ["b", "b -> c"]}
 
 
 @pytest.mark.parametrize(
@@ -133,7 +136,7 @@ def test_a_cause_without_its_place_is_found_by_its_id(cli, add):
 def test_junk_ends_the_chain(cli, add, keys, reason):
     link = {"causation_id": str(uuid4()), "causation_stream": "junk", "causation_version": 1}
     event = add("junk", **{**link, **keys})
-    assert why(cli, event) == [reason, "", ""]
+    assert why(cli, event) == {"causes": [reason]}
     assert cli("why", "junk", event.version)[0] == 0
 
 
@@ -142,7 +145,7 @@ def test_a_cycle_ends(cli, add):
     keys = {"correlation_id": "cycle", "labels": ["correlation:cycle"]}
     first = add("one", id=one, causation_id=str(two), **keys)
     add("two", id=two, causation_id=str(one), **keys)
-    assert why(cli, first) == ["cycle two", ".two", ""]
+    assert why(cli, first) == {"causes": ["cycle", "two"], "effects": ["two"]}
 
 
 def test_text_stays_text(cli, add, client):
@@ -164,8 +167,8 @@ def test_a_limit_is_reported_and_the_first_cause_is_still_shown(cli, add):
     chain = [add("start")]
     for _ in range(14):
         chain.append(add("tick", chain[-1]))
-    assert why(cli, chain[-1], "--limit", 2)[0] == "start limit tick tick"
-    assert why(cli, chain[0], "--limit", 2)[1] == ".tick ..tick"
+    assert why(cli, chain[-1], "--limit", 2)["causes"] == ["start", "limit", "tick", "tick"]
+    assert why(cli, chain[0], "--limit", 2)["effects"] == ["tick", "tick -> tick"]
     for limit, is_cut in [(13, True), (14, False)]:
         for event in (chain[0], chain[-1]):
             assert ("--limit" in cli("why", event.stream, event.version, "--limit", limit)[1]) is is_cut
