@@ -74,6 +74,9 @@ LEAVING_S = 2.0
 
 _H = TypeVar("_H", bound=Callable[..., Any])
 
+OnCall = Callable[[float, bool], None]
+"""Takes the duration of a handler's call, and whether the call has returned."""
+
 
 class FilterCheck:
     """Decides, at each heartbeat of one run, whether the member may hold partitions. It compares the
@@ -249,10 +252,11 @@ class Consumer(Generic[_H]):
         self._probed: object = None
         """Has `probe_database` for the handler's database, if the consumer has no table."""
         self._positions_of = positions_of
-        self._shared = SharedState(options, positions_of(options, None))
+        self._shared = SharedState(options, positions_of(options, None), _store_of(access))
         self._partition_count = 0
         self._heard_at = -inf
         """When the coordinator last responded to a heartbeat."""
+        self._on_call: OnCall | None = None
 
     def __call__(self, *arguments: Any) -> Any:
         return self.handler(*arguments)
@@ -299,7 +303,9 @@ class Consumer(Generic[_H]):
         self._options = self._options.for_handler(self.handler)
         self._is_running = True
         self.member = self.member or _new_name()
-        self._shared = SharedState(self._options, self._positions_of(self._options, self._probed))
+        self._shared = SharedState(
+            self._options, self._positions_of(self._options, self._probed), _store_of(self._access)
+        )
         watching = asyncio.create_task(self._shared.watch(self._troubles, self._backlogs))
         probing = asyncio.create_task(self._shared.database.watch())
         try:
@@ -548,7 +554,26 @@ class Consumer(Generic[_H]):
             finally:
                 CONTEXT.reset(token)
 
-        return batch if self._options.batch else singly
+        handle = batch if options.batch else singly
+        return handle if self._on_call is None else partial(_timed, handle, self._on_call)
+
+
+async def _timed(handle: Handle, on_call: OnCall, events: list[Event], context: Context) -> None:
+    began, has_returned = time.monotonic(), False
+    try:
+        await handle(events, context)
+        has_returned = True
+    finally:
+        on_call(time.monotonic() - began, has_returned)
+
+
+def time_calls(consumer: Consumer[Any], on_call: OnCall) -> None:
+    """Report each call of the handler, from the next run on."""
+    consumer._on_call = on_call
+
+
+def _store_of(access: Access) -> str:
+    return "the store's database" if access.can_move else "the cluster"
 
 
 def has_start(consumer: Consumer[Any]) -> bool:
@@ -564,7 +589,7 @@ def has_group(consumer: Consumer[Any]) -> bool:
 def waits_for(consumer: Consumer[Any]) -> str:
     """What keeps a running member from its work, if anything. Any thread may ask."""
     if time.monotonic() - consumer._heard_at > SILENT_S:
-        return "the cluster"
+        return _store_of(consumer._access)
     return "" if consumer._shared.database.error is None else "its database"
 
 

@@ -55,8 +55,8 @@ class SaveBudget:
 class OutageLog:
     """Logs when a member cannot reach the cluster or one of its partitions, and when it can again."""
 
-    def __init__(self, group: str) -> None:
-        self._group = group
+    def __init__(self, group: str, store: str = "the cluster") -> None:
+        self._group, self._store = group, store
         self._error: AllsourceError | None = None
         self._silent_ticks = self._troubled_ticks = 0
         self._outage_ticks = 0
@@ -75,8 +75,8 @@ class OutageLog:
         if late < LATE_TICKS and not (self._outage_ticks and troubles):
             if self._outage_ticks:
                 LOG.get().warning(
-                    "group %s: the cluster is available again after about %.0f s",
-                    *(self._group, (self._outage_ticks + LATE_TICKS) * TICK_S),
+                    "group %s: %s is available again after about %.0f s",
+                    *(self._group, self._store, (self._outage_ticks + LATE_TICKS) * TICK_S),
                 )
             self._outage_ticks = 0
             return
@@ -84,7 +84,7 @@ class OutageLog:
             LOG.get().warning(
                 "group %s: %s for about %.0f s (%s). The member keeps trying",
                 self._group,
-                "the cluster has answered no heartbeat"
+                f"{self._store} has answered no heartbeat"
                 if self._silent_ticks >= LATE_TICKS
                 else f"the partitions {sorted(troubles)} have been unavailable",
                 (self._outage_ticks + LATE_TICKS) * TICK_S,
@@ -152,10 +152,10 @@ class Losses:
 class SharedState:
     """The shared state of one run of a member."""
 
-    def __init__(self, options: Options, positions: Positions) -> None:
+    def __init__(self, options: Options, positions: Positions, store: str) -> None:
         self.early_saves = SaveBudget()
         self.positions = positions
-        self.outages = OutageLog(options.group)
+        self.outages = OutageLog(options.group, store)
         self.stalls = StallLog(options.group)
         self.database = positions.database
         self.losses = Losses()
