@@ -7,13 +7,11 @@ from contextlib import suppress
 from time import time_ns
 from typing import Any
 
-import msgspec
-
 from allsource.cli.database import store_at
 from allsource.database.store import Store
 from allsource.storage.model.cleanup.retention_plan import Holds
 from allsource.storage.postgres import timers
-from allsource.storage.postgres.moving import Move
+from allsource.storage.postgres.moving import read_move
 from allsource.storage.postgres.scavenging import preview
 
 _SERVER = "SELECT split_part(current_setting('server_version'), ' ', 1), pg_total_relation_size('events')"
@@ -27,7 +25,7 @@ async def database_view(url: str, counting_s: float) -> dict[str, Any]:
             "server_version": version,
             "events_bytes": size,
             "refuses_writes": await _why_no_writes(store),
-            "timers_late_ms": await _timers_late_ms(store),
+            "timers_late_ms": await timers.late_ms(store.fetch),
             "retention_holds": None,
         }
         stored, holds = await store.stored_policies(), Holds()
@@ -41,18 +39,8 @@ async def database_view(url: str, counting_s: float) -> dict[str, Any]:
         return view
 
 
-async def _timers_late_ms(store: Store) -> int:
-    """For how long the oldest pending timer has been due."""
-    if not (await store.fetch(timers.EVER_USED))[0][0]:
-        return 0
-    due_us = await timers.earliest(store.fetch)
-    return max(0, time_ns() // 1000 - due_us) // 1000
-
-
 async def _why_no_writes(store: Store) -> str:
     """A move is the only reason, because a store does not open on a read-only server."""
-    rows = await store.fetch("SELECT value FROM meta WHERE name = 'move'")
-    if not rows:
+    if (move := await read_move(store.fetch)) is None:
         return ""
-    move = msgspec.json.decode(rows[0][0], type=Move)
     return f"`allsource move` {'has taken' if move.stage == 'done' else 'is taking'} it to {move.cluster}"

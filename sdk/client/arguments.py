@@ -143,6 +143,12 @@ class ReadAllTimers(ReadTimers):
     __slots__ = ()
 
 
+class DescribeTimers(DescribeCluster):
+    """Ask a database for `late_ms`, the delay of its timers. A node has that in its own metrics."""
+
+    __slots__ = ()
+
+
 def mark_read(partition: int, name: str, *, consistency: Consistency, token: str) -> ReadMark:
     """Build a mark read."""
     check_name(name, "a mark")

@@ -17,16 +17,17 @@ from typing import Any
 from allsource.database.queues import BatchedRead, Tasks
 from allsource.database.store import Store
 from allsource.storage.model.backoff import BUSY_POLL_S, poll_interval_s
-from allsource.storage.model.errors import AllsourceError
+from allsource.storage.model.errors import AllsourceError, Rejected
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.reads.pages import PageRead, ReadPartition
+from allsource.storage.postgres.moving import MAY_HAVE_MOVED
 
 PASSED_OVER_S = 1.0
 """A long poll returns this long after an event that its filter excludes, so that its cursor advances."""
 _INSPECTED_MAX = 256
 """After more new events than this, all long polls of the partition are woken."""
 
-_ENDS = "SELECT last_position FROM partitions ORDER BY partition_id"
+_ENDS = f"SELECT last_position, {MAY_HAVE_MOVED} FROM partitions ORDER BY partition_id"
 _NEW_EVENTS = """
     SELECT new.*
     FROM unnest($1::integer[], $2::bigint[], $3::bigint[]) AS w (partition, seen, last), LATERAL (
@@ -45,6 +46,7 @@ class _Waiter:
     history: int
     woken: asyncio.Event = field(default_factory=asyncio.Event)
     passing: asyncio.TimerHandle | None = None
+    error: Rejected | None = None
 
     def inspect(self, rows: list[Any], end: int) -> None:
         """Wake up if the partition's new events, up to the position `end`, concern the read."""
@@ -75,6 +77,7 @@ class LongPolls:
         self._waiters: set[_Waiter] = set()
         self._loop: asyncio.Task[None] | None = None
         self._changed_at = 0.0
+        self._may_have_moved = False
 
     def known_end(self, partition: int) -> int:
         """Where the partition ended when it was last polled."""
@@ -86,7 +89,7 @@ class LongPolls:
 
     async def wait(self, read: PageRead, position: int, until: float) -> bool:
         """Return True when a read that saw the partition up to `position` may have another outcome, or
-        False at the time `until`."""
+        False at the time `until`. Raises `Rejected` if the store has moved to a cluster."""
         waiter = _Waiter(read, self._store.source_of(read).partition, position, self._store.history)
         self._waiters.add(waiter)
         if self._loop is None or self._loop.done():
@@ -96,12 +99,15 @@ class LongPolls:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(until):
                     await waiter.woken.wait()
+            if waiter.error is not None:
+                raise waiter.error
             return waiter.woken.is_set()
         finally:
             self._waiters.remove(waiter)
 
     async def _read_ends(self, partitions: list[int]) -> list[int]:
-        ends = [end for (end,) in await self._store.fetch(_ENDS)]
+        rows = await self._store.fetch(_ENDS)
+        ends, self._may_have_moved = [end for end, _ in rows], rows[0][1]
         if ends != self._ends:
             self._ends, self._changed_at = ends, asyncio.get_running_loop().time()
         return [ends[partition] for partition in partitions]
@@ -139,3 +145,13 @@ class LongPolls:
                 own = [row for row in rows if row[0] == partition]
                 for waiter in some:
                     waiter.inspect(own, ends[partition])
+        if self._may_have_moved:
+            await self._fail_if_moved([waiter for waiter in waiters if not waiter.woken.is_set()])
+
+    async def _fail_if_moved(self, waiters: list[_Waiter]) -> None:
+        try:
+            await self._store.check_not_moved()
+        except Rejected as error:
+            for waiter in waiters:
+                waiter.error = error
+                waiter.woken.set()

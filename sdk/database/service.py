@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-from allsource.client.arguments import ReadAllTimers
+from allsource.client.arguments import DescribeTimers, ReadAllTimers
 from allsource.client.calls import Call, RetryAction, asked_to_wait_s, error_at_deadline, judge
 from allsource.client.errors import ClientClosed, ConnectionRefused
 from allsource.cluster.protocol import requests
@@ -51,6 +51,7 @@ READS: dict[type, Callable[[Store, Any], Coroutine[Any, Any, Result]]] = {
     requests.ReadLag: pages.lag,
     requests.ReadStats: Store.stats_page,
     requests.ReadTimers: listings.timers_page,
+    DescribeTimers: Store.describe_timers,
     ReadAllTimers: listings.timers_page,
 }
 """The reads that need nothing but their queue."""

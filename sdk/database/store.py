@@ -42,8 +42,10 @@ from allsource.storage.model.reads.finding import Found, Search
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.postgres.driver import untraced
 from allsource.storage.postgres.migrate import allow_deletions, take_turn
+from allsource.storage.postgres.moving import MAY_HAVE_MOVED, check_not_moved
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
+from allsource.storage.postgres.timers import late_ms
 
 POOL_SIZE = 4
 """The default of the parameter `pool_size`."""
@@ -86,6 +88,8 @@ class Store(PostgresEventStreamRepository):
         self.pool_size = int(self.target.parameters.get("pool_size", POOL_SIZE))
         self.has_appended = asyncio.Event()
         """Set whenever this process has stored events."""
+        self.expects_events = maintains
+        """False for most commands, which must still show and export a store that has moved."""
         self._maintains = maintains
         self._writers = asyncio.Semaphore(max(1, self.pool_size - 1))
         """Appends that wait for another process's locks leave a connection for reads and heartbeats."""
@@ -164,6 +168,11 @@ class Store(PostgresEventStreamRepository):
             details = lineage_details(await self._lineage_of(source))
             raise HistoryChanged(f"{source} continues in another history", **details)
 
+    async def check_not_moved(self) -> None:
+        """Raise `Rejected` if the store has moved to a cluster, and `expects_events`."""
+        if self.expects_events:
+            await check_not_moved(self.fetch, self.target.description)
+
     def check_token(self, token: str, partition: int) -> None:
         """Raise `HistoryChanged` for a consistency token. Those of this store are empty."""
         self._check_token(token, partition)
@@ -214,8 +223,16 @@ class Store(PostgresEventStreamRepository):
 
     async def describe(self, _: DescribeCluster) -> ClusterView:
         """What `Client.cluster` returns. It asks the server, because programs use it as a health check."""
-        ((replica_id,),) = await self.fetch("SELECT replica_id FROM store")
+        ((replica_id, may_have_moved),) = await self.fetch(
+            f"SELECT replica_id, {MAY_HAVE_MOVED} FROM store"
+        )
+        if may_have_moved:
+            await self.check_not_moved()
         identity = f"postgresql-{replica_id}"
         partitions = [{"partition": number} for number in range(self.partition_count)]
         view = {"cluster_id": identity, "founding_id": identity, "nodes": [], "partitions": partitions}
         return ClusterView({**view, "database": self.target.description})
+
+    async def describe_timers(self, _: DescribeCluster) -> ClusterView:
+        """See `DescribeTimers`."""
+        return ClusterView({"late_ms": await late_ms(self.fetch)})

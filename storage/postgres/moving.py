@@ -2,7 +2,7 @@
 
 Every append updates its row of `partitions`, so one trigger there stops events, marks, deletions and the
 firing of timers, in the processes of any release. Creating the trigger waits for the appends in progress.
-The trigger and the record exist together, and a dump has both. Each function needs a transaction.
+The trigger is enabled while the record exists, and a dump has both. A `connection` needs a transaction.
 """
 
 from __future__ import annotations
@@ -11,18 +11,38 @@ from typing import Any, Literal
 
 import msgspec
 
+from allsource.storage.model.errors import Rejected
+from allsource.storage.postgres.driver import Fetch, literal
 from allsource.storage.postgres.failures import MOVED
 
 _ROW = "move"
-_FUNCTION = f"""
-    CREATE OR REPLACE FUNCTION refuse_after_move() RETURNS trigger LANGUAGE plpgsql AS $$
+_REFUSAL = f"""
     BEGIN
         RAISE 'the store is read-only, because `allsource move` takes it to %. Nothing was written.'
-              ' Once that command has succeeded, use the address of the cluster', TG_ARGV[0]
+              ' Once that command has succeeded, use the address of the cluster', {{cluster}}
         USING ERRCODE = '{MOVED}';
+    END
+"""
+_ADD_GUARD = """
+    CREATE OR REPLACE FUNCTION refuse_after_move() RETURNS trigger LANGUAGE plpgsql AS {body};
+    DO $$ BEGIN
+        CREATE TRIGGER moved BEFORE UPDATE ON partitions EXECUTE FUNCTION refuse_after_move();
+    EXCEPTION WHEN duplicate_object THEN
+        ALTER TABLE partitions ENABLE TRIGGER moved;
     END $$
 """
-_TRIGGER = "CREATE TRIGGER moved BEFORE UPDATE ON partitions EXECUTE FUNCTION refuse_after_move(%L)"
+_REMOVE_GUARD = """
+    SET LOCAL lock_timeout = '500ms';
+    DO $$ BEGIN
+        DROP FUNCTION IF EXISTS refuse_after_move CASCADE;
+    EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+        ALTER TABLE partitions DISABLE TRIGGER moved;
+    END $$
+"""
+"""Dropping a trigger waits for every reader of its table, such as pg_dump. Disabling it does not."""
+MAY_HAVE_MOVED = """(
+    SELECT to_regprocedure('refuse_after_move()') IS NOT NULL AND has_table_privilege('meta', 'SELECT'))"""
+"""Whether to call `check_not_moved`. Any role can evaluate this as a part of another statement."""
 
 
 class Move(msgspec.Struct, frozen=True):
@@ -41,23 +61,33 @@ class Move(msgspec.Struct, frozen=True):
     """From `starting` on, the last copied position of each partition of the cluster."""
 
 
-async def read_move(connection: Any) -> Move | None:
-    """The stored move, which stays locked."""
-    value = await connection.fetchval("SELECT value FROM meta WHERE name = $1 FOR UPDATE", _ROW)
-    return None if value is None else msgspec.json.decode(value, type=Move)
+async def read_move(fetch: Fetch) -> Move | None:
+    """The stored move."""
+    rows = await fetch("SELECT value FROM meta WHERE name = $1", _ROW)
+    return msgspec.json.decode(rows[0][0], type=Move) if rows else None
+
+
+async def check_not_moved(fetch: Fetch, where: str) -> None:
+    """Raise `Rejected` if a move is complete. An unfinished one may still be abandoned."""
+    if (move := await read_move(fetch)) and move.stage == "done":
+        raise Rejected(
+            f"{where} gets no more events, because `allsource move` has taken the store to {move.cluster}."
+            " Use the address of the cluster",
+            reason="moved",
+        )
 
 
 async def replace_move(connection: Any, old: Move | None, new: Move | None) -> bool:
     """Begin, advance or abandon a move. Returns False if `old` is not the stored one."""
     await connection.execute("LOCK partitions IN EXCLUSIVE MODE")
-    if await read_move(connection) != old:
+    if await read_move(connection.fetch) != old:
         return False
     await connection.execute("DELETE FROM meta WHERE name = $1", _ROW)
     if new is None:
-        await connection.execute("DROP FUNCTION IF EXISTS refuse_after_move CASCADE")
+        await connection.execute(_REMOVE_GUARD)
         return True
     await connection.execute("INSERT INTO meta VALUES ($1, $2)", _ROW, msgspec.json.encode(new))
     if old is None:
-        trigger = await connection.fetchval("SELECT format($1, $2::text)", _TRIGGER, new.cluster)
-        await connection.execute(f"{_FUNCTION}; {trigger}")
+        body = _REFUSAL.format(cluster=literal(new.cluster))
+        await connection.execute(_ADD_GUARD.format(body=literal(body)))
     return True

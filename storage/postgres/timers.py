@@ -76,6 +76,12 @@ async def earliest(fetch: Fetch) -> int:
     return next((queued_us for (queued_us,) in await fetch(_EARLIEST)), NEVER)
 
 
+async def late_ms(fetch: Fetch) -> int:
+    """For how long the oldest pending timer has been due, by the server's clock."""
+    ((is_used, now_s),) = await fetch(f"SELECT ({EVER_USED}), date_part('epoch', clock_timestamp())")
+    return max(0, int(now_s * 1000) - await earliest(fetch) // 1000) if is_used else 0
+
+
 async def due(fetch: Fetch, now_us: int) -> AsyncGenerator[QueuePage, None]:
     """Yield the streams that are due."""
     rows = await fetch(_QUEUE, 0, "", now_us)

@@ -56,7 +56,7 @@ async def move_store(url: str, target: Target, marks: str | None) -> None:
 async def abandon_move(url: str, *, force: bool) -> None:
     """Remove the guard of an unfinished move."""
     async with store_at(url) as store:
-        move = await store._transact(read_move)
+        move = await read_move(store.fetch)
         if move is None:
             say(f"{store.target.description} has no move to abandon")
             return
@@ -84,7 +84,7 @@ class _Moving:
     cluster: Destination
 
     async def run(self, new: Move) -> None:
-        move = await self.store._transact(read_move)
+        move = await read_move(self.store.fetch)
         if move is None:
             await self._check(new)  # a running application must not meet the guard
             await _record(self.store, None, move := new)
