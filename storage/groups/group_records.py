@@ -263,6 +263,12 @@ def apply_link(parked: dict[int, _T], link: Event, value: _T) -> None:
         parked.pop(record.position, None)
 
 
+def generation_of(record: Event) -> int:
+    """The generation of the claim that has stored a failure or a retry; 0 if the record is malformed."""
+    said = _record(record, RetryRecord)
+    return 0 if said is None else said.generation
+
+
 async def newest_retry(store: GroupReader, retries: str) -> tuple[RetryRecord, datetime] | None:
     """The newest record in a stream of retries and its time, unless it says that no call is failing."""
     with suppress(NotFound):
@@ -347,7 +353,8 @@ class DeadLetters:
             self.asked.discard(stream)
             self.begun.add(stream)
         elif link.type == REPLAYED and (record := _record(link, _Link)):
-            self._unpark(record.position, continues=not about.reset)
+            # A member also writes this link when it drops a deleted event, which does not start a replay.
+            self._unpark(record.position, continues=stream in self.begun and not about.reset)
             self.discarded.pop(record.position, None)
 
     def _unpark(self, position: int, *, continues: bool) -> bool:

@@ -19,6 +19,7 @@ from allsource.storage.model.deletion.stored_errors import CRASHED
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import running, until_state
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.consumers import until_parked
 from tests.support.stores import on_a_node
 from tests.waiting import DEADLINE_S, until
 
@@ -189,6 +190,45 @@ async def test_parked_events_raise_unless_they_are_being_replayed(client, ordere
 
         await group.discard("s")
         await caught_up(client)
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_dropping_a_truncated_event_is_not_a_replay(client, ordered):
+    member = Member(client, poison="park", ordered=ordered)
+    member.failing = {1}
+    await write(client, [1, 2], "s")
+    async with running(member.consumer):
+        await until_parked(client, 1, 2)
+        await client.truncate("s", before=2)
+        await write(client, [3], "s")
+        await until_parked(client, 2, 3)
+        with pytest.raises(EventNotHandled):
+            await caught_up(client)
+
+
+async def test_a_replay_continues_after_its_failing_event_was_dropped(client):
+    gate, calls = asyncio.Event(), []
+
+    @client.consumer("g", types=["T"], retry=Backoff(1), poison="park", concurrency=2)
+    async def handle(event, context):
+        calls.append(event.version)
+        if calls == [1, 1]:
+            await gate.wait()
+        assert event.version > 1
+
+    await write(client, [1, 2], "s")
+    async with running(handle):
+        await until_parked(client, 1, 2)
+        await client.group("g").replay()
+        try:
+            await until(lambda: calls == [1, 1])
+            await client.truncate("s", before=2)
+            await write(client, [3], "s")
+            await until_parked(client, 2, 3)
+        finally:
+            gate.set()
+        await caught_up(client)
+    assert calls == [1, 1, 2, 3]
 
 
 async def test_a_reset_of_a_partition_that_had_caught_up_is_waited_for(client):
