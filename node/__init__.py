@@ -12,6 +12,7 @@ routing and consensus in `cluster`, formats and indexes in `storage`.
     backups            serves the logs to `allsource backup`
     checkpoints        copies of the node's store, and which of them a scavenge leaves with deleted data
     cut                the node's part in a consistent cut of all partitions, for checkpoints
+    lost_files         ends a node whose files were deleted or replaced
     bootstrap/         founding and joining a cluster, and detecting stale data directories
     retention/         turns the retention policies into deletions
     reconcile/         applies the cluster map, and proposes changes to it

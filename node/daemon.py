@@ -10,11 +10,11 @@ Exit statuses of `run_node`::
     70   the node found its own state inconsistent and exited at once (EX_SOFTWARE); a corrupt record
          only quarantines its partition (RULES.md rule 17)
     73   the data directory cannot be used as it is (EX_CANTCREAT): found at startup, or a peer shows
-         that it is stale or belongs to a second cluster, or the founders disagree, or the disk is full;
-         the message says what to do
+         that it is stale or belongs to a second cluster, or the founders disagree, or the disk is full,
+         or files were deleted or replaced (`lost_files`); the message says what to do
     74   a sync failed and the process exited at once (EX_IOERR; rule 16), or an earlier run left the
          marker of that (`sync_marker`)
-    75   the database found corruption while running, and must be reopened (EX_TEMPFAIL)
+    75   the database found corruption or lost a log file while running, and must be reopened (EX_TEMPFAIL)
     77   the cluster has removed the node, now or earlier (EX_NOPERM)
 
 A failure to start is reported as one line on standard error, never as a traceback.
@@ -53,6 +53,7 @@ from allsource.node.assembly import NodeRemoved, Parts, open_node_storage
 from allsource.node.bootstrap.join_state import JoinState
 from allsource.node.bootstrap.origins import LISTEN_FIRST_S
 from allsource.node.compiled import loading
+from allsource.node.lost_files import ending_on_lost_files
 from allsource.node.observe.logging import node_log
 from allsource.node.reconcile.local_replicas import DamagedPartitions
 from allsource.node.replica.exit import (
@@ -181,7 +182,8 @@ async def _run(  # noqa: C901
         signals.on_hangup(node.reload)
     _tune_memory()
     notify_ready()
-    await signals.stop.wait()
+    with ending_on_lost_files(node.parts.storage, log):
+        await signals.stop.wait()
     log.info("stopping")
     if isinstance(node.parts.storage, Remote):
         node.parts.storage.stop_waiting()

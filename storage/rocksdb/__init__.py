@@ -8,6 +8,7 @@ Modules
     opening     opens the database of a claimed directory, and checks its identity
     database    an open database; crash recovery; translation of RocksDB's errors
     wal         checks before recovery that the write-ahead log files are complete, and pads them
+    file_watch  detects files that are deleted or replaced while the database is open
     contiguity  checks after recovery that no partition's log has a hole
     pressure    rejects appends well before the disk fills up or RocksDB stalls
     repair      replaces a column family that has a corrupt file, online

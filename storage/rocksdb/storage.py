@@ -65,6 +65,7 @@ from allsource.storage.rocksdb.batch import CACHED_HEADS, BatchBuilder, HeadCach
 from allsource.storage.rocksdb.checkpoint import take_checkpoint
 from allsource.storage.rocksdb.contiguity import count_keys, find_holes
 from allsource.storage.rocksdb.database import Batch, fault_of, named_faults, noted_fault
+from allsource.storage.rocksdb.file_watch import FileWatch
 from allsource.storage.rocksdb.label_backlog import BEHIND_LABELS, LABELS_AT_ONCE, LABELS_MAX, LabelBacklog
 from allsource.storage.rocksdb.metrics import database_metrics
 from allsource.storage.rocksdb.migration import ConvertedCopy, migrated
@@ -813,6 +814,10 @@ class RocksStorage:
             return self._damage.repair_step(bytes_max, self._sync)
         finally:
             self._checkpointing.release()
+
+    def watch_files(self) -> FileWatch:
+        """A watch for the loss of this store's files, to be used until the store closes."""
+        return FileWatch(self._directory, self._database)
 
     def pressure(self) -> Refusal | None:
         return self._pressure.refusal()
