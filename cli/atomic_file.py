@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from allsource.storage.files.durable import fsync, fsync_directory
+from allsource.storage.files.ownership import inherit_owner
 
 
 class NewFile(NamedTuple):
@@ -21,7 +22,8 @@ class NewFile(NamedTuple):
 
 def put(*files: NewFile) -> None:
     """Create or replace each file atomically. All are written before the first is renamed into place. A
-    replaced file keeps its owner. Raises `OSError`."""
+    replaced file keeps its owner, and root gives a new one to the owner of its directory. Raises
+    `OSError`."""
     written: list[str] = []
     try:
         for file in files:
@@ -46,5 +48,7 @@ def _fill(descriptor: int, name: str, file: NewFile) -> None:
         if hasattr(os, "chown") and file.path.exists():  # may belong to the user that runs the node
             owner = file.path.stat()
             os.chown(name, owner.st_uid, owner.st_gid)
+        else:
+            inherit_owner(Path(name))
         os.chmod(name, file.mode)
         fsync(opened.fileno())

@@ -13,6 +13,7 @@ from typing import NamedTuple, Protocol
 
 from allsource.cli.atomic_file import NewFile, put
 from allsource.storage.files.durable import DIRECTORY_MODE, FILE_MODE, fsync_directory
+from allsource.storage.files.ownership import inherit_owner
 from allsource.storage.model.errors import InvalidRequest
 
 S3 = "s3://"
@@ -114,6 +115,7 @@ class Directory:
             for directory in (self._path, path.parent):
                 directory.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
                 fsync_directory(directory.parent)
+            inherit_owner(path.parent)
         put(NewFile(path, content, FILE_MODE))
 
     def remove(self, name: str, version: str = "") -> None:

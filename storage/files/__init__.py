@@ -5,6 +5,7 @@ Modules
     format       the FORMAT file, which identifies the directory's owner
     synced       the SYNCED file, which records how far the database is durable
     durable      fsync, and durable writes of small files
+    ownership    gives the files that root creates in another user's directory to that user
     checkpoint   creates, lists and removes checkpoint directories atomically, and stores their cuts
     sync_thread  the thread that runs syncs, for a node or an embedded store
     disk_full    recognizes the errors that mean a full disk

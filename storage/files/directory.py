@@ -43,6 +43,7 @@ from allsource.storage.files.format import (
     read_format,
     write_format,
 )
+from allsource.storage.files.ownership import make_directories, return_to_owner
 from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory
 from allsource.storage.platform import IS_POSIX
 
@@ -69,11 +70,14 @@ class DataDirectory:
     If it `is_new`, build `database` and then call `made()`.
     """
 
-    def __init__(self, path: Path, lock: int | None, format: Format, *, is_new: bool) -> None:
+    def __init__(
+        self, path: Path, lock: int | None, format: Format, *, is_new: bool, read_only: bool = False
+    ) -> None:
         self.path = path
         self.format = format
         self.is_new = is_new
         self._lock = lock
+        self._read_only = read_only
         if lock is not None:
             _claimed.add(lock)
 
@@ -141,9 +145,11 @@ class DataDirectory:
         self.is_new = False
 
     def release(self) -> None:
-        """Let other processes claim it."""
+        """Let other processes claim it, also those of its owner if root has written to it."""
         if self._lock is not None and self._lock in _claimed:  # not in a child that was forked meanwhile
             _claimed.remove(self._lock)
+            if not self._read_only:
+                return_to_owner(self.path)
             os.close(self._lock)
 
 
@@ -218,7 +224,7 @@ def claim_existing(path: Path, *, read_only: bool = False) -> DataDirectory:
         try:
             format = read_format(path)  # read it again under the lock
             assert format is not None, f"{path / FORMAT} vanished"
-            return DataDirectory(path, lock, format, is_new=False)
+            return DataDirectory(path, lock, format, is_new=False, read_only=read_only)
         except BaseException:
             if lock is not None:
                 os.close(lock)
@@ -384,7 +390,7 @@ def claim_to_restore(
     has the same plan. Raises `DirectoryInUse` if that attempt is still running."""
     marker, content = path / RESTORING, b"%b %b\n" % (plan, node_id.encode())
     with explained(path, "prepare"):
-        path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
+        make_directories(path)
         lock = take_lock(path)
         try:
             check_empty([path], cluster_id)  # check again under the lock

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -80,8 +81,12 @@ def explained(path: Path, doing: str) -> Iterator[None]:
     except OSError as error:
         if means_full(error):
             raise disk_full(f"{doing} the data directory", path) from error
+        advice = ""
+        if IS_POSIX and error.errno == errno.EACCES:
+            command = f"chown -R {os.geteuid()}:{os.getegid()} {shlex.quote(os.path.realpath(path))}"
+            advice = f". If another user has copied or restored it, run as root: {command}"
         raise StorageFault(
             f"cannot {doing} the data directory {path}: {error.strerror or error};"
-            " make it a directory that this user may read and write, or choose another data_dir",
+            f" make it a directory that this user may read and write, or choose another data_dir{advice}",
             path=str(path),
         ) from error
