@@ -57,6 +57,8 @@ class Spec:
     gid: int = IMAGE.gid
     volume_name: str = ""
     """By default, the host name."""
+    image: Path | None = None
+    """The root directory of a built image, to run instead of this checkout."""
 
 
 class Network:
@@ -172,18 +174,27 @@ class Container:
                 umask=0o022,
             )
 
-    def _file_system(self, root: Path, network: Network) -> list[list[str]]:
-        """The commands that assemble the root directory. The mounts end with the mount namespace."""
-        volume = network.directory / f"volume-{self.spec.volume_name or self.spec.hostname}"
-        volume.mkdir(mode=0o700, exist_ok=True)
-        os.chown(volume, self.spec.uid, self.spec.gid)
+    def _programs(self) -> dict[str, Path]:
+        if (image := self.spec.image) is not None:
+            folders = [image / name for name in ("usr", "bin", "lib", "lib64", "etc", "opt")]
+            return {f"/{folder.name}": folder for folder in folders if folder.exists()}
         system = ["/usr", "/bin", "/lib", "/lib64", "/etc/ld.so.cache", sys.base_prefix, ROOT, sys.prefix]
         # An environment may keep packages and bytecode elsewhere.
         system += [path for path in sys.path if path.endswith("site-packages")]
         system += [sys.pycache_prefix] if sys.pycache_prefix else []
         mounts = {str(path): Path(path) for path in system if Path(path).exists()}
-        mounts |= {"/etc/hosts": network.hosts, "/opt/allsource": Path(sys.prefix)}
-        mounts |= {"/tools/tini": Path(tool("tini")), **IMAGE.files, **self.spec.mounts}
+        return mounts | {
+            "/opt/allsource": Path(sys.prefix),
+            "/tools/tini": Path(tool("tini")),
+            **IMAGE.files,
+        }
+
+    def _file_system(self, root: Path, network: Network) -> list[list[str]]:
+        """The commands that assemble the root directory. The mounts end with the mount namespace."""
+        volume = network.directory / f"volume-{self.spec.volume_name or self.spec.hostname}"
+        volume.mkdir(mode=0o700, exist_ok=True)
+        os.chown(volume, self.spec.uid, self.spec.gid)
+        mounts = {**self._programs(), "/etc/hosts": network.hosts, **self.spec.mounts}
         script = [
             ["mkdir", str(root)],
             ["mount", "-t", "tmpfs", "-o", "mode=755", "root", str(root)],
@@ -207,7 +218,8 @@ class Container:
 
     def _as_user(self, command: list[str]) -> list[str]:
         env = {**IMAGE.env, **self.spec.env, "PATH": IMAGE.env["PATH"] + ":/tools"}
-        env |= {name: os.environ[name] for name in ("PYTHONPYCACHEPREFIX",) if name in os.environ}
+        if self.spec.image is None:
+            env |= {name: os.environ[name] for name in ("PYTHONPYCACHEPREFIX",) if name in os.environ}
         user = [f"--reuid={self.spec.uid}", f"--regid={self.spec.gid}", "--clear-groups"]
         limits = ["--no-new-privs", "--bounding-set=-all", "--inh-caps=-all", "--pdeathsig=keep"]
         variables = [f"{name}={value}" for name, value in env.items()]
@@ -225,7 +237,8 @@ class Container:
         """Like `docker exec` and `kubectl exec`. Raises `OSError` if the container has exited."""
         pid = self.init()
         program = Path(f"/proc/{pid}/comm")
-        wait_for(lambda: program.read_text().strip() == Path(self.spec.command[0]).name, "the entry point")
+        name = next(Path(word).name for word in self.spec.command if Path(word).name != "nohup")
+        wait_for(lambda: program.read_text().strip() == name, "the entry point")
         enter = [tool("nsenter"), f"--target={pid}", "--net", "--mount", "--uts", "--pid", "--root"]
         return attempt(*enter, *self._as_user(list(command)), stdin=subprocess.DEVNULL)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import configparser
+import shlex
 import sys
 from pathlib import Path
 
@@ -17,9 +18,9 @@ UNIT = DEPLOY / "systemd/allsource.service"
 def test_systemd_accepts_the_unit_and_rates_it_as_hardened(tmp_path: Path) -> None:
     unit = tmp_path / UNIT.name  # `verify` requires the program to exist
     unit.write_text(UNIT.read_text().replace("/opt/allsource", sys.prefix))
-    done = attempt(tool("systemd-analyze"), "verify", unit)
+    done = attempt(tool("systemd-analyze"), "verify", unit, *UNIT.parent.glob("allsource-backup.*"))
     output(done)
-    assert UNIT.name not in done.stderr  # an unknown setting is only a warning
+    assert "allsource" not in done.stderr  # an unknown setting is only a warning
     run(tool("systemd-analyze"), "security", "--offline=true", "--threshold=20", unit)
 
 
@@ -42,6 +43,7 @@ def test_the_command_line_runs_a_file_from_init(network: Network, options: list[
     node = network.start(Spec("db1", {variable: config}, mounts, state, command, uid=999, gid=999))
     network.publish({"db1.example": node.address})
     wait_for(node.is_healthy, "a ready node")
+    output(node.exec(*shlex.split(service["ExecReload"].replace("${MAINPID}", "1"))))
     output(node.exec("allsource", "append", "order-1", "1"))
     assert output(node.exec(*IMAGE.health_check)).count('"ready"') == (2 if options else 1)
     assert node.stop() == 0
