@@ -328,6 +328,10 @@ class ScavengeSettings:
     """The shortest time between two automatic complete purges, after which no file holds deleted data. One
     may rewrite most of the store. Disk space is freed without them, and `allsource scavenge` runs one."""
 
+    backup_wait_ms: Annotated[int, Period(0, 365 * _DAY_MS)] = 26 * _DAY_MS // 24
+    """In a cluster that takes backups, the longest time that deleted events stay on disk for the next one,
+    so that a restore can bring them back. 0 turns the wait off."""
+
 
 @dataclass(frozen=True)
 class LogSettings:

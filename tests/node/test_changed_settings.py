@@ -111,6 +111,7 @@ ANSWERS = {
     ),
     "scavenge.loop_percent": Harmless(OWN, "Deleted data is removed later.", 1, 100),
     "scavenge.purge_interval": Harmless(OWN, "Deleted data is removed sooner.", 1000, 3650 * DAY_MS),
+    "scavenge.backup_wait": Harmless(OWN, "Deleted data is removed sooner.", 0, 365 * DAY_MS),
     "http.allowed_hosts": Harmless(ENTRY, UNSTORED, (), ("events.example",)),
     "http.msgpack_data": Harmless(
         "A msgpack client gets each node's own form.", "Events are stored as JSON text.", "bin", "values"
