@@ -247,7 +247,8 @@ def error_at_deadline(call: Call, unreachable: str = "") -> AllsourceError:
     if isinstance(error, Rejected) and not isinstance(error, NotOwner):
         return error
     if call.partition < 0 or not call.writes:
-        return Unavailable(f"no node answered in time{why}; nothing was changed")
+        details = {"reason": "no_response"} if call.sent_at and not unreachable else {}
+        return Unavailable(f"no node answered in time{why}; nothing was changed", **details)
     return NoOwner(
         f"no leader of partition {call.partition} could be reached in time{why}; nothing was appended",
         partition=call.partition,

@@ -15,6 +15,7 @@ from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from itertools import groupby
 
 from allsource.client.consuming.claim import Claim
@@ -128,6 +129,7 @@ class Attempts:
         shared: SharedState,
     ) -> None:
         self._shared, self._store = shared, access.store
+        self._probe_store = partial(shared.overload.probe, access) if options.waits_for_store else None
         self._reports = reports
         self._member_slots = member_slots
         self._options = options
@@ -266,7 +268,7 @@ class Attempts:
         return self._now() < self._alone_until
 
     async def replay(self, event: Event) -> bool:
-        """Handle a parked event, and record that. Returns False if it failed again. Raises as `handle`
+        """Handle a parked event, and record that. Returns False if it stays parked. Raises as `handle`
         does."""
         self._replaying = event.position
         try:
@@ -290,7 +292,7 @@ class Attempts:
                     error.attempts if isinstance(error, LastAttempt) else self._options.retry.attempts
                 )
                 await self._parking.failed_again(event, await _stored_text(error, event), attempts)
-            return event.position in self._parking.discarded
+            return event.position in self._parking.discarded or not self._parking.is_parked(event)
         await self._position.record_replay(event)
         return True
 
@@ -367,7 +369,7 @@ class Attempts:
             if parts:
                 context = BatchContext(*context)
                 context.parts = [part._replace(attempt=attempt) for part in parts]
-            async with self._places, self._member_slots:
+            async with self._shared.overload.turn(allowance.refusals), self._places, self._member_slots:
                 call = await self._isolation.acquire(self._given_up, is_alone=is_alone)
                 try:
                     self._check_held()
@@ -404,7 +406,7 @@ class Attempts:
             report,
             self._given_up,
             events=events,
-            waits_for_store=self._options.waits_for_store,
+            probe_store=self._probe_store,
         )
         if self._position.release_if_doubtful():
             raise RetryAbandoned

@@ -11,7 +11,13 @@ from collections.abc import Iterator
 from enum import Enum, auto
 
 from allsource.client.errors import ClientClosed, WaitTimeout
-from allsource.storage.model.errors import AllsourceError, OutcomeUnknown, Unavailable
+from allsource.storage.model.errors import (
+    AllsourceError,
+    OutcomeUnknown,
+    Overloaded,
+    QueueFull,
+    Unavailable,
+)
 
 LOCK_NOT_AVAILABLE = "55P03"
 _CONFLICT_STATES = ("40001", "40P01", LOCK_NOT_AVAILABLE)
@@ -107,6 +113,14 @@ def _is_temporary(error: AllsourceError) -> bool:
     if isinstance(error, OutcomeUnknown) and reason:  # the code of the error that has ended the retries
         return isinstance(AllsourceError.from_wire([reason, "", {}]), Unavailable | OutcomeUnknown)
     return isinstance(error, Unavailable | OutcomeUnknown)
+
+
+def may_be_overload(error: AllsourceError) -> bool:
+    """Whether a healthy store can give this temporary error to a caller that sends too much."""
+    reason = error.details.get("reason") or error.details.get("cause")
+    if isinstance(error, OutcomeUnknown):
+        return reason in (None, OutcomeUnknown.code, Overloaded.code, QueueFull.code)
+    return isinstance(error, Overloaded | QueueFull) or reason == "no_response"
 
 
 def error_chain(

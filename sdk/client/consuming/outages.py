@@ -1,7 +1,8 @@
 """Decides which failures are no attempt, because the store or the database could not take the write.
 
 `wait_out` makes that decision for a handler. The store's errors say themselves whether they are temporary,
-and so does a conflict with another transaction. Such a call is repeated without a limit.
+and so does a conflict with another transaction. Such a call is repeated without a limit, unless the
+handler may have overloaded the store itself (`overload`).
 
 For an outage of the database, an exception alone does not tell: a handler may wrap it, or use other
 servers. So after each failure, the table probes whether its database accepts writes. If it does not, the
@@ -42,9 +43,11 @@ from allsource.client.consuming.database_errors import (
     cause_of,
     is_timeout,
     kind_of,
+    may_be_overload,
     store_outage_in,
 )
 from allsource.client.consuming.log import LOG
+from allsource.client.consuming.overload import FREE_REFUSALS
 from allsource.client.consuming.retry import RetryAbandoned, pause, unless_given_up
 from allsource.client.consuming.retry_reports import Report
 from allsource.client.errors import Park, RetryAfter
@@ -104,6 +107,8 @@ class Allowance:
     def __init__(self) -> None:
         self.repeats = 0
         """How often it was repeated for a cause that has no bound."""
+        self.refusals = 0
+        """How often in a row it may have overloaded the store."""
         self.renew()
 
     def renew(self) -> None:
@@ -357,19 +362,37 @@ async def wait_out(
     given_up: asyncio.Event,
     *,
     events: Sequence[Event],
-    waits_for_store: bool,
+    probe_store: Callable[[], Awaitable[AllsourceError | None]] | None,
 ) -> Outage | None:
     """Decide whether a handler's failure is an attempt, and return None if it is. Otherwise wait until the
-    call is to be repeated. Raises `RetryAbandoned`."""
-    if isinstance(error, Park | RetryAfter):  # the handler has decided, whatever the cause was
-        return None
-    if waits_for_store and (refusal := store_outage_in(error, sys.exception())) is not None:
+    call is to be repeated. Without `probe_store`, the store's errors count. Raises `RetryAbandoned`."""
+
+    async def wait(refusal: AllsourceError) -> None:
         database.repeats.log("the handler waits for the store", refusal)
         await database.repeats.pause(_waiting_for_store(refusal), allowance, report, given_up, *events)
         if given_up.is_set():
             raise RetryAbandoned
+
+    if isinstance(error, Park | RetryAfter):  # the handler has decided, whatever the cause was
+        allowance.refusals = 0
+        return None
+    if probe_store is None or (refusal := store_outage_in(error, sys.exception())) is None:
+        if await database.wait_if_at_fault(error, allowance, report, given_up):
+            return Outage.DATABASE
+        allowance.refusals = 0
+        return None
+    await wait(refusal)
+    if not may_be_overload(refusal):
         return Outage.STORE
-    return Outage.DATABASE if await database.wait_if_at_fault(error, allowance, report, given_up) else None
+    # Most refusals are single, and their repetition should not depend on unrelated partitions.
+    while allowance.refusals and (refusal := await unless_given_up(probe_store(), given_up)):
+        if not may_be_overload(refusal):
+            return Outage.STORE
+        await wait(refusal)
+    if given_up.is_set():
+        raise RetryAbandoned
+    allowance.refusals += 1
+    return Outage.STORE if allowance.refusals <= FREE_REFUSALS else None
 
 
 def _waiting_for_store(error: AllsourceError) -> str:

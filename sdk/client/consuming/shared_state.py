@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Options
+from allsource.client.consuming.overload import Overload
 from allsource.client.consuming.positions import Positions
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import Event
@@ -158,6 +159,7 @@ class SharedState:
         self.outages = OutageLog(options.group, store)
         self.stalls = StallLog(options.group)
         self.database = positions.database
+        self.overload = Overload(options.group)
         self.losses = Losses()
         self.histories: dict[int, int] = {}
         """By partition, the history in which the member first met it."""

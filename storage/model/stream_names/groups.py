@@ -192,6 +192,11 @@ def retries_mark(name: str) -> str:
     return f"{_MARKS}{name}/retries"
 
 
+def probe_mark(name: str) -> str:
+    """The name of the mark that a member moves to find out whether a partition accepts writes."""
+    return f"{_MARKS}{name}/probe"
+
+
 def claim_mark(name: str) -> str:
     """The mark that each claim sets to position 0 of its generation. A mark cannot be set twice to the same
     value, so only one claim gets a generation."""

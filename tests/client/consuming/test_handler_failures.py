@@ -5,17 +5,20 @@ import asyncio
 import sqlite3
 from contextlib import closing, suppress
 
+import asyncpg
 import psycopg
 import pytest
 
 from allsource.client import Backoff, HandlerFailed, NewEvent, Park, PartitionLost, RetryAfter, SqliteTable
 from allsource.client.consuming import consumer, outages, retry_reports, shared_state
 from allsource.client.consuming.database_errors import store_outage_in
+from allsource.client.consuming.overload import FREE_REFUSALS, Overload
 from allsource.client.errors import ClientClosed, WaitTimeout
 from allsource.cluster.consumer_groups import coordinator
 from allsource.storage.model import errors
 from allsource.storage.model.appends.append_results import unknown_because
 from allsource.storage.model.errors import NoOwner, OutcomeUnknown, Unavailable
+from allsource.storage.postgres.target import parse_target
 from tests.client.consuming.members import running, until_state
 from tests.support.consumers import until_parked
 from tests.support.stores import on_a_node
@@ -368,3 +371,96 @@ async def test_a_second_cancellation_reaches_a_handler_that_hangs_in_its_cleanup
         task.cancel()
     await asyncio.wait([task], timeout=DEADLINE_S)
     assert task.cancelled()
+
+
+# 7. A handler that overloads the store succeeds, or uses up its attempts.
+
+OVERLOADS = [
+    errors.Overloaded("rate", limit="events_per_s"),
+    errors.QueueFull("now"),
+    OutcomeUnknown("no response"),
+    Unavailable("a read had no response", reason="no_response"),
+]
+
+
+@pytest.mark.parametrize("has_table", [False, True])
+async def test_repeated_refusals_of_a_store_that_accepts_writes_are_attempts(client, model, has_table):
+    handler = Handler(*OVERLOADS, error=caused_by(OVERLOADS[0]))
+    table = model.table if has_table else None
+    async with running(handler.member(client, retry=Backoff(2, 0.001), table=table)):
+        await until_parked(client, 1)
+    assert handler.attempts == [1] * FREE_REFUSALS + [1, 2]
+
+
+@on_a_node
+async def test_calls_that_overload_the_store_only_together_succeed(client):
+    streams, calls, active, refused = ["s", "a", "b", "c"], [], set(), set()
+    for stream in streams[1:]:
+        await client.append(stream, NewEvent.json("T", 0))
+
+    @client.consumer("g", retry=ONCE, concurrency=len(streams))
+    async def handle(event, context):
+        calls.append(event.stream)
+        active.add(event.stream)
+        if len(active) > 1:
+            refused.update(active)
+        await until(lambda: set(calls) == set(streams))
+        await asyncio.sleep(0.05)  # the duration of the load
+        active.remove(event.stream)
+        if event.stream in refused:
+            refused.remove(event.stream)
+            raise OVERLOADS[0]
+
+    async with running(handle):
+        await caught_up(client)
+    assert len(calls) > len(streams)
+
+
+@pytest.fixture
+def probes(monkeypatch):
+    """The outcome of each probe of the store."""
+    outcomes, probe = [], Overload.probe
+
+    async def recording(*arguments):
+        outcomes.append(await probe(*arguments))
+        return outcomes[-1]
+
+    monkeypatch.setattr(Overload, "probe", recording)
+    return outcomes
+
+
+@on_a_node
+@pytest.mark.parametrize("error", [NO_LEADER, OutcomeUnknown("no response")], ids=repr)
+async def test_refusals_do_not_count_while_a_partition_accepts_no_writes(
+    client, monkeypatch, probes, error
+):
+    handler, move_marks = Handler(error=OutcomeUnknown("no response")), type(client).move_marks
+
+    async def move_or_fail(client, partition, marks):
+        if handler.attempts and handler.error and partition == 1:
+            raise error
+        return await move_marks(client, partition, marks)
+
+    monkeypatch.setattr(type(client), "move_marks", move_or_fail)
+    async with running(handler.member(client)):
+        await until(lambda: len(probes) > 2 * FREE_REFUSALS)
+        handler.error = None
+        await caught_up(client)
+    assert set(handler.attempts) == {1}
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("new_store", ["database"], indirect=True)
+@pytest.mark.parametrize("table", ["events", "event_streams", "partitions"])
+async def test_the_probe_notices_a_lock_that_blocks_appends(node, client, table):
+    target = parse_target(node.address)
+    async with node.client() as impatient:
+        access = impatient.group("g")._access
+        assert await Overload("g").probe(access) is None
+        impatient._timeout_s = 0.3
+        locker = await asyncpg.connect(target.dsn)
+        try:
+            await locker.execute(f'BEGIN; LOCK "{target.schema}".{table} IN SHARE MODE')
+            assert await Overload("g").probe(access) is not None
+        finally:
+            await locker.close()

@@ -1,0 +1,54 @@
+"""Tells an outage of the store from a load that a handler causes itself.
+
+Backpressure and a missing response can mean either. So from a call's second refusal on, the member waits
+until the store accepts a small write. An outage then causes two refusals, however long it lasts. The
+handler's own load causes one in every call, and those beyond `FREE_REFUSALS` count as attempts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AbstractAsyncContextManager, nullcontext
+
+from allsource.client.consuming.database_errors import may_be_overload, store_outage_in
+from allsource.client.consuming.store import Access
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import AllsourceError
+from allsource.storage.model.stream_names.groups import probe_mark
+
+FREE_REFUSALS = 3
+"""Each repetition can store the handler's events again, so there are few."""
+
+
+class Overload:
+    """The probes and the refused calls of one member."""
+
+    def __init__(self, group: str) -> None:
+        self._mark = probe_mark(group)
+        self._calling, self._probing = asyncio.Lock(), asyncio.Lock()
+        self._probes = 0
+        self._error: AllsourceError | None = None
+
+    def turn(self, refusals: int) -> AbstractAsyncContextManager[None]:
+        """Calls that were refused repeatedly run one at a time, because the store may admit each alone."""
+        return self._calling if refusals > 1 else nullcontext()
+
+    async def probe(self, access: Access) -> AllsourceError | None:
+        """Write to each partition, because most errors do not name theirs. Returns a temporary error, and
+        prefers one that shows an outage. Concurrent callers share a result."""
+        probes = self._probes
+        async with self._probing:
+            if self._probes == probes:
+                writes = [self._write(access, each) for each in range(access.feed.partition_count)]
+                errors = [error for error in await asyncio.gather(*writes) if error is not None]
+                self._error = min(errors, key=may_be_overload, default=None)
+                self._probes += 1
+            return self._error
+
+    async def _write(self, access: Access, partition: int) -> AllsourceError | None:
+        try:
+            mark = await access.store.read_mark(partition, self._mark)
+            await access.store.move_marks(partition, [Mark(self._mark, mark.position + 1, mark.generation)])
+        except AllsourceError as error:  # `MarkRefused` means that another member has written
+            return store_outage_in(error)
+        return None
