@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, TypeVar
@@ -72,11 +72,11 @@ class Release:
     def run(self, module: str, *arguments: str) -> str:
         return run(sys.executable, "-m", module, *arguments, cwd=self._project, env=self._environment)
 
-    def start(self, *names: str) -> None:
+    def start(self, *names: str, options: Sequence[str] = ()) -> None:
         for name in names:
             with self._log(name).open("ab") as log:
                 self._processes[name] = subprocess.Popen(
-                    tied(sys.executable, "-m", *self._commands[name]),
+                    tied(sys.executable, "-m", *self._commands[name], *options),
                     cwd=self._project,
                     env=self._environment,
                     stdout=log,

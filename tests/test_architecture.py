@@ -110,6 +110,7 @@ MAY_IMPORT = {
     "allsource.worker": (  # it logs as a node does
         *("allsource.worker", "allsource.client", "allsource.config", "allsource.node.observe.logging"),
         *("allsource.outbox", "allsource.storage.concurrency", "allsource.storage.model"),
+        "allsource.cluster.protocol.requests",
     ),
 }
 """Imports point down: cli -> node -> cluster -> storage -> config.schema. The command line may import both

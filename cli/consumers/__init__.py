@@ -3,6 +3,7 @@
 Modules
     groups       `allsource groups`
     group_waits  reports a group's progress during a wait
+    stuck_work   decides which groups need an operator
     worker       `allsource worker`
     rebuild      `allsource rebuild`
     outbox       `allsource relay` and `outbox`

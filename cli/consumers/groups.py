@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
+from math import inf
 from typing import Any, TypeVar
 
 import click
 import msgspec
 
 from allsource.cli.consumers.group_waits import TIMEOUT_MAX_S, with_progress
+from allsource.cli.consumers.stuck_work import MAX_AGE_S, check_groups
 from allsource.cli.loop import run_loop
 from allsource.cli.options import (
     NOTHING_CHANGED,
@@ -34,12 +35,12 @@ from allsource.client import (
     Unavailable,
 )
 from allsource.client.client import partition_count
+from allsource.client.group_names import group_names
 from allsource.storage.groups.group_records import newest_type, subjects_of
 from allsource.storage.groups.listing import COUNTING_S, standings_of, states_of
 from allsource.storage.groups.partition_reads import PartitionReads, naming_own_partition
-from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.printable import pluralize, printable
-from allsource.storage.model.stream_names.groups import check_group, group_exists, group_of_stream
+from allsource.storage.model.stream_names.groups import check_group, group_exists
 
 _T = TypeVar("_T")
 _UNITS = ((86_400, "d"), (3600, "h"), (60, "min"))
@@ -84,10 +85,24 @@ def _say_if_idle(state: GroupState) -> None:
 @groups.command("list")
 @target_options
 @json_option()
-def list_(target: Target, as_json: bool) -> int:
+@click.option(
+    "--check",
+    is_flag=True,
+    help="Exit with status 3 if a group has failed, has parked events, or has an old unhandled one.",
+)
+@click.option(
+    "--max-age",
+    "max_age_s",
+    type=DurationOption(0),
+    metavar="S",
+    help=f"The age from which --check counts an unhandled event as old; {MAX_AGE_S} seconds by default.",
+)
+def list_(target: Target, as_json: bool, check: bool, max_age_s: float | None) -> int:
     """List the groups with their state, members, lag, parked events and errors."""
+    if max_age_s is not None and not check:
+        raise click.UsageError("--max-age needs --check")
     reads = PartitionReads(allow_partial=True)
-    states = run_loop(_states(target, reads))
+    states = run_loop(_states(target, reads, inf if check else COUNTING_S))  # an estimate has no age
     if not as_json:
         echo_groups(states)
     errors = {partition: error.message for partition, error in reads.errors.items()}
@@ -96,6 +111,8 @@ def list_(target: Target, as_json: bool) -> int:
     )
     if as_json:
         echo_json([_as_json(state) for state in states])
+    if check:
+        check_groups(states, MAX_AGE_S if max_age_s is None else max_age_s)
     return 0
 
 
@@ -156,28 +173,17 @@ def _lag_of(progress: GroupState | GroupPartition) -> str:
     return f"{'' if progress.lag_is_exact else '~'}{progress.lag:,}"
 
 
-async def _states(target: Target, reads: PartitionReads) -> list[GroupState]:
+async def _states(target: Target, reads: PartitionReads, counting_s: float) -> list[GroupState]:
     async with target.connect() as client:
-        return await states_of_groups(client, reads=reads)
+        return await states_of_groups(client, counting_s, reads)
 
 
 async def states_of_groups(
     client: Client, counting_s: float = COUNTING_S, reads: PartitionReads | None = None
 ) -> list[GroupState]:
     """The state of every existing group, sorted by name. Lags are estimated after `counting_s`."""
-    found = map(client.group, await _names(client, reads))
+    found = map(client.group, await group_names(client, reads))
     return await states_of(found, at_once=_GROUPS_AT_ONCE, counting_s=counting_s, reads=reads)
-
-
-async def _names(client: Client, reads: PartitionReads | None = None) -> list[str]:
-    async def names_in(partition: int) -> list[str]:
-        streams = await client.list_streams(partition=partition, prefix=GROUPS, limit=None)
-        names = [name for stream in streams if (name := group_of_stream(stream.stream))]
-        return [name for name in names if group_exists(await newest_type(client, name))]
-
-    reads, partitions = reads or PartitionReads(), range(partition_count(client))
-    found = await asyncio.gather(*[reads.read(each, partial(names_in, each)) for each in partitions])
-    return sorted(name for names in found for name in names or ())
 
 
 @groups.command("stream")
@@ -195,7 +201,7 @@ def stream_(target: Target, stream: str, names: tuple[str, ...], as_json: bool) 
         async with target.connect() as client:
             for name in names:
                 await _check_known(client, name, deleted=False)
-            return await standings_of(client, stream, map(client.group, names or await _names(client)))
+            return await standings_of(client, stream, map(client.group, names or await group_names(client)))
 
     standings = run_loop(ask())
     if as_json:
@@ -229,7 +235,10 @@ def _standing_row(standing: StreamStanding) -> list[str]:
 @click.argument("name")
 @json_option()
 def show(target: Target, name: str, as_json: bool) -> int:
-    """Show a group's filter, failures and retries, and each partition's member, position and lag."""
+    """Show a group's filter, failures and retries, and the partitions with work left.
+
+    --json has the member, position and lag of every partition.
+    """
     state = _ask(target, name, lambda group: group.state(allow_partial=True))
     if not as_json:
         _echo_state(state)
@@ -244,7 +253,7 @@ def _echo_state(state: GroupState) -> None:
     name, about = state.name, "" if state.lag_is_exact else "~"
     lag = "lag unknown" if state.unavailable else f"{about}{pluralize(state.lag, 'event')} behind"
     say(f"group {name}: {state.status}, {lag}")
-    _echo_positions(state.partitions)
+    _echo_folded(state)
     say(f"filter: {state.filter or 'not stored yet'}")
     if state.ordered:
         say("ordered: one member handles all partitions, and any others stand by")
@@ -268,6 +277,17 @@ def _echo_state(state: GroupState) -> None:
         elif failure.position:
             command = to_type("groups", "skip", name, str(failure.partition), str(failure.position))
             say(f"  fix the handler, or skip the event with `{command}`")
+
+
+def _echo_folded(state: GroupState) -> None:
+    """Print a row for each partition with work left, and count the others by member."""
+    troubled = {each.partition for each in state.failures} | {each.partition for each in state.retries}
+    shown = [part for part in state.partitions if part.lag or part.parked or part.partition in troubled]
+    if shown:
+        _echo_positions(shown)
+    for member, count in Counter(part.member for part in state.partitions if part not in shown).items():
+        holder = f"of {member}" if member else "without a member"
+        say(f"up to date: {pluralize(count, 'partition')} {holder}")
 
 
 def _echo_positions(partitions: Sequence[GroupPartition]) -> None:

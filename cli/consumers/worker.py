@@ -16,7 +16,7 @@ _PROCESS_OPTIONS = (
     click.option(
         "--health",
         metavar="[HOST:]PORT",
-        help="Serve /health/live and /health/ready here. HOST is 127.0.0.1 by default.",
+        help="Serve /health/live, /health/ready and /metrics here. HOST is 127.0.0.1 by default.",
     ),
     click.option(
         "--stop-timeout",

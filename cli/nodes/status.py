@@ -15,6 +15,7 @@ import click
 from click.core import ParameterSource
 
 from allsource.cli.consumers.groups import echo_groups, states_of_groups
+from allsource.cli.consumers.stuck_work import StuckWork, stuck_in
 from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows, owner_map, warning_lines
 from allsource.cli.loop import run_loop
 from allsource.cli.members.progress import ChangeProgress
@@ -73,6 +74,8 @@ def status(target: Target, as_json: bool, security: bool, check: bool) -> int:
 
     For a database, it shows the server, overdue timers and the groups. --check then fails if the database
     accepts no writes.
+
+    Stuck groups are warnings here. `allsource groups list --check` fails for them.
     """
     is_default = click.get_current_context().get_parameter_source("timeout") is ParameterSource.DEFAULT
     timeout_s = GROUPS_S if is_default else target.timeout_s
@@ -94,7 +97,8 @@ def status(target: Target, as_json: bool, security: bool, check: bool) -> int:
     members = list(map(_security_of, answers)) if shows_security else None
     if as_json:
         asked = {} if members is None else {"security": security_json(members)}
-        echo_json({**view, "groups_behind": _lags(groups), **asked})
+        late_ms = 0 if status.timers is None else status.timers.late_ms
+        echo_json({**view, **_work_json(view, groups, late_ms), **asked})
     else:
         _show_status(status, view, groups)
         if members is not None:
@@ -104,8 +108,22 @@ def status(target: Target, as_json: bool, security: bool, check: bool) -> int:
     return 0
 
 
-def _lags(groups: list[GroupState] | None) -> dict[str, int] | None:
-    return None if groups is None else {group.name: group.lag for group in groups}
+def _work_json(view: dict[str, Any], groups: list[GroupState] | None, late_ms: int) -> dict[str, Any]:
+    stuck = list(stuck_in(groups or ()))
+    if groups is None:
+        stuck.append(StuckWork("unknown", "the consumer groups are currently unavailable"))
+    if late_ms // 1000 >= OVERDUE_S:
+        stuck.append(StuckWork("timers", f"timers are overdue by {late_ms // 1000:,} s"))
+    if view.get("suspended_policies") is not None:
+        stuck.append(StuckWork("retention", "retention is suspended since a restore"))
+    lags = None if groups is None else {group.name: group.lag for group in groups}
+    return {"groups_behind": lags, "stuck_work": [each._asdict() for each in stuck]}
+
+
+def _show_groups(groups: list[GroupState]) -> None:
+    for each in stuck_in(groups):
+        say(f"STUCK: {each.message}")
+    echo_groups(groups)
 
 
 def _show_database(target: Target, *, as_json: bool, check: bool) -> None:
@@ -114,7 +132,7 @@ def _show_database(target: Target, *, as_json: bool, check: bool) -> None:
     view, groups = run_loop(_native_status(target, target.timeout_s))
     view |= run_loop(database_view(target.database, target.timeout_s))
     if as_json:
-        echo_json({**view, "groups_behind": _lags(groups)})
+        echo_json({**view, **_work_json(view, groups, view["timers_late_ms"])})
     else:
         say(
             f"database: {view['database']}; PostgreSQL {view['server_version']};"
@@ -129,7 +147,7 @@ def _show_database(target: Target, *, as_json: bool, check: bool) -> None:
         for line in _retention_notes(view):
             say(f"RETENTION: {line}")
         if groups:
-            echo_groups(groups)
+            _show_groups(groups)
         else:
             say(f"consumer groups: {'currently unavailable' if groups is None else 'none'}")
     if check and view["refuses_writes"]:
@@ -177,7 +195,7 @@ def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[Group
     if groups is None:
         say("consumer groups: currently unavailable")
     elif groups:
-        echo_groups(groups)
+        _show_groups(groups)
 
 
 def _retention_notes(view: dict[str, Any]) -> Iterator[str]:

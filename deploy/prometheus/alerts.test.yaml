@@ -283,3 +283,57 @@ tests:
       - expr: count by (alertname, cluster, group) (ALERTS{alertstate="firing"})
         eval_time: 34m
         exp_samples: []
+
+  - name: a database needs no node, its worker reports each fault, and its death raises one alert
+    interval: 1m
+    input_series:
+      - series: 'allsource_worker_info{job="shop", instance="w1", cluster="db", store="database"}'
+        values: 1+0x40 stale
+      - series: 'allsource_group_events_behind{job="shop", instance="w1", cluster="db", store="database", group="mail"}'
+        values: 0+0x10 20000+60x29 stale
+      - series: 'allsource_group_parked_events{job="shop", instance="w1", cluster="db", store="database", group="mail"}'
+        values: 0+0x10 20000+60x29 stale
+      - series: 'allsource_group_retry_age_seconds{job="shop", instance="w1", cluster="db", store="database", group="mail"}'
+        values: 0+0x10 20000+60x29 stale
+      - series: 'allsource_group_oldest_unhandled_age_seconds{job="shop", instance="w1", cluster="db", store="database", group="mail"}'
+        values: 0+0x10 20000+60x29 stale
+      - series: 'allsource_timers_late_seconds{job="shop", instance="w1", cluster="db", store="database"}'
+        values: 0+0x10 0+60x29 stale
+      - series: 'allsource_outbox_oldest_age_seconds{job="shop", instance="w1", outbox="a"}'
+        values: 0+0x10 0+60x29 stale
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="AllsourceConsumerGroupLagging"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupParkedEvents"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupRetrying"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupStalled"}', value: 1}
+          - {labels: '{alertname="AllsourceTimersLate"}', value: 1}
+          - {labels: '{alertname="AllsourceOutboxStuck"}', value: 1}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 50m
+        exp_samples:
+          - {labels: '{alertname="AllsourceNoWorkerReports"}', value: 1}
+
+  - name: a worker does not repeat the alert of its cluster
+    interval: 1m
+    input_series:
+      - series: 'up{job="allsource", instance="n1"}'
+        values: 1+0x9
+      - series: 'allsource_node_info{job="allsource", instance="n1", cluster="shop"}'
+        values: 1+0x9
+      - series: 'allsource_group_parked_events{job="allsource", instance="n1", group="mail"}'
+        values: 1+0x9
+      - series: 'allsource_worker_info{job="shop", instance="w1", cluster="shop", store="cluster"}'
+        values: 1+0x9
+      - series: 'allsource_group_parked_events{job="shop", instance="w1", cluster="shop", store="cluster", group="mail"}'
+        values: 1+0x9
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="AllsourceConsumerGroupParkedEvents"}', value: 1}

@@ -1,5 +1,6 @@
 # Alert rules for allsource. See docs/operating/monitoring.md. AllsourceNodeDown expects the job `allsource`.
 # A rule about a whole cluster takes the label `cluster` from allsource_node_info, so clusters can share the job.
+# The rules about groups read a cluster's nodes, or a database's workers, so that each fault raises one alert.
 groups:
   - name: allsource
     rules:
@@ -16,6 +17,7 @@ groups:
           count by (job, cluster) (last_over_time(allsource_node_info[1d]))
           unless count by (job, cluster) (allsource_node_info)
           or on () absent(up{job="allsource"} == 1)
+          unless on () last_over_time(allsource_worker_info{store="database"}[1d])
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -53,7 +55,8 @@ groups:
         # Without `instance`, a change of the coordinator does not restart the 15 minutes.
         expr: >-
           max by (job, cluster, group)
-          (allsource_group_events_behind * on (job, instance) group_left (cluster) allsource_node_info) > 10000
+          (allsource_group_events_behind * on (job, instance) group_left (cluster) allsource_node_info
+          or allsource_group_events_behind{store="database"}) > 10000
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -63,7 +66,8 @@ groups:
         # A new coordinator has a group's figures from its second scrape on. The subqueries bridge that gap.
         expr: >-
           last_over_time((max by (job, cluster, group)
-          (allsource_group_parked_events * on (job, instance) group_left (cluster) allsource_node_info))[3m:15s]) > 0
+          (allsource_group_parked_events * on (job, instance) group_left (cluster) allsource_node_info
+          or allsource_group_parked_events{store="database"}))[3m:15s]) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -73,7 +77,8 @@ groups:
         # A new coordinator shows no retry until it has heard from the member.
         expr: >-
           max_over_time((max by (job, cluster, group)
-          (allsource_group_retry_age_seconds * on (job, instance) group_left (cluster) allsource_node_info))[3m:15s]) > 300
+          (allsource_group_retry_age_seconds * on (job, instance) group_left (cluster) allsource_node_info
+          or allsource_group_retry_age_seconds{store="database"}))[3m:15s]) > 300
         labels: {severity: warning}
         annotations:
           summary: "The consumer group {{ $labels.group }} of {{ $labels.cluster }} has retried one call for over 5 minutes."
@@ -82,14 +87,33 @@ groups:
         # The age falls while a group catches up, as in a rebuild.
         expr: >-
           last_over_time((max by (job, cluster, group)
-          (allsource_group_oldest_unhandled_age_seconds * on (job, instance) group_left (cluster) allsource_node_info))[3m:15s]) > 300
+          (allsource_group_oldest_unhandled_age_seconds * on (job, instance) group_left (cluster) allsource_node_info
+          or allsource_group_oldest_unhandled_age_seconds{store="database"}))[3m:15s]) > 300
           unless delta((max by (job, cluster, group)
-          (allsource_group_oldest_unhandled_age_seconds * on (job, instance) group_left (cluster) allsource_node_info))[5m:15s]) < 0
+          (allsource_group_oldest_unhandled_age_seconds * on (job, instance) group_left (cluster) allsource_node_info
+          or allsource_group_oldest_unhandled_age_seconds{store="database"}))[5m:15s]) < 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The consumer group {{ $labels.group }} of {{ $labels.cluster }} does not get to an old event."
           description: "allsource groups show says whether it is paused, has no worker, or fails. If AllsourcePartitionsUnavailable fires too, start there, and read the worker's log."
+      - alert: AllsourceNoWorkerReports
+        # Without `cluster`, it ends when the workers return after a move.
+        expr: >-
+          count by (job) (last_over_time(allsource_worker_info[1d]))
+          unless count by (job) (allsource_worker_info)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No worker of {{ $labels.job }} runs and can read its store."
+          description: "Read the workers' logs. allsource groups list shows whether a handler has stopped them."
+      - alert: AllsourceOutboxStuck
+        expr: max by (job, outbox) (allsource_outbox_oldest_age_seconds) > 300
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A row has waited in the outbox of {{ $labels.job }} for over 5 minutes."
+          description: "allsource outbox list shows the held rows. If there are none, read the relay's log."
       - alert: AllsourceReplicaMoveStuck
         expr: sum by (job, cluster) (allsource_moves * on (job, instance) group_left (cluster) allsource_node_info) > 0
         for: 6h
@@ -140,7 +164,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Timers on {{ $labels.instance }} are more than a minute late."
-          description: "Check that every partition has a leader, that no disk is nearly full, and the clocks."
+          description: "Check that every partition has a leader, that no disk is nearly full, and the clocks. On a database, an application must have a client open."
       - alert: AllsourceBackupOld
         expr: >-
           min by (job, cluster)

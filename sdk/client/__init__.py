@@ -4,6 +4,7 @@ client                 `Client`, the asynchronous API: opening, closing and cons
 writes, reads, base    the classes that `Client` inherits its other calls from
 blocking               `BlockingClient`, the same API without `await`
 consuming/             consumer groups
+group_names            finds the groups of a store
 asgi                   `ContextMiddleware`, which gives each web request its own context
 errors                 the client's own errors
 arguments              validates a call's arguments and builds its request, or a TLS context

@@ -54,7 +54,7 @@ class Relay:
             raise InvalidRequest(f"a relay needs an asynchronous Client, not a {type(client).__name__}")
         self.is_active = False
         self.last_error: AllsourceError | None = None
-        self._client = client
+        self._client, self._url = client, url
         self._idle_poll_s = IDLE_POLL_S if uses_database(client) else _IDLE_POLL_S
         """A database that is also the store gets no more polls than the client sends it."""
         self._once = flag("once", once)

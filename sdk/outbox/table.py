@@ -101,6 +101,14 @@ class OutboxTable:
             if await self._database.run((f"SELECT 1 FROM {name} WHERE {is_old} LIMIT 1", ()))
         ]
 
+    async def backlog(self) -> tuple[str, int, int, float]:
+        """The outbox's identity, its rows, its held rows, and the oldest one's age in seconds."""
+        query = f"""SELECT (SELECT outbox FROM allsource_outbox_relay), count(*),
+            count(CASE WHEN state = {HELD} THEN 1 END), {self._database.now_ms} - min(created_us) / 1000
+            FROM allsource_outbox"""
+        ((outbox, rows, held, age_ms),) = await self._database.run((query, ()))
+        return outbox or "", rows, held, max(0, age_ms or 0) / 1000
+
     async def page(self) -> list[Row]:
         """The oldest ready rows. There is no cursor, so a row that commits late is in a later page."""
         return [

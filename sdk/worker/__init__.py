@@ -6,6 +6,8 @@ signals   catches the signals that stop it, but not in forked children
 log       its log, beside the application's own logging
 relays    the relays of outboxes, as jobs
 health    the health endpoint
+metrics   its page for Prometheus
+measuring reads the groups, timers and outboxes for that page
 """
 
 from allsource.worker.process import run_worker

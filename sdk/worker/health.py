@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 from aiohttp import web
+from prometheus_client import CONTENT_TYPE_LATEST
 
 from allsource.client.consuming.consumer import waits_for
 from allsource.config.values import split_listen_address
@@ -39,8 +40,10 @@ def reasons_of(jobs: list[Job]) -> list[str]:
 
 
 @asynccontextmanager
-async def serving(address: tuple[str, int], reasons: Callable[[], list[str]]) -> AsyncIterator[None]:
-    """Serve `/health/live` and `/health/ready`. Raises `OSError` if the address cannot be used."""
+async def serving(
+    address: tuple[str, int], reasons: Callable[[], list[str]], page: Callable[[], Awaitable[bytes]]
+) -> AsyncIterator[None]:
+    """Serve the probes, and `page` as `/metrics`. Raises `OSError` if the address cannot be used."""
 
     async def live(_: web.Request) -> web.Response:
         return web.json_response({"live": True})
@@ -49,8 +52,13 @@ async def serving(address: tuple[str, int], reasons: Callable[[], list[str]]) ->
         found = reasons()
         return web.json_response({"ready": not found, "reasons": found}, status=503 if found else 200)
 
+    async def metrics(_: web.Request) -> web.Response:
+        return web.Response(body=await page(), headers={"Content-Type": CONTENT_TYPE_LATEST})
+
     app = web.Application()
-    app.add_routes([web.get("/health/live", live), web.get("/health/ready", ready)])
+    app.add_routes(
+        [web.get("/health/live", live), web.get("/health/ready", ready), web.get("/metrics", metrics)]
+    )
     runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0)
     await runner.setup()
     try:

@@ -30,6 +30,7 @@ from allsource.storage.model.arguments import describe_value, seconds
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 from allsource.worker.health import health_address, reasons_of, serving
 from allsource.worker.log import worker_log
+from allsource.worker.metrics import WorkerMetrics
 from allsource.worker.relays import relay_beside
 from allsource.worker.signals import caught
 from allsource.worker.targets import Job, load, start
@@ -125,11 +126,15 @@ class _Worker:
     # -- in the event loop
 
     async def _serve(self, loaded: list[Job]) -> None:
+        metrics = WorkerMetrics()
         async with AsyncExitStack() as stack:
             if self._address is not None:
-                await stack.enter_async_context(serving(self._address, self._reasons))
+                await stack.enter_async_context(serving(self._address, self._reasons, metrics.page))
             try:
                 if await self._start(loaded, stack):
+                    if self._address is not None:
+                        metrics.watch(self._jobs)
+                        stack.push_async_callback(metrics.close)
                     await self._run_jobs()
             finally:
                 self._requests.put("")  # bounds the cleanup

@@ -43,6 +43,8 @@ SESSION = [
     ("retention resume", "not suspended"),
     ("status --check", "'billing' holds back 2 expired events under 'order-'. Parked"),
     ("status --json", '"groups_behind": {"billing": 1}'),
+    ("status --json", '"stuck_work": [{"kind": "parked"'),
+    ("status", "STUCK: group 'billing'"),
     ("erase order-1 --version 2 --yes", "erased 1 event"),
     ("groups parked billing", REMOVED),
     ("scavenge --dry-run", "1 deletion since"),
@@ -61,6 +63,7 @@ SESSION = [
     ("truncate order-1 --before 4 --yes", "deleted 2 events"),
     ("delete order-2 --yes", "deleted 1 event"),
     ("status", "TIMERS are overdue"),
+    ("status --json", '"kind": "timers"'),
     ("timers", "reminder"),
 ]
 """Command lines in order, each with a part of its output."""
@@ -170,6 +173,7 @@ def test_the_commands_show_and_end_the_suspension_after_a_restore(on_database, u
     postgres_server.psql(postgres_server.dump(parse_target(url).schema))
     for line, expected in [
         ("status", "suspended since a restore"),
+        ("status --json", '"kind": "retention"'),
         ("retention set a --max-count 2 --yes", "1 event of 1 stream once retention is resumed"),
         ("scavenge", "retention deleted 0 events"),
         ("retention resume --yes", "1 event of 1 stream now"),

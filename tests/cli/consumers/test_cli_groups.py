@@ -59,6 +59,7 @@ def test_a_parked_notice_names_the_deleted_stream(node: MemoryNode, groups: Run)
     assert "(about reader-1)" in groups("parked", "index")
     assert json.loads(groups("parked", "index", "--json"))[0]["about"] == "reader-1"
     assert "not purged" in groups("stream", "reader-1")
+    assert "'index' has 1 parked event" in groups("list", "--check", status=3)
     groups("delete", "index", "--yes")
 
 
@@ -109,7 +110,7 @@ def test_a_group_from_its_first_event_to_its_end(node: MemoryNode, groups: Run) 
             worker.join()
     shown = groups("show", "billing").splitlines()
     assert shown[0].startswith("group billing: stopped")
-    assert shown[2 + 4 :] == ["filter: prefix='order-'"]
+    assert shown[1:] == ["up to date: 4 partitions without a member", "filter: prefix='order-'"]
     state = json.loads(groups("show", "billing", "--json"))
     assert [one["partition"] for one in state["partitions"]] == [0, 1, 2, 3]
     for words, rows in ((["reset"], 4), (["reset", "--partition", "1"], 1), (["delete", "--yes"], 4)):
@@ -193,6 +194,8 @@ def test_a_failed_group_is_shown_with_its_error_until_the_event_is_skipped(node,
     assert row.split()[:3] == ["ledger", "stopped", "0"]
     assert "KeyError('total')" in row
     assert f"skip ledger {' '.join(place)}" in groups("show", "ledger")
+    assert "'ledger' has failed" in groups("list", "--check", status=3)
+    assert "up to date: 3 partitions" in groups("show", "ledger")
     [failure] = json.loads(groups("show", "ledger", "--json"))["failures"]
     assert (failure["stream"], failure["position"]) == ("invoice-1", at.first_position)
     assert "not paused" in groups("resume", "ledger")
@@ -205,6 +208,19 @@ def test_a_failed_group_is_shown_with_its_error_until_the_event_is_skipped(node,
     for command in ("show", "pause", "resume", "replay"):
         assert "no consumer group" in groups(command, "ledger", status=1)
     assert groups("list", "--json") == "[]\n"
+
+
+def test_the_check_fails_only_once_an_event_is_old(node, groups):
+    with node.blocking_client() as client:
+        client.append("late-1", NewEvent.json("T"))
+        member = client.consumer("late", prefix="late-")(lambda *_: member.stop())
+        member.run()
+        groups("list", "--check", "--max-age", "0")
+        client.append("late-1", NewEvent.json("T"))
+    groups("list", "--check", "--max-age", "1h")
+    assert "'late' is stopped" in groups("list", "--check", "--max-age", "0", status=3)
+    groups("list", "--max-age", "0", status=2)
+    groups("delete", "late", "--yes")
 
 
 def test_an_ordered_group_is_shown_as_such(node, groups):
