@@ -67,6 +67,7 @@ from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import render
+from allsource.node.observe.reloads import CERTIFICATES, USERS
 from allsource.node.participation import Participation
 from allsource.node.peer_requests import PeerRequests
 from allsource.node.reconcile.joining import Joining
@@ -270,6 +271,12 @@ class Parts:
         view.connection_limits = self._connection_limits
         if (certificates := self.certificates) is not None:
             view.certificates = CertificateWatch(self._me.id, lambda: certificates.now.expiries)
+            view.reloads.has_failed[CERTIFICATES] = certificates.has_failed_reload
+        if (users := self.users) is not None:
+            view.reloads.has_failed[USERS] = lambda: users.has_failed_reload
+            users.on_failure = lambda reason: self._log.error(
+                "the users file cannot be reloaded; keeping the old users", reason=reason
+            )
         view.warning_sources += (view.certificates.warnings, view.connection_limits.warnings)
         view.insecure_callers = InsecureCallers(
             clock_us,
@@ -525,6 +532,8 @@ class Parts:
     def _poll(self, pages: Pages, commit: int) -> None:
         self._origins.poll(pages, commit)
         self._formats.poll(self._refuse)
+        if self.users is not None:
+            self.participation.view.compare_users(self.users.now.digest)
 
 
 def _certificates(settings: Settings, node_id: str, log: FilteringBoundLogger) -> NodeCertificates | None:

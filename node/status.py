@@ -24,6 +24,7 @@ from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.cluster_map import Member as MapMember
 from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
+from allsource.cluster.membership.pauses import PROCESS, SYNC
 from allsource.cluster.membership.registry import Readiness
 from allsource.cluster.membership.replica_names import node_of
 from allsource.cluster.membership.status import (
@@ -51,7 +52,9 @@ from allsource.node.group_states import GroupFigures, GroupStates
 from allsource.node.observe.certificate_watch import CertificateWatch
 from allsource.node.observe.connection_limits import ConnectionLimits
 from allsource.node.observe.insecure_callers import InsecureCallers
+from allsource.node.observe.pause_watch import pause_warnings
 from allsource.node.observe.prometheus import Sample
+from allsource.node.observe.reloads import Reloads
 from allsource.node.replica.member import ServingNode
 from allsource.node.replica.monitors import ClockMetrics
 from allsource.node.requests.context import RequestContext
@@ -152,6 +155,7 @@ class NodeStatus:
         """Each returns its current warnings, for every description of the cluster."""
         self.certificates = CertificateWatch(node_id)
         self.connection_limits = ConnectionLimits(node_id)
+        self.reloads = Reloads(node_id)
         self._group_states = GroupStates(settings.partitions)
         self._stored_bytes = shared(
             lambda: stored_bytes(storage.properties()),
@@ -169,6 +173,16 @@ class NodeStatus:
         """Record what a peer said about its current start in a handshake."""
         self._incarnations[peer] = incarnation
         self._compiled[peer] = compiled
+
+    def compare_users(self, digest: int) -> None:
+        """Announce this node's `Users.digest`, and compare it with the peers'. Call this regularly."""
+        if (member := self._member()) is not None:
+            member.replica.users_digest = digest
+            digests = {**member.users_digests, self._node_id: digest}
+            self.reloads.compare_users({node: digests.get(node, 0) for node in self._running()})
+
+    def _running(self) -> list[str]:
+        return [node.id for node in self._map().members if self._state(node.id) != DOWN]
 
     def address_of(self, node_id: str) -> tuple[str, int, int] | None:
         """A node's host, port and HTTP port in the cluster map, or None if it is not in the map."""
@@ -240,7 +254,10 @@ class NodeStatus:
     def _replica_warnings(self) -> Iterator[ClusterWarning]:
         if (member := self._member()) is not None:
             yield from member.activity.stalls.warnings()
-        running = [node.id for node in self._map().members if self._state(node.id) != DOWN]
+            yield from pause_warnings(member.core)
+            yield from (_cordon_warning(node, member.core.outdated_peers) for node in self._map().cordoned)
+        yield from self.reloads.warnings()
+        running = self._running()
         yield from differences({node: self.profiles[node] for node in running if node in self.profiles})
 
     def _suspended_policies(self) -> list[dict[str, Any]] | None:
@@ -258,7 +275,9 @@ class NodeStatus:
             membership=node.state.value,
             zone=node.zone,
             machine=node.machine,
-            yields=member is not None and member.core.registry.readiness(node_id) is Readiness.YIELDS,
+            yields=self._readiness(node_id) is Readiness.YIELDS,
+            pausing=self._readiness(node_id) is Readiness.PAUSES,
+            cordoned=node_id in self._map().cordoned,
             damaged=tuple(member.core.damaged.get(node_id, ())) if member is not None else (),
             incarnation=self._incarnations.get(node_id, 0),
             compiled=self._compiled.get(node_id),
@@ -266,6 +285,10 @@ class NodeStatus:
             address=written_address(at.host, at.port),
             http_address=written_address(at.host, at.http_port),
         )
+
+    def _readiness(self, node_id: str) -> Readiness:
+        member = self._member()
+        return Readiness.WILLING if member is None else member.core.registry.readiness(node_id)
 
     def _state(self, node_id: str) -> str:
         if node_id == self._node_id:
@@ -281,11 +304,20 @@ class NodeStatus:
             owner=member.core.leader_of(partition) if member is not None else None,
             term=member.core.term_of(partition) if member is not None else 0,
             replicas=self._voters(partition, newest.nodes_of(partition)),
-            wanted=newest.nodes_of(partition),
+            wanted=self._wanted(newest, partition),
             commit_index=commit,
             last_position=_last_position(member, partition, commit) if member is not None else 0,
             damaged=self.damaged.get(partition),
         )
+
+    def _wanted(self, newest: ClusterMap, partition: int) -> tuple[str, ...]:
+        """The target replicas. The commands of every release wait until the first one leads, so a node
+        that yields by rule 48 gives that place to its substitute."""
+        row, member = newest.nodes_of(partition), self._member()
+        if member is None or not (row[0] in newest.cordoned or self._readiness(row[0]) is Readiness.PAUSES):
+            return row
+        preferred = member.core.registry.owner_of(partition)
+        return tuple(sorted(row, key=lambda node: node != preferred))
 
     def _voters(self, partition: int, wanted: tuple[str, ...]) -> tuple[str, ...]:
         """The voters according to this node's log, or the target replicas if it has no such log."""
@@ -469,6 +501,12 @@ class NodeStatus:
             yield "insecure_calls_open", calls["open"], calls["kind"]
         yield from self.certificates.samples()
         yield from self.connection_limits.samples()
+        yield from self.reloads.samples()
+        for cause in (PROCESS, SYNC):
+            yield "pauses", member.core.pauses.totals[cause] if member is not None else 0, cause
+        yield "yielding", self._readiness(self._node_id) is Readiness.YIELDS, "storage"
+        yield "yielding", self._readiness(self._node_id) is Readiness.PAUSES, "pauses"
+        yield "yielding", self._node_id in self._map().cordoned, "cordon"
         yield "storage_pressure", self.refuses_appends
         if member is not None:
             yield from _retention_samples(member.retention)
@@ -530,6 +568,20 @@ class NodeStatus:
         member = self._member()
         own = {} if member is None else member.scrub.metrics() | member.scavenger.metrics()
         return {**self._storage.properties(), **own}
+
+
+def _cordon_warning(node: str, outdated: set[str]) -> ClusterWarning:
+    if outdated:
+        return ClusterWarning(
+            kind="cordon",
+            message=f"The cordon of {node} has no effect beside nodes of 0.7 or older",
+            advice=f"Upgrade {', '.join(sorted(outdated))}.",
+        )
+    return ClusterWarning(
+        kind="cordon",
+        message=f"{node} is cordoned, and leads only where no other replica can",
+        advice=f"After the maintenance, run `allsource cluster uncordon {node}`.",
+    )
 
 
 def _is_led(member: ServingNode, partition: int) -> bool:

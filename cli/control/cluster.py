@@ -250,7 +250,8 @@ class ClusterProcess:
         if answer is None or answer[0] != 200:
             return None
         status = ClusterStatus.read(answer[1])
-        if status.map_version > self._map_version:
+        # The preferred leaders also change within a version, when a node pauses repeatedly.
+        if status.map_version > self._map_version or status.map_version == self._map_version > 0:
             self._map_version = status.map_version
             self._replicas = tuple(part.wanted for part in status.partitions)
         return status

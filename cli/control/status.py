@@ -138,6 +138,10 @@ def _state(node: NodeView) -> str:
         words.append(node.membership)
     if node.yields:
         words.append("disk nearly full")
+    if node.pausing:
+        words.append("pauses repeatedly")
+    if node.cordoned:
+        words.append("cordoned")
     if node.damaged:
         words.append(f"damaged: {ranges(node.damaged)}")
     return ", ".join(words)

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from allsource.cli.control.cluster import ClusterFault, ClusterProcess
+from allsource.cli.control.status import ClusterStatus
 from allsource.cli.drill.history import History, longest_outage
 from allsource.cli.drill.writers import Writers
 from allsource.cli.numbers import ranges
@@ -107,8 +108,9 @@ async def run_round(
     for node_id in cluster.present:
         unit = cluster.settings.node(node_id).machine_id if fault.hits_machines else node_id
         units.setdefault(unit, []).append(node_id)
-    chosen = tuple(sorted(node for unit in random.sample(list(units), victims) for node in units[unit]))
-    owned = await _owned_by(cluster, chosen)
+    status = await _status(cluster)
+    chosen = choose_victims(list(units.values()), status, random, victims)
+    owned = tuple(sorted(p for node_id in chosen for p in status.owned_by(node_id)))
     injected = writers.now()
     fault.inject(cluster, chosen)
     if fault.ends:
@@ -141,12 +143,23 @@ async def run_round(
     )
 
 
-async def _owned_by(cluster: ClusterProcess, node_ids: Sequence[str]) -> tuple[int, ...]:
+def choose_victims(
+    units: Sequence[Sequence[str]], status: ClusterStatus, random: Random, count: int
+) -> tuple[str, ...]:
+    """The nodes of `count` random units. A node that has yielded all its partitions, as it does after
+    several rounds of pauses, is spared if possible, because its round would measure no failover."""
+    idle = {node.id for node in status.nodes if node.pausing or node.cordoned} - set(status.owners())
+    leading = [unit for unit in units if not idle.issuperset(unit)]
+    chosen = random.sample(leading if len(leading) >= count else units, count)
+    return tuple(sorted(node for unit in chosen for node in unit))
+
+
+async def _status(cluster: ClusterProcess) -> ClusterStatus:
     asked = cluster.present[0]
     status = await cluster.status(asked)
     if status is None:
         raise ClusterFault(f"{asked} did not return the cluster status")
-    return tuple(sorted(p for node_id in node_ids for p in status.owned_by(node_id)))
+    return status
 
 
 async def _accepting(writers: Writers, since: float, after: str) -> None:

@@ -1,4 +1,4 @@
-"""`allsource cluster apply`, `remove`, `replace` and `status`."""
+"""`allsource cluster apply`, `remove`, `replace`, `cordon`, `uncordon` and `status`."""
 
 from __future__ import annotations
 
@@ -6,11 +6,14 @@ import asyncio
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
 
+from allsource.cli.admin import AdminError
 from allsource.cli.config_file import config_argument, config_option
 from allsource.cli.control.status import ClusterStatus, warning_lines
 from allsource.cli.loop import run_loop
@@ -56,6 +59,7 @@ from allsource.cluster.membership.plan import has_same_placement, is_within
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.printable import pluralize
 
 INTERRUPTED = 130
 ATTEMPTS_MAX = 20
@@ -73,17 +77,19 @@ _MOVES_SHOWN = 12
 
 @click.group()
 def cluster() -> None:
-    """Found a cluster, and add, remove and replace its members."""
+    """Found a cluster, and add, remove, replace and cordon its members."""
 
 
 cluster.add_command(found)
+
+_no_wait_option = click.option("--no-wait", is_flag=True, help="Exit as soon as the change is committed.")
 
 
 def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that all membership changes share."""
     for option in (
         json_option("Print the plan as JSON. Changes nothing without --yes."),
-        click.option("--no-wait", is_flag=True, help="Exit as soon as the change is committed."),
+        _no_wait_option,
         yes_option,
         dry_run_option("the plan", "--plan"),
     ):
@@ -158,6 +164,58 @@ def replace(node: str, config: Path, **how: bool) -> int:
         return changes.replace(now, node, living(statuses), voters(statuses))
 
     return _run(_Change(config, "replace", {"node": node}, make, **how))
+
+
+@cluster.command()
+@click.argument("node")
+@config_option
+@_no_wait_option
+def cordon(node: str, config: Path, no_wait: bool) -> int:
+    """Move all leadership away from NODE, for maintenance.
+
+    NODE still votes and replicates, and leads a partition only if no other replica can. The cordon lasts
+    until `uncordon`, also across restarts.
+    """
+    run_loop(_cordon(load_settings(config, as_client=True), "cordon", node, waits=not no_wait))
+    return 0
+
+
+@cluster.command()
+@click.argument("node")
+@config_option
+@_no_wait_option
+def uncordon(node: str, config: Path, no_wait: bool) -> int:
+    """Let a cordoned NODE lead its partitions again."""
+    run_loop(_cordon(load_settings(config, as_client=True), "uncordon", node, waits=not no_wait))
+    return 0
+
+
+async def _cordon(settings: Settings, verb: str, node: str, *, waits: bool) -> None:
+    async with ClusterApi(settings) as api:
+        try:
+            version = await _commit_cordon(api, verb, node)
+        except AdminError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            raise click.ClickException(
+                f"`{verb}` needs version 0.8 on every member; finish the upgrade. Nothing was changed"
+            ) from None
+        say(f"{node} is {verb}ed")
+        if waits:
+            status = (await watch(api, version, until_done=True)).newest
+            say(f"{node} leads {pluralize(len(status.owned_by(node)), 'partition')}")
+            for line in warning_lines(status):
+                say(line)
+
+
+async def _commit_cordon(api: ClusterApi, verb: str, node: str) -> int:
+    """Returns the version of the map to wait for."""
+    for _ in range(ATTEMPTS_MAX):
+        now = await api.map()
+        changes.cordon(now, node, cordoned=True)  # an unknown node is a usage error
+        with suppress(OutdatedPlan):
+            return (await api.change(verb, {"map_version": now.version, "node": node})).version
+    raise OutdatedPlan("the cluster map keeps changing; nothing was changed, try again")
 
 
 @cluster.command()
@@ -399,7 +457,7 @@ async def watch(
     *,
     until_done: bool,
     check: Callable[[ChangeProgress], None] = lambda _: None,
-) -> None:
+) -> ChangeProgress:
     """Show the progress toward this version of the map or a newer one, until done or indefinitely. `check`
     may raise before a result is shown as done."""
     estimate = TimeEstimate()
@@ -412,7 +470,7 @@ async def watch(
                 estimate.add(time.monotonic(), now.newest.lacking)
                 screen.show(now, estimate.left_s())
                 if until_done and now.is_done:
-                    return
+                    return now
             try:
                 await api.map()  # learns the addresses of new members
             except NoResponse as error:  # the change resumes when the nodes restart

@@ -144,6 +144,11 @@ class Balance:
         """This node is starting a leadership transfer."""
         self._tenure(partition).given_us = now
 
+    def was_given(self, partition: int) -> bool:
+        """Whether this node has begun to transfer its latest leadership of the partition."""
+        tenure = self._tenure(partition)
+        return tenure.given_us > tenure.began_us
+
     def fallback_successor(self, leadership: Leadership, partition: int) -> str | None:
         """The successor for a leader that must step down; None if there is no candidate.
 

@@ -41,6 +41,8 @@ class ConsensusConfig:
     to outside readers only on a sync."""
     founding_history: int = 0
     """The history that the first leader of a new log starts (rule 40); 0 for none."""
+    pause_memory_us: int = 0
+    """How long a node that pauses repeatedly yields after its last pause (rule 48); 0 for not at all."""
 
 
 class Environment(ABC):

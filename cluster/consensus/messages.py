@@ -205,13 +205,19 @@ class Heartbeat(NativeStruct):
     sample: _Sample = ()
     """The sender's recent traffic (`node.activity.traffic`). The shell fills this in, and consensus ignores
     it."""
+    pausing: bool | None = None
+    """The sender yields because it pauses repeatedly. None from a release that does not know rule 48."""
+    users_digest: Natural = 0
+    """Identifies the sender's users; 0 without a users file. The shell fills this in."""
 
     @property
     def readiness(self) -> Readiness:
         """Whether the sender is ready to lead."""
         if self.leaving:
             return Readiness.LEAVES
-        return Readiness.YIELDS if self.yields else Readiness.WILLING
+        if self.yields:
+            return Readiness.YIELDS
+        return Readiness.PAUSES if self.pausing else Readiness.WILLING
 
 
 class Role(StrEnum):

@@ -51,6 +51,7 @@ from allsource.cluster.consensus.syncs import StoredEnd, Syncs
 from allsource.cluster.consensus.validation import ProtocolViolation, check_echo, check_term
 from allsource.cluster.membership.domains import SEPARATE, FailureDomains
 from allsource.cluster.membership.liveness import DOWN, UP, FailureDetector
+from allsource.cluster.membership.pauses import Pauses
 from allsource.cluster.membership.registry import NodeRegistry, Readiness
 from allsource.cluster.membership.replica_names import node_of, replica_name
 from allsource.storage.model.entry import CONFIG, Configuration, Entry, NewAppend, make_entry
@@ -115,6 +116,11 @@ class MultiRaft(Environment):
             suspicion_us=config.suspicion_us,
             now=now,
         )
+        self.pauses = Pauses(config.suspicion_us, config.pause_memory_us, now)
+        self.outdated_peers: set[str] = set()
+        """The peers whose latest heartbeat came from a release that does not know rule 48."""
+        self._cordoned: tuple[str, ...] = ()
+        self._is_full = False
         self._random = random.Random(seed)
         self._now = now
         self._deadline = now
@@ -303,6 +309,9 @@ class MultiRaft(Environment):
         self._now = now
         self.detector.heard(sender, now)
         self.registry.set_node_readiness(sender, beat.readiness)
+        if (beat.pausing is None) != (sender in self.outdated_peers):
+            self.outdated_peers ^= {sender}
+            self._update_readiness()
         self.damaged[sender] = beat.damaged
         self._balance.beat(sender, beat)
         self._moves.heard(sender, beat)
@@ -399,6 +408,8 @@ class MultiRaft(Environment):
             self._starved = {}
 
     def _beat(self, now: int) -> None:
+        self.pauses.beat(now)
+        self._update_readiness()
         self._beat_now = True
         self._beat_due = now + self._beat_interval_us
         self._check_links(now)
@@ -441,6 +452,7 @@ class MultiRaft(Environment):
         """A sync that began after write `number` has returned (so all lower numbers are durable)."""
         self._now = now
         for held in self._syncs.persisted(number, now):
+            self.pauses.synced(held.written_us, now)
             for peer, message in held.messages:
                 if peer == self.node_id and isinstance(message, VoteReply):  # a sole voter's vote
                     self.groups[message.partition].step(peer, message, now)
@@ -502,8 +514,25 @@ class MultiRaft(Environment):
         """While `yields` is set, lead only where no other healthy replica can (rule 24). Peers learn this
         from the next heartbeat, and the leaderships move to the new preferred leaders as usual."""
         self._now = now
-        if self._readiness is not Readiness.LEAVES:
-            self._set_readiness(Readiness.YIELDS if yields else Readiness.WILLING)
+        self._is_full = yields
+        self._update_readiness()
+
+    def cordon(self, nodes: tuple[str, ...]) -> None:
+        """Let exactly these nodes, which the cluster map lists, lead only where no other can (rule 48)."""
+        self._cordoned = nodes
+        self._update_readiness()
+
+    def _update_readiness(self) -> None:
+        # An outdated peer would compute other preferred leaders, and a transfer needs consent (rule 36).
+        self.registry.set_cordoned(() if self.outdated_peers else self._cordoned)
+        if self._readiness is Readiness.LEAVES:
+            return
+        if self._is_full:
+            self._set_readiness(Readiness.YIELDS)
+        elif self.pauses.should_yield and not self.outdated_peers:
+            self._set_readiness(Readiness.PAUSES)
+        else:
+            self._set_readiness(Readiness.WILLING)
 
     def _set_readiness(self, readiness: Readiness) -> None:
         if readiness is not self._readiness:
@@ -603,6 +632,7 @@ class MultiRaft(Environment):
         self._balance.peer_down(peer)
         self._moves.forget(peer)
         self._beats_heard.pop(peer, None)
+        self.outdated_peers.discard(peer)
         self.damaged.pop(peer, None)
         self._out.pop(peer, None)
         for group in self.groups.values():
@@ -818,6 +848,8 @@ class MultiRaft(Environment):
             (self._led.add if leads else self._led.discard)(change.partition)
             if leads:
                 self._balance.leads(change.partition, self._now)
+            elif not self._balance.was_given(change.partition):
+                self.pauses.deposed(self._now)
 
     def _send(self, peer: str, message: Message) -> None:
         if peer in self._peers:
@@ -834,7 +866,14 @@ class MultiRaft(Environment):
         for peer in self._peers:
             hears = (peer,) if self.reaches(peer) else ()
             beats[peer] = Heartbeat(
-                self._beat_sequence, statuses, leaving, yields, hears, damaged, map_version=self.map_version
+                self._beat_sequence,
+                statuses,
+                leaving,
+                yields,
+                hears,
+                damaged,
+                map_version=self.map_version,
+                pausing=readiness is Readiness.PAUSES,
             )
         return beats
 

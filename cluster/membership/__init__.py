@@ -12,6 +12,7 @@ erasure        when a node may erase a replica
 addresses      finds members that have moved, and rejects unsafe address changes
 placement      initial replica sets and preferred leaders
 liveness       the failure detector
+pauses         counts a node's own pauses, and decides when it stops leading
 registry       `NodeRegistry`: one process's view of the cluster, and the leaders that peers report
 router         `RequestRouter`: where a request goes
 clocks         the cluster's median wall clock, for event timestamps only

@@ -7,6 +7,7 @@
   take_out        remove a dead member immediately
   replace         a member's data directory is lost: a new one may take its node id
   lose            the same, without the safety checks
+  cordon          a member is to lead nothing, or to lead again
   renew           one replica of one partition is corrupt: its node starts a new one
   reassign        redistribute the replicas, for example after a zone changed
   spread_control  take the quorum of the map's own partition out of one zone
@@ -170,6 +171,15 @@ def lose(now: ClusterMap, node: str) -> ClusterMap:
     return _renewed(following, node, range(len(now.replicas)))
 
 
+def cordon(now: ClusterMap, node: str, *, cordoned: bool) -> ClusterMap:
+    """Cordon or uncordon a member. Its replicas stay where they are."""
+    if (_member(now, node).id in now.cordoned) == cordoned:
+        return now
+    return changed(
+        now, version=now.version + 1, cordoned=tuple(sorted({*now.cordoned} ^ {node}, key=by_id))
+    )
+
+
 def renew(now: ClusterMap, partition: int, node: str, generation: int) -> ClusterMap:
     """Give the member a new replica in place of the corrupt one numbered `generation`.
 
@@ -252,7 +262,11 @@ def _with_members(now: ClusterMap, members: Iterable[Member], removed: Sequence[
     """The next version, with these members and the same replicas."""
     version = now.version + 1
     gone = {member.replica_id: version for member in removed if member.replica_id}
-    return changed(now, version=version, members=_in_order(members), removed={**now.removed, **gone})
+    ordered = _in_order(members)
+    cordoned = tuple(member.id for member in ordered if member.id in now.cordoned)
+    return changed(
+        now, version=version, members=ordered, removed={**now.removed, **gone}, cordoned=cordoned
+    )
 
 
 def _renewed(following: ClusterMap, node: str, partitions: Iterable[int]) -> ClusterMap:

@@ -12,7 +12,7 @@ on membership. `owners` also depends on liveness. A false suspicion therefore mo
 * If all members are healthy, partition p goes to `members[p % n]`.
 * A healthy member that does not yield keeps every partition that it would have with all members healthy.
   Only partitions whose first choice is down or yields go to others, and they return when it recovers.
-* A member that yields (its disk is nearly full, or it is shutting down) leads only where no other healthy
+* A member that yields (rules 24 and 48, or it is shutting down) leads only where no other healthy
   replica can.
 * The counts are as even as the replica sets allow: no chain of moves of the redistributed partitions would
   even them further. The accepted cost is that when a *second* member goes down, a partition of the first
@@ -79,7 +79,8 @@ def _even_round(members: Sequence[str], round_: list[list[str]]) -> None:
 def owners(
     replicas: Sequence[Sequence[str]], healthy: Collection[str], yielding: Collection[str] = ()
 ) -> Owners:
-    """The preferred leader of each partition; None where no replica is healthy."""
+    """The preferred leader of each partition; None where no replica is healthy. `yielding` may be a dict
+    of positive numbers: where all replicas yield, those with the lowest number lead."""
     choices = [_choices(group, healthy, yielding) for group in replicas]
     owner = [candidates[0] if candidates else None for candidates in choices]
     counts = Counter(owner)
@@ -92,7 +93,14 @@ def owners(
 
 def _choices(group: Sequence[str], healthy: Collection[str], yielding: Collection[str]) -> list[str]:
     able = [member for member in group if member in healthy]
-    return [member for member in able if member not in yielding] or able
+    if not yielding:
+        return able
+    least = min((_reluctance(member, yielding) for member in able), default=0)
+    return [member for member in able if _reluctance(member, yielding) == least]
+
+
+def _reluctance(member: str, yielding: Collection[str]) -> int:
+    return yielding.get(member, 0) if isinstance(yielding, dict) else int(member in yielding)
 
 
 def even_out(
@@ -163,4 +171,4 @@ def succession(
     """
     first = [owner] if owner is not None and owner in replica_set and owner in healthy else []
     others = [member for member in replica_set if member in healthy and member != owner]
-    return (*first, *sorted(others, key=lambda member: member in yielding))
+    return (*first, *sorted(others, key=lambda member: _reluctance(member, yielding)))

@@ -42,11 +42,17 @@ class Readiness(Enum):
     """Whether a node is ready to lead the partitions that placement would give it."""
 
     WILLING = "willing"
+    PAUSES = "pauses"
+    """It leads only where no willing replica can: it pauses repeatedly."""
     YIELDS = "yields"
     """It leads only where no other healthy replica can: its disk is nearly full."""
     LEAVES = "leaves"
     """Like YIELDS, and it does not campaign either: it is shutting down."""
 
+
+_RELUCTANCE = {Readiness.PAUSES: 1, Readiness.YIELDS: 3, Readiness.LEAVES: 3}
+_CORDONED = 2
+"""Where no replica is willing, the lowest number leads. A node that rejects appends is the last choice."""
 
 REPLICATION_FACTOR = 3
 """The default. A partition never has more replicas than there are members."""
@@ -169,6 +175,7 @@ class NodeRegistry:
         self._rank = {member: rank for rank, member in enumerate(members)}
         self._nodes = {member: Node(member) for member in members}
         self._out_of_reach: set[str] = set()
+        self._cordoned: tuple[str, ...] = ()
         self._rows: placement.ReplicaSets | None = None
         """The nodes of each partition according to the cluster map; None if placement computes them."""
         self._voters: dict[int, frozenset[str]] = {}
@@ -238,6 +245,12 @@ class NodeRegistry:
         node = self._nodes.get(node_id)
         if node is not None and node.readiness is not readiness:
             self._nodes[node_id] = replace(node, readiness=readiness)
+            self._health_changed()
+
+    def set_cordoned(self, node_ids: tuple[str, ...]) -> None:
+        """Record the nodes that an operator wants to lead nothing."""
+        if node_ids != self._cordoned:
+            self._cordoned = node_ids
             self._health_changed()
 
     def set_node_yields(self, node_id: str, yields: bool) -> None:
@@ -419,8 +432,12 @@ class NodeRegistry:
             return row
         return (*[member for member in row if member in voters], *sorted(voters.difference(row)))
 
-    def _yielding(self) -> set[str]:
-        return {node.id for node in self._nodes.values() if node.readiness is not Readiness.WILLING}
+    def _yielding(self) -> dict[str, int]:
+        yielding = dict.fromkeys(self._cordoned, _CORDONED)
+        for node in self._nodes.values():
+            if node.readiness is not Readiness.WILLING:
+                yielding[node.id] = max(yielding.get(node.id, 0), _RELUCTANCE[node.readiness])
+        return yielding
 
     def _forget_leaderships(self, node_id: str) -> None:
         self._leaders = [None if leader == node_id else leader for leader in self._leaders]

@@ -46,7 +46,11 @@ class NodeView(Status, frozen=True, kw_only=True):
     machine: Annotated[
         str, Meta(description="The first node of the member's machine. Empty for that node itself.")
     ] = ""
-    yields: Annotated[bool, Meta(description="The member is handing its leaderships to other nodes.")]
+    yields: Annotated[bool, Meta(description="The member gives up leadership: it cannot store appends.")]
+    pausing: Annotated[bool, Meta(description="The member gives up leadership: it pauses repeatedly.")] = (
+        False
+    )
+    cordoned: Annotated[bool, Meta(description="An operator has told the member to lead nothing.")] = False
     damaged: Annotated[
         tuple[int, ...], Meta(description="The partitions whose replica on the member is corrupt.")
     ]

@@ -141,6 +141,8 @@ class Replica:
         """The number of outcomes so far. No commit index or leadership changes without one."""
         self.sample: tuple[int, ...] = ()
         """What the heartbeats report about this node's traffic."""
+        self.users_digest = 0
+        """What the heartbeats report about this node's users."""
         self.sent_groups: Sequence[GroupStatus] = ()
         """The groups in the latest heartbeat that was sent."""
         # Bound directly, because they run for each request.
@@ -174,6 +176,8 @@ class Replica:
             for peer in self.core.links_in_doubt():
                 self.core.link_traffic(peer, self._links.traffic(peer), self._clock())
             self.core.tick(self._clock())
+        else:
+            self.core.pauses.ignore_until(self._clock())
 
     # -- requests from the node
 
@@ -191,6 +195,7 @@ class Replica:
         self.core.adopt(
             members, newest.replicas, newest.version, self._clock(), renewed=renewed, domains=domains
         )
+        self.core.cordon(newest.cordoned)
 
     def host(self, state: PartitionState, generation: int) -> None:
         """Start hosting a partition as replica number `generation`, with an empty log."""
@@ -287,6 +292,7 @@ class Replica:
         for peer, beat in beats.items():
             beat.wall_us = wall_us
             beat.sample = self.sample
+            beat.users_digest = self.users_digest
             self.sent_groups = beat.groups
             self._links.send_beat(peer, beat)
         return len(beats)

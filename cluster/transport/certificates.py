@@ -125,6 +125,11 @@ class NodeCertificates:
             self._look()
         return self._contexts
 
+    def has_failed_reload(self) -> bool:
+        """Whether the files are invalid now, so that earlier certificates are in use."""
+        _ = self.now
+        return bool(self._last_error)
+
     def shown_by(self, transport: asyncio.BaseTransport) -> ProvenIdentities:
         """The identities in the other side's certificate; none if it presented no certificate."""
         connection = transport.get_extra_info("ssl_object")

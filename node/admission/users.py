@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -93,6 +95,20 @@ class Users:
 
     def __len__(self) -> int:
         return len(self._by_name)
+
+    @cached_property
+    def digest(self) -> int:
+        """A positive number that identifies these users, whatever the order and the layout of their file.
+        Nodes compare it, so a later release must compute the same number for the same file."""
+        users = {
+            user.name: [
+                sorted(user.credentials),
+                sorted([sorted(names) for names in grant] for grant in user.grants),
+                {name: limit for name, limit in user.limits._asdict().items() if limit is not None},
+            ]
+            for user in self
+        }
+        return 1 + int.from_bytes(hashlib.sha256(json.dumps(users, sort_keys=True).encode()).digest()[:6])
 
     def named(self, name: str) -> User | None:
         """The user of this name."""

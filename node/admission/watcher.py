@@ -62,6 +62,10 @@ class UsersWatcher:
         self.now = read_users(path)
         self.on_change: list[Callable[[Users, Users], None]] = []
         """Called with the old and the new users after each reload."""
+        self.on_failure: Callable[[str], object] = lambda reason: None
+        """Called after each reload that has failed."""
+        self.has_failed_reload = False
+        """Whether the latest reload has failed, so that earlier users are in effect."""
         self._reload_requested = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -101,6 +105,8 @@ class UsersWatcher:
             try:
                 after = await self._read_in_thread()
             except (ConfigFault, RuntimeError) as fault:  # or no thread could be started; keep polling
+                self.has_failed_reload = True
+                self.on_failure(str(fault))
                 self._audit.acted(
                     "", "", "reload users", "faulty: they stay as they were", fault=str(fault)
                 )
@@ -133,6 +139,7 @@ class UsersWatcher:
         outcome: Users | ConfigFault
         try:
             outcome = read_users(self._path)
+            _ = outcome.digest  # computed here, and not on the event loop
         except ConfigFault as fault:
             outcome = fault
         time.sleep(SETTLE_S)
@@ -145,6 +152,7 @@ class UsersWatcher:
 
     def _apply(self, after: Users) -> None:
         before, self.now = self.now, after
+        self.has_failed_reload = False
         self._audit.acted("", "", "reload users", "done", users=changes(before, after) or "as before")
         for callback in self.on_change:
             callback(before, after)

@@ -28,7 +28,7 @@ _BY_FOLDER = {
     "cluster.consensus": "balance candidacy environment group leadership"
     " link_health log messages multiraft progress quorum reads"
     " reassignment syncs validation",
-    "cluster.membership": "clocks liveness registry replica_names router",
+    "cluster.membership": "clocks liveness pauses registry replica_names router",
     "cluster.protocol": "codec fast_decode frames layout message_codec node_session payload session",
     "cluster.shell": "replica",
     "cluster.sockets": "connection",

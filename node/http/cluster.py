@@ -110,6 +110,12 @@ class ReplaceMember(_ChangeBody, forbid_unknown_fields=True, kw_only=True):
     node: str
 
 
+class CordonMember(_ChangeBody, forbid_unknown_fields=True, kw_only=True):
+    """The member to cordon or uncordon."""
+
+    node: str
+
+
 class FoundWithout(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The nodes without which the cluster is to be founded."""
 
@@ -233,6 +239,23 @@ class MembershipRoutes:
         return await self._change(request, "replace", ReplaceMember, _replace)
 
     @_membership_change(
+        "POST /v1/cluster/cordon", "cordonMember", CordonMember, {"map_version": 0, "node": "n2"}
+    )
+    async def cordon(self, request: web.Request) -> web.Response:
+        """Let a member lead only where no other replica can.
+
+        It continues to vote and to replicate.
+        """
+        return await self._change(request, "cordon", CordonMember, partial(_cordon, cordoned=True))
+
+    @_membership_change(
+        "POST /v1/cluster/uncordon", "uncordonMember", CordonMember, {"map_version": 0, "node": "n2"}
+    )
+    async def uncordon(self, request: web.Request) -> web.Response:
+        """Let a cordoned member lead its partitions again."""
+        return await self._change(request, "uncordon", CordonMember, partial(_cordon, cordoned=False))
+
+    @_membership_change(
         "POST /v1/cluster/join",
         "join",
         Newcomer,
@@ -323,6 +346,11 @@ async def _remove(controller: Controller, asked: RemoveMember) -> ClusterMap:
 async def _replace(controller: Controller, asked: ReplaceMember) -> ClusterMap:
     await controller.do_without(asked.node)
     make = partial(changes.replace, node=asked.node, living=controller.living(), voters=_ASKED)
+    return await controller.change(make, asked.map_version)
+
+
+async def _cordon(controller: Controller, asked: CordonMember, *, cordoned: bool) -> ClusterMap:
+    make = partial(changes.cordon, node=asked.node, cordoned=cordoned)
     return await controller.change(make, asked.map_version)
 
 

@@ -235,6 +235,12 @@ METRICS: Mapping[str, Gauge | Counter | Latency] = {
         "Times that a connection was refused, closed or delayed at a connection limit, by limit.",
         ("limit",),
     ),
+    "pauses": Counter(
+        "Times that the process or a sync stalled for longer than suspicion_timeout, by cause.", ("cause",)
+    ),
+    "yielding": Gauge("1 while this node leaves leadership to other nodes, by reason.", ("reason",)),
+    "reload_failed": Gauge("1 while the users or the certificates cannot be reloaded, by file.", ("file",)),
+    "users_differ": Gauge("1 while the running nodes have different users."),
     "security_transitional": Gauge(
         "1 while tls.mode or auth.anonymous lets this node accept plain or anonymous callers."
     ),

@@ -50,6 +50,7 @@ from allsource.storage.model.errors import (
     MapChanged,
     NotFound,
     Overloaded,
+    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import NewEvent
@@ -150,6 +151,7 @@ class Controller:
             if changed == base:
                 return newest
             self._check_addresses(base, changed)
+            self._check_cordons(base, changed)
             if _resizes(base, changed) and (refusal := self._resize_refusal(changed.members)) is not None:
                 raise refusal
             with suppress(WrongExpectedVersion):
@@ -178,6 +180,15 @@ class Controller:
             member.id: self._locate(member).address for member in before.members if member.id in living
         }
         check_reachable(before, after, listening, self._groups.voting_nodes())
+
+    def _check_cordons(self, before: ClusterMap, after: ClusterMap) -> None:
+        """An earlier release ignores a cordon, and drops it when it changes the map."""
+        if {*after.cordoned} - {*before.cordoned} and (outdated := sorted(self._groups.outdated_peers)):
+            raise UpgradeRequired(
+                "a cordon needs version 0.8 on every member, and these were last seen running an older one:"
+                f" {', '.join(outdated)}. Upgrade and start them. Nothing was changed",
+                nodes=outdated,
+            )
 
     async def do_without(self, node: str) -> None:
         """Raise `InvalidRequest` if a partition has no quorum without this member, which is down and whose

@@ -17,6 +17,7 @@ from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.membership.cluster_map import Member as MapMember
 from allsource.cluster.membership.domains import FailureDomains
 from allsource.cluster.membership.founding import founding_id
+from allsource.cluster.membership.pauses import MEMORY_US
 from allsource.cluster.membership.recovery import highest_generation
 from allsource.cluster.membership.router import RequestRouter
 from allsource.cluster.protocol.incarnations import LogEnd
@@ -25,6 +26,7 @@ from allsource.config.schema import Settings
 from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.leadership import LeadershipLog
+from allsource.node.observe.pause_watch import PauseWatch
 from allsource.node.reconcile.controller import Controller
 from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
 from allsource.node.reconcile.reconciler import Reconciler
@@ -168,6 +170,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
         _start_history(storage, present, damage.states())
     states = damage.states()
     core = _build_core(context, present, local.kept, states)
+    core.cordon(present.cordoned)
     driver = _build_driver(context, core, states)
     cluster_clock, entries = ClusterClock(), RecentEntries(storage)
     clocks, window_us = context.clocks, settings.scavenge.deduplication_window_ms * 1000
@@ -187,6 +190,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     stored_errors = _build_stored_errors(base)
     polls = (
         disk.poll,
+        PauseWatch(core, log).poll,
         clock.poll,
         ClockMarks(context.storage, driver.replica, service.submit, base.timestamp_us).poll,
         reconciler.poll,
@@ -418,6 +422,7 @@ def _build_core(
             catch_up_bytes_per_s=settings.storage.catch_up_bytes_per_s,
             syncs_commits=settings.storage.traits.shows_at_sync,
             founding_history=_founding_history(context),
+            pause_memory_us=MEMORY_US,
         ),
         replication_factor=present.replication_factor,
         partition_count=present.partitions,

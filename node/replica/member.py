@@ -109,6 +109,8 @@ class ServingNode:
         self._stuck = LogBackoff(clock)
         self._logged_stuck = False
         self._led: set[int] = set()
+        self.users_digests: dict[str, int] = {}
+        """By peer, the `users_digest` of its latest heartbeat."""
         self.submit = service.submit
         self.propose_queued = batcher.propose_queued
         self.synced = instruments.synced
@@ -163,6 +165,7 @@ class ServingNode:
     def beat(self, peer: str, beat: Heartbeat) -> None:
         """Handle a peer's heartbeat."""
         self.driver.beat(peer, beat)
+        self.users_digests[peer] = beat.users_digest
         machine = self.reconciler.machines.get(peer, peer)
         if beat.wall_us and machine != self.reconciler.machines.get(self.core.node_id):
             self._cluster_clock.heard(machine, beat.wall_us, self._clock())

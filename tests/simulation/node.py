@@ -75,6 +75,8 @@ class SimNode:
         """The real driver, if the plan selects the real node code. Otherwise this class models the loop."""
         self.is_full = False
         """Whether the disk has no free space for new appends."""
+        self.cordoned: tuple[str, ...] = ()
+        """The cordoned nodes in the map that this node has stored."""
         self.leaving = False
         self.leading: dict[int, int] = {}
         """Partitions that this process leads, and the terms in which it does."""
@@ -161,6 +163,7 @@ class SimNode:
             map_version=newest.version if newest is not None else 0,
             domains=FailureDomains(newest.members if newest is not None else ()),
         )
+        self.core.cordon(self.cordoned)
         make = self._tools.service or (NodeCode if self.plan.real_node else Service)
         self.driver = make_driver(self) if make is NodeCode else None
         self.is_broken = self.work_raises = False
@@ -211,6 +214,11 @@ class SimNode:
             self.do(self.driver.yield_leadership, yields)
         else:
             self.do(lambda: self.core.yield_leadership(yields, self.clock()))
+
+    def cordon(self, nodes: tuple[str, ...]) -> None:
+        """A cluster map with these cordons arrives."""
+        self.cordoned = nodes
+        self.do(lambda: self.core.cordon(nodes))
 
     def leave(self) -> None:
         """SIGTERM: hand leadership over, then exit."""

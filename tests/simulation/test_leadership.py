@@ -7,24 +7,27 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from random import Random
 
 import pytest
 
 from allsource.cluster.consensus.messages import Append, Role
 from allsource.cluster.consensus.multiraft import ConsensusConfig
+from tests.seeds import draw_seed
 from tests.simulation.clients import Client
 from tests.simulation.draw import draw_plan
 from tests.simulation.history import OK, REFUSED, AppendOperation
 from tests.simulation.invariants import Violation
 from tests.simulation.network import DATA
 from tests.simulation.node import SimNode
-from tests.simulation.plan import DiskPlan, LoadPlan, NetworkPlan
+from tests.simulation.plan import DiskPlan, Fault, LoadPlan, NetworkPlan
 from tests.simulation.simulation import Simulation
 
 pytestmark = pytest.mark.long
 
 SECOND = 1_000_000
 SYNC_US = 200
+PAUSE_MEMORY = 10 * SECOND
 SUSPICION = ConsensusConfig().suspicion_us
 
 
@@ -46,7 +49,7 @@ class Cluster:
             nodes=nodes,
             partitions=partitions,
             replication_factor=factor,
-            consensus=ConsensusConfig(heartbeat_us=heartbeat_us),
+            consensus=ConsensusConfig(heartbeat_us=heartbeat_us, pause_memory_us=PAUSE_MEMORY),
             network=NetworkPlan(ordered=ordered, delay_us=200, jitter_us=100, give_up_us=SECOND),
             disk=DiskPlan(SYNC_US, 1),
             load=LoadPlan(clients=0, timeout_us=2 * SECOND, attempts=5),
@@ -94,6 +97,23 @@ class Cluster:
             tried.append(self.append())
             self.pass_time(20_000)
         return min(o.returned for o in tried if o.outcome == OK) - began
+
+    def shares(self) -> Counter[str | None]:
+        return Counter(self.owners())
+
+    def pause(self, *names: str) -> None:
+        """Freeze these nodes for long enough to fail over, and then let the cluster rebalance."""
+        for name in names:
+            self.nodes[name].pause()
+        self.pass_time(2 * SUSPICION)
+        for name in names:
+            self.nodes[name].resume()
+        self.pass_time(3 * SUSPICION)
+
+    def cordon(self, *names: str) -> None:
+        for node in self.nodes.values():
+            node.cordon(names)
+        self.pass_time(3 * SECOND)
 
     def elections(self) -> int:
         return len(self.simulation.history.elections)
@@ -345,3 +365,115 @@ def test_slow_disks_on_all_nodes_depose_no_leader() -> None:
     cluster.pass_time(2 * SECOND)
     assert cluster.elections() == settled
     assert {operation.outcome for operation in cluster.simulation.history.appends} == {OK}
+
+
+# -- "Leadership" in docs/guarantees.md (rule 48)
+
+BALANCED = {"n1": 2, "n2": 2, "n3": 2}
+WITHOUT_N3 = {"n1": 3, "n2": 3}
+
+
+@pytest.mark.parametrize("real_node", [False, True])
+def test_a_node_yields_from_its_third_pause_until_the_pauses_have_ended(real_node) -> None:
+    cluster = Cluster(3, partitions=6, real_node=real_node)
+    for _ in range(3):
+        assert cluster.shares() == BALANCED
+        cluster.pause("n3")
+    settled = cluster.elections()
+    for _ in range(7):
+        cluster.pause("n3")
+    cluster.pass_time(PAUSE_MEMORY - 2 * SECOND)
+    assert (cluster.shares(), cluster.elections()) == (WITHOUT_N3, settled)
+    cluster.pass_time(2 * SECOND)
+    assert cluster.shares() == BALANCED
+
+
+def test_a_node_whose_disk_stalls_repeatedly_yields() -> None:
+    cluster = Cluster(3, partitions=6, real_node=True)
+    sick = cluster.nodes["n3"]
+    for _ in range(3):
+        assert cluster.shares() == BALANCED
+        sick.sync_factor = 3 * SUSPICION // SYNC_US
+        cluster.append()
+        cluster.pass_time(SUSPICION)
+        sick.sync_factor = 1
+        cluster.pass_time(4 * SECOND)
+    assert (cluster.shares(), sick.core.pauses.series) == (WITHOUT_N3, {"sync": 3})
+
+
+def test_nodes_that_pause_together_do_not_yield() -> None:
+    cluster = Cluster(3, partitions=6)
+    for _ in range(4):
+        cluster.pause(*cluster.nodes)
+    assert not any(node.core.pauses.should_yield for node in cluster.nodes.values())
+
+
+def test_if_all_nodes_yield_all_lead() -> None:
+    cluster = Cluster(3, partitions=6)
+    for name in [*cluster.nodes] * 4:
+        cluster.pause(name)
+    cluster.pass_time(3 * SECOND)
+    assert all(node.core.pauses.should_yield for node in cluster.nodes.values())
+    assert cluster.shares() == BALANCED
+    cluster.cordon(*cluster.nodes)
+    assert cluster.shares() == BALANCED
+
+
+def test_a_cordoned_node_votes_and_replicates_and_leads_only_if_no_other_can() -> None:
+    cluster = Cluster(3, partitions=6)
+    cluster.cordon("n3")
+    assert cluster.shares() == WITHOUT_N3
+    cluster.nodes["n1"].crash()
+    cluster.time_to_commit()
+    cluster.pass_time(2 * SECOND)
+    assert cluster.shares() == {"n2": 6}
+    cluster.nodes["n2"].yield_leadership(True)  # its disk is full
+    cluster.pass_time(2 * SECOND)
+    assert cluster.shares() == {"n3": 6}
+    cluster.nodes["n2"].yield_leadership(False)
+    cluster.nodes["n1"].start()
+    cluster.cordon()
+    assert cluster.shares() == BALANCED
+
+
+def test_no_node_yields_until_the_last_one_is_upgraded(monkeypatch) -> None:
+    cluster = Cluster(3, partitions=6)
+    take_beat = SimNode._take_beat
+
+    def with_n1_on_0_7(node, sender, beat):
+        if sender == "n1":
+            beat.pausing = None
+        take_beat(node, sender, beat)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SimNode, "_take_beat", with_n1_on_0_7)
+        for _ in range(3):
+            cluster.pause("n3")
+        assert cluster.shares() == BALANCED
+    cluster.pass_time(3 * SECOND)
+    assert cluster.shares() == WITHOUT_N3
+
+
+def test_all_checkers_hold_under_random_pauses_and_cordons() -> None:
+    """Each node learns of a cordon at another time, so the views differ."""
+    random = Random(seed := draw_seed())
+    plan = draw_plan(seed, "calm")
+    timeout = plan.consensus.suspicion_us
+    pauses = (
+        Fault("pause", n * 4 * timeout, random.randint(timeout, 3 * timeout), (0,)) for n in range(1, 5)
+    )
+    crash = Fault("crash_leader", random.randrange(18 * timeout), timeout, (0,))
+    simulation = Simulation(
+        replace(
+            plan,
+            consensus=replace(plan.consensus, pause_memory_us=5 * timeout),
+            load=replace(plan.load, clients=1),
+            duration_us=20 * timeout,
+            faults=(*pauses, crash),
+        )
+    )
+    cordoned = tuple(node.name for node in simulation.nodes if random.random() < 0.4)
+    for node in simulation.nodes:
+        simulation.world.at(random.randrange(8 * timeout), node.cordon, cordoned)
+        simulation.world.at(random.randrange(14 * timeout, 20 * timeout), node.cordon, ())
+    simulation.run()

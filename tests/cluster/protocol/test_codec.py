@@ -443,13 +443,20 @@ def test_peer_messages_may_have_more_fields_in_a_later_version() -> None:
     assert decode_beat([*listed, "new"]) == beat
 
 
+def test_a_heartbeat_of_0_7_says_nothing_about_pauses_and_users() -> None:
+    beat = replace(BEAT, pausing=False, users_digest=1 << 48)
+    listed = unpack(encode_beat(beat))
+    assert decode_beat(listed) == beat
+    assert decode_beat(listed[:-2]) == replace(BEAT, pausing=None, users_digest=0)
+
+
 def test_a_heartbeat_may_have_a_sample() -> None:
     beat = replace(BEAT, sample=(1, 2_000_000, 7))
     listed = unpack(encode_beat(beat))
     assert decode_beat(listed) == beat
-    assert decode_beat(listed[:-1]) == BEAT, "as release 103af6a sends it"
+    assert decode_beat(listed[:-3]) == BEAT, "as release 103af6a sends it"
     for sample in (None, [-1], [1.5], [True], [[1]], [0] * 65):
-        assert refusal(decode_beat, msgpack.packb([*listed[:-1], sample])).code == "malformed"
+        assert refusal(decode_beat, msgpack.packb([*listed[:-3], sample])).code == "malformed"
 
 
 @pytest.mark.parametrize("message", MESSAGES)

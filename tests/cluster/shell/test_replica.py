@@ -16,6 +16,7 @@ from allsource.cluster.consensus.messages import (
     Role,
     RoleChange,
 )
+from allsource.cluster.membership.pauses import Pauses
 from allsource.cluster.shell.replica import DISK_FULL_RETRY_US, Outcome, Replica, SyncFailed
 from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.model.log import HardState, PartitionState, PartitionWrite
@@ -38,6 +39,7 @@ class World:
         self.sync_fails: Exception | None = None
         self.sync_runs_for = 0
         self.ticks = 0
+        self.pauses = Pauses(SUSPICION_US, 0, self.now)
         world: Any = self
         states = {p: PartitionState(p, HardState(1, "", 7)) for p in (0, 1)}
         self.replica = Replica(

@@ -355,6 +355,8 @@ ROUTES = [
     Route("POST /v1/cluster/apply", "/v1/cluster/apply", ADMIN, {}),
     Route("POST /v1/cluster/remove", "/v1/cluster/remove", ADMIN, {}),
     Route("POST /v1/cluster/replace", "/v1/cluster/replace", ADMIN, {}),
+    Route("POST /v1/cluster/cordon", "/v1/cluster/cordon", ADMIN, {}),
+    Route("POST /v1/cluster/uncordon", "/v1/cluster/uncordon", ADMIN, {}),
     Route("POST /v1/cluster/found", "/v1/cluster/found", ADMIN, {}),
     Route("POST /v1/cluster/join", "/v1/cluster/join", ADMIN, {}),
     Route("POST /v1/backup/cut", "/v1/backup/cut", ADMIN, {"hold": False}),

@@ -39,7 +39,10 @@ from tests.waiting import until
 
 PROBES = {"GET /health/live", "GET /health/ready", "GET /health/stoppable"}
 OF_OPERATORS = (
-    *(f"/v1/cluster/{change}" for change in ("apply", "remove", "replace", "join", "found")),
+    *(
+        f"/v1/cluster/{change}"
+        for change in ("apply", "remove", "replace", "cordon", "uncordon", "join", "found")
+    ),
     *("/v1/backup", "/v1/cut", "/v1/checkpoints", "/v1/scavenge", "/metrics"),
 )
 """The prefixes of the paths that require the role `admin` or `ops`."""

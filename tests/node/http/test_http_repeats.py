@@ -6,6 +6,7 @@ import asyncio
 import json
 import re
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from itertools import count
 from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
@@ -285,6 +286,8 @@ MEMBERSHIP = {
     "applyMembers": ("apply", {"map_version": 0, "members": [_N4], "replication_factor": 1}),
     "removeMember": ("remove", {"map_version": 0, "node": "n3"}),
     "replaceMember": ("replace", {"map_version": 0, "node": "n3"}),
+    "cordonMember": ("cordon", {"map_version": 0, "node": "n3"}),
+    "uncordonMember": ("uncordon", {"map_version": 0, "node": "n2"}),
     "foundCluster": ("found", {"without": ["n3"]}),
 }
 
@@ -687,6 +690,7 @@ async def test_a_node_administers_itself_once(operation, monkeypatch):
 @pytest.mark.parametrize("operation", MEMBERSHIP)
 async def test_the_membership_changes_once(operation):
     controller, (action, body) = cluster_routes.ToyController(), MEMBERSHIP[operation]
+    controller.map = replace(controller.map, cordoned=("n2",))
     app = cluster_routes.http_app(lambda: controller)
     status = await _signed_twice(app, cluster_routes.SECRET, "POST", f"/v1/cluster/{action}", body)
     assert controller.map.version == (status == 200)

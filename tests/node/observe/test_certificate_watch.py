@@ -216,3 +216,21 @@ async def test_a_running_node_reports_an_expiry_everywhere(site, tmp_path, capsy
         assert ("n2" in warning["message"], warning["fails_check"]) == (True, True)
     finally:
         await nodes.stop()
+
+
+async def test_certificates_that_cannot_be_reloaded_are_reported(site, tmp_path, monkeypatch):
+    monkeypatch.setattr("allsource.cluster.transport.certificates.LOOK_S", 0)
+    site.files.files("n1", by=site.ca, period=LONG)
+    paths = {"cert": "n1.pem", "key": "n1.key", "peer_ca": "nodes-ca.pem"}
+    tls = TlsSettings(**{name: str(tmp_path / path) for name, path in paths.items()})
+    nodes = Nodes(settings_in(tmp_path, 1, cluster_name=CLUSTER, tls=tls))
+    try:
+        await nodes.start()
+        view = nodes.running["n1"].parts.participation.view
+        (tmp_path / "n1.pem").write_text("truncated")
+        assert "reload" in [warning["kind"] for warning in view.describe()["warnings"]]
+        assert ("reload_failed", True, "certificates") in view.samples()
+        site.files.files("n1", by=site.ca, period=LONG)
+        assert ("reload_failed", False, "certificates") in view.samples()
+    finally:
+        await nodes.stop()

@@ -20,6 +20,7 @@ from allsource.cluster.consensus.messages import (
     RoleChange,
 )
 from allsource.cluster.consensus.validation import ProtocolViolation
+from allsource.cluster.membership.pauses import Pauses
 from allsource.cluster.shell.replica import DISK_FULL_RETRY_US, Outcome
 from allsource.node.replica.driver import Driver
 from allsource.storage.files.sync_thread import SyncThread
@@ -41,6 +42,7 @@ class Core:
         self.orders: list[Ready] = []
         self.done: list[Any] = []
         self.ticks = 0
+        self.pauses = Pauses(SUSPICION_US, 0, clock())
         self.deadline = clock() + 60_000_000
         self.groups: dict[int, Any] = {}
 

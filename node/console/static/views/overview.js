@@ -213,11 +213,13 @@ function nodeTable(status, partitions, history) {
   return table(columns, status.nodes.map(row));
 }
 
-function nodeBadges({ state, membership, yields, damaged }) {
+function nodeBadges({ state, membership, yields, pausing, cordoned, damaged }) {
   return [
     badge(STATE_KINDS[state] ?? "muted", state),
     membership !== "member" && badge("info", membership),
     yields && state !== "down" && badge("warn", "disk nearly full"),
+    pausing && badge("warn", "pauses repeatedly"),
+    cordoned && badge("info", "cordoned"),
     damaged.length > 0 && badge("warn", "damaged"),
   ];
 }
