@@ -130,6 +130,33 @@ tests:
           - {labels: '{alertname="AllsourceCertificateLastDay"}', value: 1}
           - {labels: '{alertname="AllsourceConnectionsRefused"}', value: 1}
 
+  - name: one pause, one restart and the rollout of a file are silent, and lasting faults are not
+    interval: 1m
+    input_series:
+      - series: 'up{job="allsource", instance="n1"}'
+        values: 1+0x60
+      - series: 'allsource_node_info{job="allsource", instance="n1", cluster="shop"}'
+        values: 1+0x60
+      - series: 'allsource_pauses_total{job="allsource", instance="n1", cause="process"}'
+        values: 0 0 1+0x28 2+1x29
+      - series: 'allsource_partition_term{job="allsource", instance="n1", partition="0"}'
+        values: 1 1 2 3 4 5+0x25 6+2x29
+      - series: 'allsource_reload_failed{job="allsource", instance="n1", file="users"}'
+        values: 0+0x9 1 0+0x19 1+0x29
+      - series: 'allsource_users_differ{job="allsource", instance="n1"}'
+        values: 0+0x9 1 0+0x19 1+0x29
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - {labels: '{alertname="AllsourceNodePausing"}', value: 1}
+          - {labels: '{alertname="AllsourceLeadersChanging"}', value: 1}
+          - {labels: '{alertname="AllsourceReloadFailed"}', value: 1}
+          - {labels: '{alertname="AllsourceUsersDiffer"}', value: 1}
+
   - name: a young short-lived certificate is no problem, and an expired spare CA is not critical
     interval: 1m
     input_series:

@@ -197,6 +197,34 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses connections at its limit for {{ $labels.limit }}."
           description: "Its log has the limit's value, and says what to do."
+      - alert: AllsourceNodePausing
+        expr: sum by (job, instance) (increase(allsource_pauses_total[15m])) > 2.5
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} pauses repeatedly, or its syncs are slow."
+          description: "See A node pauses in docs/operating/troubleshooting.md."
+      - alert: AllsourceLeadersChanging
+        expr: >-
+          max by (job, cluster)
+          (changes(allsource_partition_term[30m]) * on (job, instance) group_left (cluster) allsource_node_info) > 6
+        labels: {severity: warning}
+        annotations:
+          summary: "A partition of {{ $labels.cluster }} changes its leader frequently."
+          description: "Writers stall at each change. Look for a node that restarts or pauses, and check the network."
+      - alert: AllsourceReloadFailed
+        expr: allsource_reload_failed == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reload its {{ $labels.file }}."
+          description: "It still uses the previous ones. Its log has the reason."
+      - alert: AllsourceUsersDiffer
+        expr: allsource_users_differ == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} and a peer have different users."
+          description: "A revoked token may still work. Copy the current users file to every machine."
       - alert: AllsourceInternalErrors
         expr: increase(allsource_errors_total[5m]) > 0
         labels: {severity: warning}
