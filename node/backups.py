@@ -15,6 +15,7 @@ from allsource.node.cut import CutParticipant
 from allsource.node.http.backups import LogPage
 from allsource.node.replica.member import ServingNode
 from allsource.storage.interface import Storage
+from allsource.storage.model.cleanup.backup_wait import LAST_BACKUP
 from allsource.storage.model.cleanup.scavenge import pending_barrier, progress_of, rewritten_as_of
 from allsource.storage.model.clock import AHEAD_MAX_US
 from allsource.storage.model.deletion.deletions import record_of
@@ -24,8 +25,6 @@ from allsource.storage.model.log import StreamSlice
 from allsource.storage.model.partition import deletions_stream
 
 PAGE_BYTES = 512 << 10
-_LAST_BACKUP = "last-backup"
-"""A key of `Storage.put_meta`: the instant of the newest complete backup, in microseconds since 1970."""
 
 
 class Backups:
@@ -109,17 +108,17 @@ class Backups:
 
     async def completed(self, age_s: float) -> None:
         """Remember a complete backup of the cluster as it was `age_s` ago."""
-        now_us, stored_us = self._wall_us(), int(self._storage.get_meta(_LAST_BACKUP) or 0)
+        now_us, stored_us = self._wall_us(), int(self._storage.get_meta(LAST_BACKUP) or 0)
         at_us = now_us - int(age_s * 1e6)
         if not at_us <= stored_us <= now_us:  # a later time is from a clock that was ahead
-            self._storage.stage_meta({_LAST_BACKUP: b"%d" % at_us})
+            self._storage.stage_meta({LAST_BACKUP: b"%d" % at_us})
         await asyncio.to_thread(self._storage.sync_meta)
 
 
 def backup_age_s(storage: Storage, now_s: float) -> float:
     """The age of the newest backup that this node was told of; NaN if there is none, or if a clock that was
     ahead has dated it."""
-    stored = storage.get_meta(_LAST_BACKUP)
+    stored = storage.get_meta(LAST_BACKUP)
     if stored is None or int(stored) > now_s * 1e6 + AHEAD_MAX_US:
         return math.nan
     return max(0.0, now_s - int(stored) / 1e6)

@@ -35,7 +35,7 @@ from allsource.node.replica.driver import Driver
 from allsource.node.replica.exit import end_for_failed_sync
 from allsource.node.replica.member import ServingNode
 from allsource.node.replica.monitors import ClockWatch, DiskWatch, PeerWatch, Poller
-from allsource.node.replica.scavenger import Scavenger
+from allsource.node.replica.scavenger import Scavenger, backup_wait
 from allsource.node.replica.scrub import Scrub
 from allsource.node.replica.timers import Timers
 from allsource.node.requests.context import RequestContext
@@ -379,6 +379,13 @@ def _build_scavenger(
         refusal=context.deletion_refusal,
         apply_policies=retention.apply_now,
         remove_errors=errors.remove_now,
+        wait=lambda: backup_wait(
+            context.storage,
+            context.settings,
+            retention.stored.in_effect,
+            wall_us=context.clocks.wall(),
+            timestamp_us=base.timestamp_us(),
+        ),
         map_version=lambda: base.reconciler.map.version,
         loop=context.loop,
         steady_us=context.clocks.steady,

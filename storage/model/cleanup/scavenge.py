@@ -20,6 +20,9 @@ are four passes, each with its own cursor (`ScavengeProgress`):
    at once for a deletion that removes timers or the event of one. The empty record of a deletion stays
    as long as the deletion's own record, because a backup may still hold the timers that it cancelled.
 
+The first two passes stop before a record that waits for a backup (`backup_wait`). The later records that do
+not wait are cleared ahead of the cursor, so that erasures and retention still take effect.
+
 An entry with nothing left becomes a *gap*, and merges with adjacent gaps of its term, except across
 a fork. Every step is idempotent and stores its progress atomically with its changes, so a crash only
 repeats work.
@@ -35,6 +38,7 @@ import msgspec
 
 from allsource.storage.model.appends.kept_ids import keeps_ids
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.cleanup.backup_wait import BackupWait
 from allsource.storage.model.cleanup.retention_sizes import RetentionLog
 from allsource.storage.model.deletion.deletions import (
     INTACT,
@@ -166,9 +170,14 @@ class Scavenge:
         prune_entries_max: int = NUMBER_MAX,
         *,
         is_thorough: bool = False,
+        wait: BackupWait | None = None,
+        examined: int = 0,
     ) -> None:
         """Only moves dated `prune_until_us` or earlier displace others, and pruning examines about
-        `prune_entries_max` entries. With `is_thorough`, timer records are pruned like moves."""
+        `prune_entries_max` entries. With `is_thorough`, timer records are pruned like moves. `examined`
+        comes from the previous run, and only saves work."""
+        self.examined = examined
+        """The last version of the deletion stream that was cleared ahead of the cursor, or left to wait."""
         self.progress = progress_of(store, partition)
         self.has_more = False
         """Whether pruning stopped at `prune_entries_max`."""
@@ -194,20 +203,80 @@ class Scavenge:
         """The index and ordinal of each deletion record that a collected one `replaces`."""
         self._replaced_after: dict[tuple[str, int], int] = {}
         """By a collected record's mark and index, where its search ended. A later search skips to there."""
+        self._wait = wait
         self._current = DeletionView(store, partition, bound)
+        """The states before the first record that waits."""
+        self._ahead: dict[str, DeletionState] = {}
+        """The states that replace those while later records are cleared."""
         self._expired = DeletionView(store, partition, 0)
         """The states as of the newest record that is outside the deduplication window."""
         self._fork_ends = [fork.after for fork in forks_in(store.load(partition).configurations)]
 
     def steps(self) -> Iterator[None]:
         """Run all passes. Forgetting comes first, because it also clears what it touches."""
+        if self._wait:
+            yield from self._find_waiting(self._wait)
         yield from self._follow_records(forgets=True)
         yield from self._follow_records(forgets=False)
+        if self._wait:
+            yield from self._clear_ahead(self._wait)
         yield from self._prune("pruned")
         if self._store.has_format_4 and self._store.mark(self._partition, COUNT_MARK) is not None:
             yield from self._prune("timers")
 
     # -- finding the affected entries
+
+    def _find_waiting(self, wait: BackupWait) -> Iterator[None]:
+        for piece in self._records_after(self.progress.cleared):
+            record = self._record_at(piece) if piece.timestamp_us in wait.period_us else None
+            if record and wait.holds(record[0]):
+                self._current = DeletionView(self._store, self._partition, piece.index - 1)
+                return
+            yield
+
+    def _clear_ahead(self, wait: BackupWait) -> Iterator[None]:
+        records = self._records_after(max(self.examined, self.progress.cleared))
+        while True:
+            indexes, last = set[int](), 0
+            for piece in records:
+                last, record = piece.first_version, self._record_at(piece)
+                if record and not wait.holds(record[0]):
+                    yield from self._collect_ahead(piece, record[0], indexes)
+                yield
+                if len(indexes) + len(self._ahead) >= _INDEXES_MAX:
+                    break
+            if not last:
+                return
+            yield from self._rewrite(indexes)
+            self.examined = last
+            self._ahead.clear()
+            self._timers_cleared.clear()
+
+    def _collect_ahead(self, piece: StreamSlice, command: Deletion, indexes: set[int]) -> Iterator[None]:
+        stream = command.stream
+        yield from self._collect(piece, indexes, forgets=False)
+        if command.operation == "truncate" and not command.only_truncates:  # it concerns only timers
+            return
+        state = self._ahead[stream] = state_at(self._store, self._partition, stream, piece.index)[0]
+        if command.operation == "erase":  # it also covers the deleted events that wait
+            first, last = self._current.state_of(stream).first_version, state.first_version - 1
+            ranges = [(max(low, first), min(high, last)) for low, high in command.versions or [(1, last)]]
+            indexes.update((yield from self._indexes_of(stream, ranges)))
+
+    def _records_after(self, version: int) -> Iterator[StreamSlice]:
+        """The later records of the deletion stream, up to the bound."""
+        while True:
+            pieces = self._slices(self._stream, version + 1, _RECORDS_AT_ONCE)
+            if not (committed := [piece for piece in pieces if piece.index <= self._bound]):
+                return
+            yield from committed
+            version = committed[-1].first_version
+
+    def _record_at(self, piece: StreamSlice) -> tuple[Deletion, DeletionState] | None:
+        """None if a later record has superseded it."""
+        entry = self._entry(piece.index)
+        chunks = entry.chunks(entry.located_parts()[piece.part])
+        return record_in(chunks[0]) if chunks else None
 
     def _follow_records(self, *, forgets: bool) -> Iterator[None]:
         done = self.progress.forgotten if forgets else self.progress.cleared
@@ -216,7 +285,7 @@ class Scavenge:
             due = [
                 piece
                 for piece in self._slices(self._stream, done + 1, _RECORDS_AT_ONCE)
-                if piece.index <= self._bound
+                if piece.index <= self._current.bound
                 and (not forgets or piece.timestamp_us <= self._forget_until_us)
             ]
             for at, piece in enumerate(due):
@@ -241,11 +310,9 @@ class Scavenge:
     ) -> Generator[None, None, bool]:
         """Add the indexes of the entries that the deletion record at `piece` affects. Returns False if it
         is too early to forget them."""
-        entry = self._entry(piece.index)
-        chunks = entry.chunks(entry.located_parts()[piece.part])
-        if not chunks:  # a later record supersedes it
+        if (record := self._record_at(piece)) is None:
             return True
-        command, state = record_in(chunks[0])
+        command, state = record
         if forgets and state.remembered_from_us > self._forget_until_us:
             return False
         previous, previous_index = state_at(self._store, self._partition, command.stream, piece.index - 1)
@@ -258,19 +325,25 @@ class Scavenge:
             erased = set(state.erased).difference(previous.erased)
             ranges = [(previous.first_version, state.first_version - 1), *erased]
         yield
-        removed: set[int] = set()
-        for version, last in ranges:
-            while version <= last:
-                slices = self._slices(command.stream, version, min(_SLICES_AT_ONCE, last - version + 1))
-                removed.update(piece.index for piece in slices if piece.first_version <= last)
-                version = slices[-1].first_version + slices[-1].count if slices else last + 1
-                yield
+        removed = yield from self._indexes_of(command.stream, ranges)
         indexes.update(removed)
         if self._store.has_format_4:
             clears_all = not command.only_truncates
             until = piece.index if clears_all else (yield from self._last_firing(command.stream, removed))
             yield from self._collect_timers(stream_mark(command.stream), until, indexes)
         return True
+
+    def _indexes_of(
+        self, stream: str, ranges: Iterable[tuple[int, int]]
+    ) -> Generator[None, None, set[int]]:
+        indexes: set[int] = set()
+        for version, last in ranges:
+            while version <= last:
+                slices = self._slices(stream, version, min(_SLICES_AT_ONCE, last - version + 1))
+                indexes.update(piece.index for piece in slices if piece.first_version <= last)
+                version = slices[-1].first_version + slices[-1].count if slices else last + 1
+                yield
+        return indexes
 
     def _collect_replaced(
         self, command: Deletion, state: DeletionState, index: int, indexes: set[int]
@@ -434,7 +507,12 @@ class Scavenge:
         )
         if not keeps_ids(marks) and all(forgotten):
             return NewAppend(append_with(tuple(filler(part.count) for part in parts), marks, timers), ())
-        cleared = [_cleared(entry, each, self._state_of(each.part, self._current)) for each in located]
+        cleared = [
+            _cleared(
+                entry, each, self._ahead.get(each.part.stream) or self._state_of(each.part, self._current)
+            )
+            for each in located
+        ]
         data = tuple(packed for _, every in cleared for packed in every)
         return NewAppend(append_with(tuple(part for part, _ in cleared), marks, timers), data)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from uuid import uuid4
 
 import pytest
@@ -10,10 +11,19 @@ from msgspec.structs import replace
 
 from allsource.cluster.protocol.requests import ReadMark, ReadStream
 from allsource.config.schema import ScavengeSettings
+from allsource.node.backups import Backups
 from allsource.node.replica import scavenger
-from allsource.storage.model.appends.append import AppendRequest, append_part, deletion_request
+from allsource.storage.interface import Refusal
+from allsource.storage.model.appends.append import (
+    AppendRequest,
+    append_part,
+    deletion_request,
+    policy_request,
+)
+from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.cleanup import scavenge as model
 from allsource.storage.model.deletion import deletions
+from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.entry import GAP, Mark
 from allsource.storage.model.errors import AllsourceError, Corrupt, DiskFull, Overloaded
 from allsource.storage.model.events import NewEvent
@@ -21,6 +31,7 @@ from allsource.storage.model.log import HardState, PartitionWrite
 from tests.node.members import Cluster, streams_in, until
 
 PARTITIONS = 2
+HOUR_US = 3_600_000_000
 STREAM, OTHER = streams_in(0, 2, PARTITIONS)
 SECRET = b'"a secret"'
 
@@ -96,6 +107,48 @@ async def test_every_replica_removes_deleted_data_without_being_asked():
             assert secrets(cluster, node) == 0
             assert list(cluster.storages[node].verify(0)) == []
         assert (await write(cluster, ReadStream(OTHER))).current_version == 1
+
+
+async def report_backup(cluster, age_s=0):
+    await Backups(cluster.storages["n1"], lambda: None, lambda: time.time_ns() // 1000).completed(age_s)
+
+
+@pytest.mark.parametrize("end", ["backup", "time", "request", "filling disk", "full disk", "policy"])
+async def test_a_truncation_waits_for_the_next_backup(monkeypatch, end):
+    async with nodes(1) as cluster:
+        storage = cluster.storages["n1"]
+        await report_backup(cluster, age_s=60)
+        await append(cluster, 2)
+        await append(cluster, stream=OTHER)
+        for command in (deletions.truncation(STREAM, 3), deletions.erasure(OTHER)):
+            await write(cluster, deletion_request(command, uuid4().bytes, PARTITIONS))
+        await until(lambda: secrets(cluster) < 3)  # the erasure does not wait
+        cluster.ahead_us["n1"] = 25 * HOUR_US
+        await rounds(cluster, monkeypatch)
+        assert secrets(cluster) == 2
+        assert (await write(cluster, ReadStream(STREAM))).events() == []
+        if end == "backup":
+            await report_backup(cluster)
+        elif end == "time":
+            cluster.ahead_us["n1"] = 26 * HOUR_US
+        elif end == "request":
+            assert await requested(cluster) == []
+        elif end == "filling disk":
+            sizes = {"disk_free_bytes": 20 << 30, 'rocksdb_sst_bytes{family="events"}': 100 << 30}
+            monkeypatch.setattr(storage, "properties", lambda: sizes)
+        elif end == "full disk":
+            monkeypatch.setattr(storage, "pressure", lambda: Refusal(DiskFull, "full", Priority.EVENTS))
+        else:
+            await write(cluster, policy_request((RetentionPolicy(STREAM, max_count=9),), uuid4().bytes, 0))
+        await until(lambda: secrets(cluster) == 0)
+
+
+async def test_the_wait_for_a_backup_can_be_turned_off():
+    async with nodes(1, backup_wait_ms=0) as cluster:
+        await report_backup(cluster, age_s=60)
+        await append(cluster)
+        await delete(cluster)
+        await until(lambda: secrets(cluster) == 0)
 
 
 async def test_moves_are_pruned_only_after_a_request_and_recent_ones_only_by_one(monkeypatch):

@@ -1,0 +1,69 @@
+"""Scavenging while deletions wait for a backup."""
+
+from allsource.storage.memory import MemoryStorage
+from allsource.storage.model.cleanup.backup_wait import BackupWait, waiting_period
+from allsource.storage.model.cleanup.scavenge import Scavenge
+from allsource.storage.model.deletion.deletions import deletion, erasure, truncation
+from allsource.storage.model.deletion.retention import RetentionPolicy
+from allsource.storage.model.stream_names.snapshots import stream_of_snapshots
+from tests.seeds import draw_seed
+from tests.storage.contract import PARTITIONS, P
+from tests.storage.scavenge_contract import ALWAYS, A, B, Writer
+
+WAIT = BackupWait(range(ALWAYS), (RetentionPolicy(B, max_count=1),))
+
+
+def new_writer(seed=0):
+    return Writer(MemoryStorage(cluster_id="c", node_id="n1", partition_count=PARTITIONS), seed)
+
+
+def scavenge(writer, wait=WAIT, examined=0):
+    run = Scavenge(writer.storage, P, writer.last, ALWAYS, wait=wait, examined=examined)
+    list(run.steps())
+    return run.examined
+
+
+def test_retention_clears_an_entry_that_it_shares_with_a_waiting_deletion():
+    writer = new_writer()
+    writer.write(writer.request(A), writer.request(B))
+    writer.remove(deletion(A))
+    writer.remove(truncation(B, 2))
+    scavenge(writer)
+    assert list(writer.stored()) == [(A, 1)]
+
+
+def test_a_deletion_waits_also_under_a_policy_until_its_events_are_erased():
+    writer = new_writer()
+    writer.write(writer.request(B))
+    writer.write(writer.request(B))
+    writer.remove(deletion(B))
+    examined = scavenge(writer)
+    assert list(writer.stored()) == [(B, 1), (B, 2)]
+    writer.remove(erasure(B, [1]))
+    examined = scavenge(writer, examined=examined)
+    assert list(writer.stored()) == [(B, 2)]
+    writer.remove(erasure(B))
+    scavenge(writer, examined=examined)
+    assert not writer.stored()
+
+
+def test_old_snapshots_do_not_wait():
+    assert not WAIT.holds(truncation(stream_of_snapshots(A, "state", is_scoped=False), 2))
+
+
+def test_a_backup_that_is_dated_in_the_future_ends_no_wait():
+    assert 95 not in waiting_period(backup_us=96, now_us=100, wait_us=10)
+    assert 95 in waiting_period(backup_us=500, now_us=100, wait_us=10)
+
+
+def test_waiting_only_delays_the_removal():
+    writer, examined, wait = new_writer(draw_seed()), 0, WAIT
+    for _ in range(80):
+        writer.act()
+        if writer.random.random() < 0.1:  # a backup; the writer dates each entry by its index
+            wait = wait._replace(period_us=range(writer.last, ALWAYS))
+        examined = scavenge(writer, wait, examined)
+        assert writer.live().items() <= writer.stored().items()
+    scavenge(writer, None, examined)
+    assert writer.stored() == writer.live()
+    assert not list(writer.storage.verify(P))
