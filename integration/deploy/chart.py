@@ -23,6 +23,7 @@ EVERYTHING = (
     *("priorityClassName=high", "podLabels.team=a", "podAnnotations.a=b", "service.annotations.a=b"),
     *("extraEnv[0].name=A", "extraEnv[0].value=b", "persistence.storageClass=fast"),
     *("allowedHosts={events.example}", "zones={a,b,c,a,b}", "shutdown.waitSeconds=0", "processes=2"),
+    *("backup.destination=s3://bucket/shop", "backup.existingSecret=aws", "backup.serviceAccountName=s3"),
     "topologySpreadConstraints[0].topologyKey=topology.kubernetes.io/zone",
     "topologySpreadConstraints[0].maxSkew=1",
     "topologySpreadConstraints[0].whenUnsatisfiable=DoNotSchedule",

@@ -198,7 +198,11 @@ class Container:
         script = [
             ["mkdir", str(root)],
             ["mount", "-t", "tmpfs", "-o", "mode=755", "root", str(root)],
-            ["mkdir", "-p", *(f"{root}{path}" for path in ("/proc", "/dev", "/etc", self.spec.volume))],
+            [
+                "mkdir",
+                "-p",
+                *(f"{root}{path}" for path in ("/proc", "/dev", "/etc", IMAGE.directory, self.spec.volume)),
+            ],
             ["sh", "-c", 'echo "hosts: files" > "$0"', f"{root}/etc/nsswitch.conf"],
         ]
         for target, source in mounts.items():

@@ -44,6 +44,9 @@ def test_the_chart_passes_lint(values: tuple[str, ...]) -> None:
         ((*INSECURE, "zones={a,b,c/d}"), "zones"),
         ((*INSECURE, "config.secret=in-plain-text"), "existingSecret"),
         ((*INSECURE, "config.http.allowed_hosts=a"), "allowedHosts"),
+        ((*INSECURE, "backup.destination=/tmp/shop"), "destination"),
+        ((*INSECURE, "backup.destination=/backups/shop"), "backup.existingClaim"),
+        ((*SECURE, "serviceMonitor.enabled=true"), "serviceMonitor.existingSecret"),
     ],
 )
 def test_wrong_values_are_rejected(values: tuple[str, ...], named: str) -> None:
@@ -88,6 +91,59 @@ def test_the_probes_and_the_hook_cover_every_process_of_a_pod(network: Network) 
     assert pod.exec(*ready[:-1], "3").returncode == 1, "a third node does not listen"
     output(pod.exec(*live[:-1], "3"))
     assert pod.stop() == 0
+
+
+MONITORED = (*SECURE, "serviceMonitor.enabled=true", "serviceMonitor.existingSecret=token")
+
+
+def test_the_service_monitor_selects_each_node_once() -> None:
+    assert not {"ServiceMonitor", "CronJob"} & {kind for kind, _ in render(*SECURE)}
+    objects = render(*MONITORED, "processes=3")
+    monitor = objects["ServiceMonitor", "allsource"]["spec"]
+    services = [one for (kind, _), one in objects.items() if kind == "Service"]
+    wanted = monitor["selector"]["matchLabels"].items()
+    (service,) = (one for one in services if wanted <= one["metadata"]["labels"].items())
+    assert service["metadata"]["labels"][monitor["jobLabel"]] == "allsource"
+    (main,) = objects["StatefulSet", "allsource"]["spec"]["template"]["spec"]["containers"]
+    numbers = {port["name"]: port["containerPort"] for port in main["ports"]}
+    targets = {port["name"]: numbers[port["targetPort"]] for port in service["spec"]["ports"]}
+    assert [targets[endpoint["port"]] for endpoint in monitor["endpoints"]] == [8101, 8102, 8103]
+    assert len({endpoint["relabelings"][0]["replacement"] for endpoint in monitor["endpoints"]}) == 3
+
+
+def test_the_cron_job_and_the_service_monitor_reach_a_secured_node(network: Network) -> None:
+    objects = render(*MONITORED, "replicas=1", "backup.destination=/backups/shop", "backup.existingClaim=b")
+    job = objects["CronJob", "allsource-backup"]["spec"]["jobTemplate"]["spec"]["template"]
+    assert (
+        not objects["Service", "allsource"]["spec"]["selector"].items() <= job["metadata"]["labels"].items()
+    )
+    (main,) = job["spec"]["containers"]
+    env = {one["name"]: one.get("value", f"the-value-of-{one['name']}") for one in main["env"]}
+    etc = network.directory / "etc"
+    (etc / "config").mkdir(parents=True)
+    config = etc / "config/allsource.yaml"
+    config.write_text(objects["ConfigMap", "allsource"]["data"]["allsource.yaml"])
+    command, outside = [sys.executable, "-m", "allsource"], os.environ | env
+    run(*command, "certs", "init", config, "--name", "allsource.shop.svc", env=outside)
+    token = run(*command, "users", "add", config, "prometheus", "--role", "ops", env=outside).strip()
+    run("chown", "-R", "10001", etc)
+    node = network.start(Spec("allsource-0", env, {"/etc/allsource": etc}))
+    network.publish({"allsource-0.allsource-nodes.shop.svc.cluster.local": node.address})
+
+    (endpoint,) = objects["ServiceMonitor", "allsource"]["spec"]["endpoints"]
+    name, ca = (
+        endpoint["tlsConfig"]["serverName"],
+        etc / "tls" / endpoint["tlsConfig"]["ca"]["secret"]["key"],
+    )
+    scrape = ["--resolve", f"{name}:8101:{node.address}", "--cacert", ca, "--oauth2-bearer", token]
+    url = f"{endpoint['scheme']}://{name}:8101/metrics"
+    wait_for(lambda: "\nallsource_ready 1" in network.curl(*scrape, url)[1], "the metrics of a ready node")
+
+    paths = {one["name"]: one["mountPath"] for one in main["volumeMounts"]}
+    volume = paths.pop("backups")
+    mounts = {path: etc / folder for folder, path in paths.items()}
+    assert network.start(Spec("job", env, mounts, volume, main["command"])).wait() == 0
+    run(*command, "backup", "verify", network.directory / "volume-job/shop")
 
 
 def test_the_grace_period_covers_the_hook_but_does_not_delay_the_restart_of_a_hung_node() -> None:

@@ -64,6 +64,26 @@ persistence:
 service:
   annotations: {}
 
+backup:
+  # Setting it creates a CronJob: s3://BUCKET/PREFIX, or with existingClaim a directory below /backups.
+  destination: ""
+  existingClaim: ""
+  # A Secret whose keys become variables, such as AWS_ACCESS_KEY_ID.
+  existingSecret: ""
+  serviceAccountName: ""
+  schedule: "30 4 * * *"
+  # The backups of this weekday (1 is Monday, in UTC) are full ones. 0 means never.
+  fullOnDay: 7
+  resources: {}
+
+# Needs the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  # The labels by which your Prometheus selects it.
+  labels: {}
+  # Required with users: a Secret whose key `token` is an access token with the role `ops`.
+  existingSecret: ""
+
 # See docs/operating/sizing.md.
 resources:
   requests:

@@ -7,6 +7,7 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "allsource.labels" . | nindent 4 }}
+    app.kubernetes.io/component: nodes
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -15,6 +16,9 @@ spec:
   ports:
     - {name: native, port: 7101, targetPort: native}
     - {name: http, port: 8101, targetPort: http}
+    {{- range untilStep 1 (int .Values.processes) 1 }}
+    - {name: http-{{ add1 . }}, port: {{ add 8101 . }}, targetPort: http-{{ add1 . }}}
+    {{- end }}
 ---
 # For clients: the ready pods.
 apiVersion: v1
