@@ -24,6 +24,11 @@ _LIMITS = {
     "user": ("connections for one user", "Close some, or raise that user's `connections` limit."),
 }
 """By the metric's label: what the limit counts, and what to do."""
+_EVICTIONS = {
+    "unauthenticated": "closed older connections",
+    "http": "closed idle connections or delayed new ones",
+}
+"""What the node does at the limits at which it does not refuse the new connection."""
 
 
 class ConnectionLimits:
@@ -65,5 +70,6 @@ class ConnectionLimits:
 
     def _describe(self, limit: str, value: int) -> ClusterWarning:
         counted, advice = _LIMITS[limit]
-        message = f"{self._node_id} has refused connections at its limit of {value:,} {counted}"
+        action = _EVICTIONS.get(limit, "refused connections")
+        message = f"{self._node_id} has {action} at its limit of {value:,} {counted}"
         return ClusterWarning(kind="connections", message=message, advice=advice)

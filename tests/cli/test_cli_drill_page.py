@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import colorsys
 import os
 import re
 from html.parser import HTMLParser
+from itertools import combinations
 from pathlib import Path
 
 import pytest
@@ -105,6 +107,24 @@ def test_a_passed_drill_shows_its_checks_failovers_and_latency():
     labels = [given.get("aria-label", "") for _, given, _ in page.elements]
     assert sum("the slowest took 300 ms" in label for label in labels) == 3
     assert render(report, timeline, KILL, {}) == render(*drilled(), KILL, {})
+
+
+def test_a_restarted_node_is_not_drawn_as_up_before_it_is_back():
+    report, timeline = drilled()
+    del report.rounds[1]  # the node never came back
+    paths = "".join(given.get("d", "") for given in page_of(report, timeline).classed("catching-up"))
+    seconds = [
+        int(x) * timeline.end / COLUMNS for bar in re.findall(r"M(\d+) \d+H(\d+)", paths) for x in bar
+    ]
+    assert seconds == [0.9, 1.6, 2.9, timeline.end]
+
+
+def test_five_nodes_differ_in_more_than_lightness():
+    for scheme in zip(*re.findall(r"--node-[0-4]: light-dark\(#(\w+), #(\w+)", TOKENS), strict=True):
+        colours = [colorsys.rgb_to_hsv(*bytes.fromhex(colour)) for colour in scheme]
+        assert len(colours) == 5
+        for (hue, saturation, _), (other_hue, other_saturation, _) in combinations(colours, 2):
+            assert abs(hue - other_hue) > 30 / 360 or abs(saturation - other_saturation) > 0.5
 
 
 def test_a_count_of_one_is_singular():

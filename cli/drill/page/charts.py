@@ -12,6 +12,7 @@ from typing import NamedTuple
 from xml.etree.ElementTree import Element
 
 from allsource.cli.drill.history import REJECTED, UNKNOWN
+from allsource.cli.drill.rounds import Round
 from allsource.cli.drill.timeline import POLL_S, DrillTimeline, Interval
 from allsource.cli.numbers import percentile
 from allsource.storage.model.printable import printable_lines
@@ -85,8 +86,17 @@ def colour(timeline: DrillTimeline, node: str) -> str:
     return f"node-{sorted(timeline.nodes).index(node) % _COLOURS}"
 
 
-def nodes_chart(timeline: DrillTimeline, window: Window) -> Element:
-    """A bar for each node, interrupted from each of its faults until its restart."""
+def _catching_up(timeline: DrillTimeline, rounds: Sequence[Round], node: str) -> Iterator[Interval]:
+    """From each restart of a node until it was back, or until the end if its round did not finish."""
+    back_s = {round_.number: round_.back_s for round_ in rounds}
+    for number, injection in enumerate(timeline.injections, 1):
+        if node in injection.nodes and (start := injection.healed) is not None:
+            took_s = back_s.get(number)
+            yield Interval(start, timeline.end if took_s is None else start + took_s)
+
+
+def nodes_chart(timeline: DrillTimeline, window: Window, rounds: Sequence[Round] = ()) -> Element:
+    """A bar for each node, interrupted from each of its faults until it has caught up."""
     parts: list[Element] = []
     bars: list[Element] = []
     for number, node in enumerate(timeline.nodes):
@@ -95,6 +105,9 @@ def nodes_chart(timeline: DrillTimeline, window: Window) -> Element:
         down = [Interval(injection.injected, injection.healed or timeline.end) for injection in own]
         bars.append(_bars(colour(timeline, node), [(y + 7, [(0, COLUMNS)])], 5))
         bars.append(_bars("down", [(y + 6, window.columns(down))], 7))
+        bars.append(
+            _bars("catching-up", [(y + 6, window.columns(_catching_up(timeline, rounds, node)))], 7)
+        )
         parts.append(_label(node if len(node) <= 7 else f"…{node[-6:]}", y + 13, tag("title", "", node)))
         for marked in own if len(timeline.injections) <= _MARKERS_MAX else ():
             parts.append(_marker("fault", "M-9-4l8 8m0-8l-8 8", window.x(marked.injected), y + 9.5))

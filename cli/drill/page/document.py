@@ -57,9 +57,9 @@ TOKENS = """
   --node-1: light-dark(#b45fc9, #e2b0f2);
   --node-2: light-dark(#009670, #2fc39b);
   --node-3: light-dark(#3f4652, #b4bac5);
-  --node-4: light-dark(#3b9bd1, #a5dcfa);
+  --node-4: light-dark(#559413, #a8e06c);
   --node-5: light-dark(#5a35b8, #9478f0);
-  --node-6: light-dark(#559413, #a8e06c);
+  --node-6: light-dark(#8a1a80, #e055d5);
   --node-7: light-dark(#005c63, #1a9aa6);
   --sans: system-ui, -apple-system, "Segoe UI", Roboto, "Helvetica Neue", Arial, sans-serif;
   --mono: ui-monospace, "SF Mono", "Cascadia Mono", Menlo, Consolas, "DejaVu Sans Mono", monospace;
@@ -132,6 +132,7 @@ text { fill: var(--muted); font-size: 11px; }
 .grid { stroke: var(--border); }
 .led { opacity: 0.5; }
 .down { --paint: var(--subtle); }
+.catching-up { --paint: var(--warn); }
 .outage { --paint: var(--bad); }
 .failed { --paint: var(--warn); }
 .slowest { --paint: var(--accent); }
@@ -252,12 +253,13 @@ def _charts(report: Report, timeline: DrillTimeline, fault: InjectedFault) -> It
     actions = [tag("li", "", tag("b", "bad", "✕"), f"node {fault.past}")]
     if fault.heal is not None:
         actions.append(tag("li", "", tag("b", "", "►"), "restarted" if fault.ends else "resumed"))
+        actions.append(_key("catching-up", "catching up, until leadership is balanced"))
     remark = f" The chart shows {len(rows)} of the partitions." if len(rows) < timeline.partitions else ""
     yield _card(
         "Timeline",
         tag("h3", "", "Nodes"),
         _legend(actions),
-        nodes_chart(timeline, whole),
+        nodes_chart(timeline, whole, report.rounds),
         tag("h3", "", "Leader of each partition"),
         _legend([*nodes, outage]),
         leaders_chart(timeline, whole, rows),

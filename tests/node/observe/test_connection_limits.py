@@ -73,6 +73,7 @@ async def test_silent_connections_over_a_limit_are_reported(nodes, limit, port):
     opened = [await asyncio.open_connection(*address) for _ in range(4)]
     try:
         await until(lambda: any(line.get("limit") == limit for line in lines))
+        assert all("has closed" in line["event"] for line in lines if line.get("limit") == limit)
     finally:
         for _, writer in opened:
             writer.close()
