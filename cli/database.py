@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from time import time_ns
 
+from allsource.cli.database_rules import only_reads
 from allsource.database.store import Store
 from allsource.storage.model.cleanup.retention_plan import Expired
 from allsource.storage.model.deletion.retention import Policies
@@ -21,13 +22,13 @@ _SCHEMAS_SHOWN = 5
 
 def store_at(url: str) -> Store:
     """The store, without timers or background scavenging; use it as an async context manager."""
-    return Store(url, maintains=False)
+    return Store(url, maintains=False, only_reads=only_reads())
 
 
 async def require_store(url: str) -> None:
     """Raise `NotFound` if opening the store would create it."""
     target = store_at(url).target
-    connection, _ = await dial(target, {}, statement_cache_size=0)
+    connection, _ = await dial(target, {}, writable=target.wants_primary, statement_cache_size=0)
 
     async def find() -> list[str]:
         async with connection.transaction():  # a pooler must not split the statement

@@ -10,6 +10,13 @@ import click
 
 CREATE_A_STORE = frozenset({"append", "import", "relay"})
 """The other commands refuse a schema without a store, because its name may be mistyped."""
+ONLY_READ = frozenset(
+    {
+        *("export", "find", "read", "retention list", "status", "streams", "tail", "timers", "why"),
+        *(f"groups {verb}" for verb in ("discarded", "list", "parked", "show", "stream", "wait")),
+    }
+)
+"""These commands, and all with `--dry-run`, get read-only sessions."""
 
 _NO_PROCESS = "A database needs no node: pass its address to `Client`"
 _DUMP = "Back up a database with pg_dump"
@@ -48,6 +55,14 @@ def check_command(name: str, arguments: Sequence[str]) -> None:
             f"`allsource {name}` is for the nodes of a cluster, and --node names a database."
             f" {NEED_NODES[name]}"
         )
+
+
+def only_reads() -> bool:
+    """Whether the running command must leave a database as it is."""
+    if (context := click.get_current_context(silent=True)) is None:
+        return False
+    name = context.command_path.removeprefix(context.find_root().command_path).strip()
+    return name in ONLY_READ or bool(context.params.get("dry_run"))
 
 
 def without_passwords(message: str, arguments: Sequence[str]) -> str:

@@ -8,6 +8,7 @@ parameters their meaning.
 from __future__ import annotations
 
 import re
+from typing import Any
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 _SCHEME = re.compile(r"postgres(?:ql)?(?:\+\w+)?:", re.IGNORECASE)
@@ -15,6 +16,13 @@ _URL = re.compile(r"[^:]*:(?://(?:([^/?]*)@)?([^/?]*))?/?([^?]*)(?:\?(.*))?", re
 _ADDRESS = re.compile(r"(?:\[([^\]]+)\]|([^:\[\]]*))(?::(.*))?")
 _KEY = re.compile(r"\s*([\w.]+)\s*=\s*")
 _PAIR = re.compile(_KEY.pattern + r"(?:'((?:[^'\\]|\\.)*)'|(?!')((?:[^\s\\]|\\.)*))", re.DOTALL)
+
+
+def unwrapped(address: Any) -> Any:
+    """The text of a URL object of SQLAlchemy or pydantic, with its password. Other values pass."""
+    if hasattr(address, "render_as_string"):
+        return address.render_as_string(hide_password=False)
+    return str(address) if hasattr(address, "unicode_string") else address
 
 
 def is_connection_string(text: str) -> bool:

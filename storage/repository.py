@@ -19,7 +19,7 @@ from importlib import import_module
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from allsource.config.connection_string import is_connection_string
+from allsource.config.connection_string import is_connection_string, unwrapped
 from allsource.config.placeholders import exists_literally, variable_in
 from allsource.config.schema import Limits
 from allsource.config.text_file import padding_of
@@ -121,7 +121,9 @@ def open_repository(address: str) -> EventStreamRepository:
 
     Raises `InvalidRequest` for any other URL.
     """
-    address = text("address", address).lstrip("\ufeff \t").rstrip("\r\n")
+    if not isinstance(given := unwrapped(address), str):  # its value may have a password
+        raise InvalidRequest(f"address must be a string, not a {type(given).__name__}")
+    address = text("address", given).lstrip("\ufeff \t").rstrip("\r\n")
     if is_connection_string(address):
         return _postgres(address)
     scheme = address.partition(":")[0].lower() if ":" in address else ""

@@ -40,7 +40,6 @@ async def database_view(url: str, counting_s: float) -> dict[str, Any]:
 
 
 async def _why_no_writes(store: Store) -> str:
-    """A move is the only reason, because a store does not open on a read-only server."""
     if (move := await read_move(store.fetch)) is None:
-        return ""
+        return await store.why_read_only()
     return f"`allsource move` {'has taken' if move.stage == 'done' else 'is taking'} it to {move.cluster}"

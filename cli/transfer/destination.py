@@ -53,7 +53,7 @@ _PAGE = 1000
 _FIRST_IDS = 16
 """A search for a known id begins with few ids. An older node needs a request for each known one."""
 _IDS_NOT_KEPT = (
-    "allsource: the store is a database, or a node may run a release before 0.5. So it will forget the ids"
+    "allsource: a node may run a release before 0.5. So the cluster will forget the ids"
     " of these events once they are deleted and the deduplication window has passed"
 )
 
@@ -337,7 +337,7 @@ class Destination:
             except (Unavailable, OutcomeUnknown) as error:
                 if not self._waits:
                     self._waits = True
-                    note(f"allsource: the cluster is unavailable, retrying: {error.message}")
+                    note(f"allsource: the store is unavailable, retrying: {error.message}")
                 await asyncio.sleep(_PAUSE_S)
                 continue
             self._waits = False

@@ -13,7 +13,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Literal
 
-from allsource.client.cluster_map import Address, read_address
+from allsource.client.cluster_map import Address, describe_address, read_address
 from allsource.cluster.protocol.requests import (
     DescribeCluster,
     GroupHeartbeat,
@@ -27,7 +27,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.cluster.sockets.tls import for_openssl, trusting
 from allsource.config import compat
-from allsource.config.connection_string import is_connection_string
+from allsource.config.connection_string import is_connection_string, unwrapped
 from allsource.config.text_file import NotText
 from allsource.storage.model.answers import parse_token
 from allsource.storage.model.arguments import (
@@ -50,7 +50,7 @@ from allsource.storage.model.stream_names.groups import check_group, stream_of_g
 SECRET_CHARACTERS_MAX = 1024
 NAME_CHARACTERS_MAX = 255
 """The handshake's limit."""
-DatabaseUse = Literal["application", "command", "export"]
+DatabaseUse = Literal["application", "command", "reading", "export"]
 """Only an application's client fires timers and applies retention. An export's reads as of one moment."""
 
 
@@ -60,7 +60,9 @@ DatabaseUse = Literal["application", "command", "export"]
 def database_of(addresses: object) -> str:
     """The PostgreSQL connection string that the addresses are, or "". A list may be one that was split at
     its commas. `postgres:7101` is the address of a node."""
-    text = ",".join(map(str, addresses)) if isinstance(addresses, list | tuple) else addresses
+    text = unwrapped(addresses)
+    if isinstance(text, list | tuple):
+        text = ",".join(str(unwrapped(each)) for each in text)
     if not isinstance(text, str) or not is_connection_string(text := text.strip()):
         return ""
     return text if "://" in text or "=" in text else ""
@@ -68,10 +70,11 @@ def database_of(addresses: object) -> str:
 
 def seeds(addresses: str | Iterable[str]) -> list[Address]:
     """The addresses that the client dials first."""
+    addresses = unwrapped(addresses)
     given = [addresses] if isinstance(addresses, str) else addresses
     if isinstance(given, bytes) or not isinstance(given, Iterable):
         raise InvalidRequest(
-            f'addresses must be "host:port", or several of them, not {describe_value(addresses)}'
+            f'addresses must be "host:port", or several of them, not {describe_address(addresses)}'
         )
     parsed = [read_address(address) for address in given]
     if not parsed:

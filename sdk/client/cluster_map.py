@@ -73,15 +73,22 @@ class LeaderCache:
             self.owners[partition] = owner
 
 
+def describe_address(value: object) -> str:
+    """An invalid address for a message, unless it may have a password."""
+    shown = repr(value)
+    if "@" in shown or "=" in shown:
+        return f"a URL with a user or parameters (a {type(value).__name__})"
+    return describe_value(value)
+
+
 def read_address(text: str) -> Address:
     """Parse `host:port`, with an IPv6 host in brackets. Raises `InvalidRequest`."""
     match = _ADDRESS.fullmatch(text) if isinstance(text, str) else None
     if match and 0 < int(match[3]) < 65_536:
         return match[1] or match[2], int(match[3])
-    shown = "a URL with a user" if "@" in str(text) else describe_value(text)  # it may have a password
     raise InvalidRequest(
         "an address is host:port, with a node's native port, like 127.0.0.1:7101 or [::1]:7101,"
-        f" not {shown}"
+        f" not {describe_address(text)}"
     )
 
 

@@ -19,10 +19,11 @@ from allsource.database.store import Store
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import PLAIN, Chunk
 from allsource.storage.model.deletion.deletions import INTACT
+from allsource.storage.model.deletion.retention import SUSPENDED
 from allsource.storage.model.errors import NotFound
 from allsource.storage.model.events import Event
 from allsource.storage.model.packing import pack
-from allsource.storage.model.partition import DELETIONS, GROUPS, SYSTEM_PREFIX
+from allsource.storage.model.partition import DELETIONS, GROUPS, POLICY_STREAM, SYSTEM_PREFIX
 from allsource.storage.model.reads.notices import is_record, only_notices
 from allsource.storage.model.reads.pages import (
     ChunkSlice,
@@ -174,6 +175,10 @@ async def page_of(store: Store, read: PageRead) -> tuple[Page, int]:
     else:
         scan = await _scan(store, read)
     if isinstance(read, ReadStream):
+        if read.stream == POLICY_STREAM:  # a client that cannot store a suspension still reports it
+            for at, event in enumerate(scan.events):
+                if event.version == scan.newest and store.lacks_suspension(event):
+                    scan.events[at] = event._replace(metadata=SUSPENDED)
         return _stream_page(read, partition, scan), scan.partition_end
     (slices, labels), forward = packed(scan.events), read.forward
     if isinstance(read, ReadTag):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Self, TypeVar
 
 from allsource.cluster.protocol.requests import (
@@ -28,6 +28,7 @@ from allsource.storage.model.appends.append import check_append, policy_request
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
 from allsource.storage.model.errors import (
+    AllsourceError,
     HistoryChanged,
     Rejected,
     StorageFault,
@@ -40,11 +41,12 @@ from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.reads.finding import Found, Search
 from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.postgres.driver import untraced
+from allsource.storage.postgres.driver import IS_WRITABLE, untraced
 from allsource.storage.postgres.migrate import allow_deletions, take_turn
 from allsource.storage.postgres.moving import MAY_HAVE_MOVED, check_not_moved
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
+from allsource.storage.postgres.scavenging import HAS_POLICIES
 from allsource.storage.postgres.timers import late_ms
 
 POOL_SIZE = 4
@@ -62,6 +64,10 @@ _WOULD_HIDE_TABLES = """
     SELECT $1::text = current_user AND EXISTS (
         SELECT FROM pg_settings WHERE name = 'search_path' AND strpos(reset_val, '$user') > 0)
 """
+_IS_READ_ONLY = """
+    SELECT pg_is_in_recovery() OR reset_val = 'on'
+    FROM pg_settings WHERE name = 'default_transaction_read_only'
+"""
 
 _SUSPENSION = "%s was restored from a dump, so retention is suspended until `allsource retention resume`"
 _log = logging.getLogger("allsource.storage")
@@ -78,12 +84,14 @@ class _UntracedPool(Pool):
 
 
 class Store(PostgresEventStreamRepository):
-    """Unless it `maintains` the store, it fires no timers and does not scavenge in the background."""
+    """Unless it `maintains` the store, it fires no timers and does not scavenge in the background. If it
+    `only_reads`, its sessions are read-only."""
 
     _frozen_s = 10
     _pool_class: type[Pool] = _UntracedPool
 
-    def __init__(self, url: str, *, maintains: bool = True) -> None:
+    def __init__(self, url: str, *, maintains: bool = True, only_reads: bool = False) -> None:
+        self._only_reads = only_reads
         super().__init__(url, pool_size=POOL_SIZE)
         self.pool_size = int(self.target.parameters.get("pool_size", POOL_SIZE))
         self.has_appended = asyncio.Event()
@@ -98,6 +106,9 @@ class Store(PostgresEventStreamRepository):
         await super().__aenter__()
         if not self._maintains:
             await self._stop_background_work()
+        if any(fork.is_from_dump for fork in self._pool.histories.forks):
+            with suppress(AllsourceError):  # the next use of the policies tries again
+                await self._stored_policies()  # stores a suspension now, so that no read has to
         return self
 
     async def _prepare(self, connection: Any) -> None:
@@ -112,14 +123,16 @@ class Store(PostgresEventStreamRepository):
         await super()._prepare(connection)
         if is_new:  # `pg_restore --clean` fails on objects that were added after its dump
             await allow_deletions(connection, self.target)
+        self._scavenger.is_early = bool(await connection.fetchval(HAS_POLICIES))
 
     async def _policies_in(self, newest: Event) -> StoredPolicies:
         """Policies that came with a dump are suspended, because they would delete the restored events. The
-        first process that reads them stores that. A plain repository does not, as it could not resume."""
-        policies, version, suspended = stored = StoredPolicies.of(newest)
-        is_from_dump = self._pool.histories.is_from_dump(newest.partition, newest.position)
-        if suspended or not (policies and is_from_dump):
+        first process that may write stores that. A plain repository does not, as it could not resume."""
+        policies, version, _ = stored = StoredPolicies.of(newest)
+        if not self.lacks_suspension(newest):
             return stored
+        if not await self.fetch(f"SELECT WHERE {IS_WRITABLE}"):
+            return stored._replace(suspended=True)
         try:
             await self._append_own(policy_request(policies, new_event_id(), version, SUSPENDED))
         except WrongExpectedVersion:
@@ -132,6 +145,18 @@ class Store(PostgresEventStreamRepository):
         return StoredPolicies(policies, version + 1, suspended=True)
 
     # -- for the other modules
+
+    def lacks_suspension(self, newest: Event) -> bool:
+        """Whether the policies in this event are suspended, although it does not say so."""
+        is_from_dump = self._pool.histories.is_from_dump(newest.partition, newest.position)
+        return is_from_dump and bool(StoredPolicies.of(newest).in_effect)
+
+    async def why_read_only(self) -> str:
+        """Why the server would not accept an application's writes, or ""."""
+        ((is_read_only,),) = await self.fetch(_IS_READ_ONLY)
+        if self._pool.histories.is_replica:
+            return "it is a logical replica"
+        return "the server is a standby or read-only" if is_read_only else ""
 
     async def stored_policies(self) -> StoredPolicies:
         """The retention policies. Afterwards their stream shows a suspension too."""
@@ -194,6 +219,12 @@ class Store(PostgresEventStreamRepository):
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
         async with self._writers:
+            # An earlier release may have stored a time in the future, which must stay in its partition.
+            after_us = await self._server_clock.verify(
+                request.after_us, "an event that this client has seen"
+            )
+            if after_us < request.after_us:
+                request = request._replace(after_us=after_us)
             result = await super()._append_in_turn(partition, request, checked)
         if result.streams:
             self.has_appended.set()

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from allsource.client.read_models.search_path import hidden_copies
+from allsource.config.connection_string import unwrapped
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, StorageFault, Unavailable
 from allsource.storage.postgres.driver import dial, quoted, untraced
 from allsource.storage.postgres.failures import connection_errors, explain, is_lost
@@ -70,12 +71,13 @@ class Database(Protocol):
         ...
 
 
-def database_of(url: str) -> Database:
+def database_of(url: str, *, only_reads: bool = False) -> Database:
     """The database with this URL, which may name a driver as SQLAlchemy's do. Raises `InvalidRequest`."""
+    url = unwrapped(url)
     match = _URL.fullmatch(url) if isinstance(url, str) else None
     if match and match[1] != "sqlite":
         try:
-            return _Postgres(f"postgresql://{match[2]}")
+            return _Postgres(f"postgresql://{match[2]}", only_reads)
         except StorageFault as error:
             raise InvalidRequest(error.message) from None
     if match and match[2].startswith("/") and match[2] not in ("/", "/:memory:"):
@@ -92,8 +94,9 @@ class _Postgres:
     now_ms = "CAST(extract(epoch FROM clock_timestamp()) * 1000 AS BIGINT)"
     awaits_tables = False
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, only_reads: bool = False) -> None:
         self._target = parse_target(url, "public")
+        self._needs_primary = self._target.wants_primary or not only_reads
         self._schema = f"{quoted(self._target.schema)}." if re.search(r"[?&]schema=", url) else ""
         place = map(self._target.parameters.get, ("host", "hostaddr", "port", "dbname", "options"))
         self.location = repr([*place, self._target.schema])
@@ -116,7 +119,9 @@ class _Postgres:
     async def _connected(self) -> AsyncIterator[None]:
         async with self._lock:
             if self._connection is None:
-                self._connection, _ = await dial(self._target, {}, statement_cache_size=0)
+                self._connection, _ = await dial(
+                    self._target, {}, writable=self._needs_primary, statement_cache_size=0
+                )
                 self._isolation = None
             try:
                 async with asyncio.timeout(_STATEMENT_S):

@@ -41,7 +41,7 @@ class HeldRows:
 
     async def list(self) -> list[HeldRow]:
         """The held rows, oldest first."""
-        return [_held_row(row) for row in await self._run((f"{_HELD} ORDER BY id", ()))]
+        return [_held_row(row) for row in await self._run((f"{_HELD} ORDER BY id", ()), only_reads=True)]
 
     async def retry(self, row: int, *, force: bool = False) -> HeldRow:
         """Let the relay send a held row again, and then the rest of its stream. With `force`, the relay
@@ -82,8 +82,8 @@ class HeldRows:
             )
         return _held_row(found[0])
 
-    async def _run(self, *statements: Statement) -> Any:
-        database = database_of(self._url)
+    async def _run(self, *statements: Statement, only_reads: bool = False) -> Any:
+        database = database_of(self._url, only_reads=only_reads)
         try:
             return await database.run(*statements)
         finally:

@@ -34,6 +34,8 @@ DEDUPLICATION_WINDOW_S = 86_400.0
 WINDOW_MAX_S = 100 * 365 * 86_400
 INTERVAL_S = 10.0
 """The pause between two background runs."""
+_EARLY_SHARE = 0.01
+"""The part of that pause which precedes an early run."""
 TIME_SHARE = 0.1
 """The share of the time in which a background run works."""
 _WORK_S = 0.002
@@ -85,8 +87,11 @@ class ScavengeScheduler:
         self._policies = policies
         self._clock_us = clock_us
         self._window_us = int(window_s * 1_000_000)
-        self.is_due: Callable[[], Awaitable[bool]] | None = None
-        """If processes share the store: whether this one should make the next background run."""
+        self.is_due: Callable[[bool], Awaitable[bool]] | None = None
+        """If processes share the store: whether this one should make the next background run. The
+        argument is `is_early`."""
+        self.is_early = False
+        """Whether the next run starts almost at once, because the process may not last an interval."""
         self._is_open = False
         self._task: asyncio.Task[None] | None = None
         self._lock = asyncio.Lock()
@@ -145,15 +150,15 @@ class ScavengeScheduler:
 
     async def _repeat(self) -> None:
         while True:
-            self._due_s = self._due_s or monotonic() + INTERVAL_S
+            self._due_s = self._due_s or monotonic() + INTERVAL_S * (_EARLY_SHARE if self.is_early else 1)
             await asyncio.sleep(self._due_s - monotonic())
             try:
-                if self.is_due is None or await self.is_due():
+                if self.is_due is None or await self.is_due(self.is_early):
                     await self._run(is_thorough=False)
             except AllsourceError as error:
                 _log.warning("scavenging failed, and is repeated in %g s: %s", INTERVAL_S, error)
             finally:
-                self._due_s = 0.0
+                self._due_s, self.is_early = 0.0, False
 
     async def _pause(self) -> None:
         worked_s = monotonic() - self._working_since

@@ -21,7 +21,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import groupby
+from itertools import accumulate, groupby
 from typing import Any
 from uuid import UUID
 
@@ -42,21 +42,30 @@ from allsource.storage.model.appends.decision import (
     decide,
     skipped_versions,
 )
+from allsource.storage.model.appends.kept_ids import keeps_ids
+from allsource.storage.model.appends.receipts import SLOTS
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
-from allsource.storage.model.deletion.deletions import Deletion, DeletionState, applied
+from allsource.storage.model.deletion.deletions import Deletion, DeletionState, applied, mark_name
 from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend, filler, with_content
-from allsource.storage.model.errors import EventIdConflict, UpgradeRequired
+from allsource.storage.model.errors import EventIdConflict
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import ORIGIN
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.partition import ARCHIVE_MARKS, DELETIONS, GROUPS, tag_of
+from allsource.storage.model.partition import (
+    ARCHIVE_MARKS,
+    DELETIONS,
+    GROUPS,
+    KEPT_IDS_MARK,
+    TIMER_MARKS,
+    tag_of,
+)
 from allsource.storage.model.reads.pages import ReadTag
 from allsource.storage.model.stream_names.groups import PARKED
 from allsource.storage.model.timer_rules.timed_append import timed_streams, with_timers
 from allsource.storage.model.timer_state.timer_records import COUNT_MARK, NOWHERE, StreamTimers
 from allsource.storage.model.times import time_of_append
-from allsource.storage.postgres import deleting, timers
+from allsource.storage.postgres import deleting, kept_ids, timers
 from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.migrate import HAS_LABEL_TABLES
 from allsource.storage.postgres.searching import search
@@ -83,6 +92,8 @@ _DELETED = """
     ORDER BY position
 """
 _REOPEN = "SET LOCAL allsource.reopens = on"
+_MARKS_WITHOUT_ROWS = (ARCHIVE_MARKS, TIMER_MARKS)
+"""The prefixes of the marks that only a log needs."""
 
 
 class LostRace(Exception):
@@ -102,7 +113,8 @@ class _Log:
     known: Place | None
     """The place of the oldest append that has one of the ids."""
     tags: Mapping[str, int]
-    marks: Mapping[str, MarkAt]
+    marks: Mapping[str, MarkAt | None]
+    """The marks that were fetched, with None for one that was never set."""
     records: Mapping[str, deleting.Record] = field(default_factory=dict)
     """For the streams that are deleted, or that the append deletes from."""
     match: Matched | Unfinished | None = None
@@ -139,6 +151,8 @@ class _Log:
         return self.tags[tag], 0
 
     def mark(self, name: str) -> MarkAt | None:
+        if name not in self.marks and not name.startswith(_MARKS_WITHOUT_ROWS):
+            raise AssertionError(f"the decision needs the mark {name!r}; add it to `_marks_to_fetch`")
         return self.marks.get(name)
 
     def first_match(self, tag: str, query: Sequence[Match], after: int) -> Matched | Unfinished | None:
@@ -170,8 +184,6 @@ class Appending:
     async def run(self, connection: Any) -> AppendResult:
         """Run the append in the connection's open transaction. If it raises a rejection or `LostRace`, the
         caller must roll back."""
-        if self.request.keeps_ids:
-            raise UpgradeRequired("only a cluster can keep the ids of deleted events; nothing was written")
         parts = self.request.parts
         try:
             usual = is_plain(self.request) and not tag_of(parts[0].stream)
@@ -246,8 +258,9 @@ class Appending:
             case DuplicateIds(place, unmade):
                 stored, content = await self._stored(connection, place.index, newest_us)
                 is_deleted = bool(content) and not any(content)
+                reused = [] if self.request.keeps_ids else [UUID(bytes=p.first_id) for p in self.checked]
                 if is_deleted and await deleting.forget_append(
-                    connection, self.partition, place.index, self.window_start_us
+                    connection, self.partition, place.index, self.window_start_us, reused
                 ):
                     return await self._decide_then_write(connection)
                 answer = result_of_retry(self.request, stored, content, unmade)
@@ -284,6 +297,9 @@ class Appending:
         if not skipped:
             return position
         hollow = [each.append.parts[0] for each in skipped]
+        firsts = accumulate((part.count for part in hollow[:-1]), initial=position + 1)
+        if kept := [at for at, each in zip(firsts, skipped, strict=True) if keeps_ids(each.append.marks)]:
+            await kept_ids.keep(connection, self.partition, kept)
         return await store_skipped(
             connection, self.partition, position, hollow, timestamp_us, self.clock_us()
         )
@@ -314,7 +330,7 @@ class Appending:
         tags = list({tag for stream in streams if "{" in stream and (tag := tag_of(stream))})
         streams += [check.stream for check in self.request.checks]
         streams += self.request.timer_streams()
-        names = [mark.name for mark in self.request.marks]
+        names = _marks_to_fetch(self.request, command)
         position, timestamp_us, versions, known, numbers, *marks = await connection.fetchrow(
             _LOOK, self.partition, streams, ids, tags, names
         )
@@ -330,7 +346,7 @@ class Appending:
             history_id=self.history,
         )
         if command and command.is_timer_barrier and await timers.needs_barrier(connection, self.partition):
-            log = replace(log, marks={COUNT_MARK: MarkAt(0, 0, position + 1, 0)})  # no row holds this mark
+            log = replace(log, marks={**log.marks, COUNT_MARK: MarkAt(0, 0, position + 1, 0)})
         if may_change_timers(self.request) and (
             command is None or await timers.may_exist(connection, command)
         ):
@@ -356,6 +372,8 @@ class Appending:
         moved = await connection.fetchval(recording.statement, *recording.arguments())
         if moved != recording.moved_count:
             raise LostRace
+        if keeps_ids(new.append.marks):
+            await kept_ids.keep(connection, self.partition, [position])
 
     async def _stored(
         self, connection: Any, position: int, newest_us: int
@@ -404,12 +422,22 @@ def _parts(
     return parts, content
 
 
+def _marks_to_fetch(request: AppendRequest, command: Deletion | None) -> list[str]:
+    """The names of the stored marks that the decision may ask for."""
+    names = [mark.name for mark in request.marks]
+    if (receipt := request.receipt) is not None:
+        names += [receipt.ring_mark, *(name for slot in range(SLOTS) for name in receipt.marks(slot))]
+    if request.keeps_ids:
+        names.append(KEPT_IDS_MARK)
+    if command is not None:
+        names.append(mark_name(command.stream))
+    return names
+
+
 def _marks(
     names: Sequence[str], positions: Sequence[int], generations: Sequence[int], appends: Sequence[int]
-) -> dict[str, MarkAt]:
-    """Those of the marks that were ever set."""
+) -> dict[str, MarkAt | None]:
     return {
-        name: MarkAt(position, generation, append, 0)
+        name: None if position is None else MarkAt(position, generation, append, 0)
         for name, position, generation, append in zip(names, positions, generations, appends, strict=True)
-        if position is not None
     }

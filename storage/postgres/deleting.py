@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
+from uuid import UUID
 
 import msgspec
 
@@ -21,6 +22,7 @@ from allsource.storage.model.deletion.deletions import INTACT, DeletionState, ma
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import JSON
 from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, tag_of
+from allsource.storage.postgres import kept_ids
 
 TAG_MARKS = "$tag/"
 """The prefix of the marks whose position is the highest deleted number of a tag."""
@@ -133,7 +135,8 @@ _APPENDS = f"""
            (SELECT max(deleted_us) FROM (SELECT deleted_us {_PARTS_OF_APPEND}) AS parts),
            (SELECT append_position = w.first AND NOT starts_with(stream_id, '{DELETIONS}') FROM events
             WHERE partition_id = w.partition AND position BETWEEN w.first AND w.last
-            ORDER BY position LIMIT 1)
+            ORDER BY position LIMIT 1),
+           {kept_ids.is_kept("w.partition", "w.first")}
     FROM (
         SELECT partition, first, coalesce((
             SELECT position - 1 FROM deleted_parts
@@ -142,7 +145,7 @@ _APPENDS = f"""
         FROM unnest($1::integer[], $2::bigint[]) AS given (partition, first) OFFSET 0) AS w
 """
 """For each append: a range of positions with its deleted parts and no others, the time of its last
-deletion, and whether it still has events."""
+deletion, whether it still has events, and whether it keeps its ids."""
 _PARTS_OF_APPENDS = f"""ctid = ANY (ARRAY(
     SELECT found.ctid FROM unnest($1::integer[], $2::bigint[], $3::bigint[]) AS w (partition, first, last),
          LATERAL (SELECT ctid {_PARTS_OF_APPEND}) AS found))"""
@@ -151,6 +154,9 @@ _FORGET = f"""
     DELETE FROM deleted_parts WHERE {_PARTS_OF_APPENDS}
     RETURNING partition_id, position, starts_with(stream_id, '{DELETIONS}')
 """
+_FORGET_IDS = (
+    f"DELETE FROM deleted_parts WHERE {_PARTS_OF_APPENDS} AND array_position($4::uuid[], first_id) > 0"
+)
 
 
 class Record(NamedTuple):
@@ -238,8 +244,10 @@ async def forget(connection: Any, until_us: int, now_us: int) -> int:
         return 0
     by_time: dict[int, list[tuple[int, int, int]]] = {}
     appends = await connection.fetch(_APPENDS, *zip(*set(map(tuple, due)), strict=True))
-    for partition, first, last, deleted_us, has_events in appends:
+    for partition, first, last, deleted_us, has_events, is_kept in appends:
         due_us = max(now_us, until_us + 1) if has_events else max(deleted_us, until_us)
+        if is_kept and due_us == until_us:
+            due_us = kept_ids.FOR_GOOD
         by_time.setdefault(due_us, []).append((partition, first, last))
     await _forget(connection, by_time.pop(until_us, []))
     for due_us, ranges in by_time.items():
@@ -247,12 +255,19 @@ async def forget(connection: Any, until_us: int, now_us: int) -> int:
     return len(due)
 
 
-async def forget_append(connection: Any, partition: int, position: int, until_us: int) -> bool:
-    """Forget the append at this position if all its events were deleted until `until_us`. Returns whether
-    they were."""
-    _, _, last, deleted_us, has_events = await connection.fetchrow(_APPENDS, [partition], [position])
-    if has_events or deleted_us is None or deleted_us > until_us:
+async def forget_append(
+    connection: Any, partition: int, position: int, until_us: int, reused: Sequence[UUID]
+) -> bool:
+    """Forget the append at this position if all its events were deleted until `until_us`. One that keeps
+    its ids loses only the `reused` ones. Returns whether anything was forgotten."""
+    _, _, last, deleted_us, has_events, is_kept = await connection.fetchrow(
+        _APPENDS, [partition], [position]
+    )
+    if has_events or deleted_us is None or not kept_ids.has_expired(deleted_us, until_us):
         return False
+    if is_kept:
+        status: str = await connection.execute(_FORGET_IDS, [partition], [position], [last], reused)
+        return status != "DELETE 0"
     await _forget(connection, [(partition, position, last)])
     return True
 

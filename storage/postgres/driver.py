@@ -10,6 +10,7 @@ session for its lock, and refuses that mode (`connect`).
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import ssl
 import sys
@@ -41,6 +42,15 @@ _SOCKET_OPTIONS = {
 _GSSENC_REQUEST = bytes.fromhex("00000008 04d21630")
 """A message to which a server responds with one byte, before any authentication."""
 IS_WRITABLE = "current_setting('transaction_read_only') = 'off'"
+_CA_BUNDLES = (
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/cert.pem",
+)
+"""For a Python whose OpenSSL was built for another system."""
+_VALUE = """CASE WHEN (name, value, current_setting('synchronous_commit'))
+    = ('synchronous_commit', 'on', 'remote_apply') THEN 'remote_apply' ELSE value END"""
+"""The value of a setting. `remote_apply` promises more than `on`, so it stays."""
 
 
 def untraced() -> AbstractContextManager[object]:
@@ -105,7 +115,7 @@ def set_statement(settings: Mapping[str, str], *, local: bool = False) -> str:
     superuser may set (`migrate` checks its value)."""
     rows = ", ".join(f"('{name}', {literal(value)})" for name, value in settings.items())
     return (
-        f"SELECT set_config(name, value, {local}) FROM (VALUES {rows}) AS wanted (name, value)"
+        f"SELECT set_config(name, {_VALUE}, {local}) FROM (VALUES {rows}) AS wanted (name, value)"
         " WHERE current_setting(name, true) IS NOT NULL"
         " AND (name <> 'session_replication_role' OR current_setting('is_superuser') = 'on')"
     )
@@ -120,6 +130,13 @@ def begin_statement(settings: Mapping[str, str], condition: str = "true") -> str
 def literal(text: str) -> str:
     """A string as SQL writes it."""
     return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
+
+
+def is_subscribed(target: Target) -> str:
+    """The SQL condition that logical replication writes the schema's events."""
+    return f"""EXISTS (
+        SELECT FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid
+        WHERE subenabled AND srrelid = to_regclass({literal(quoted(target.schema) + ".events")}))"""
 
 
 async def connect(target: Target, **settings: str) -> Any:
@@ -188,7 +205,8 @@ async def _open(target: Target, server: Server, options: Mapping[str, Any]) -> A
     parameters = target.for_driver(server)
     if parameters.get("sslrootcert") == "system":
         system = ssl.get_default_verify_paths()
-        parameters |= {"sslmode": "verify-full", "sslrootcert": system.cafile or system.openssl_cafile}
+        bundle = system.cafile or next(filter(os.path.isfile, _CA_BUNDLES), system.openssl_cafile)
+        parameters |= {"sslmode": "verify-full", "sslrootcert": bundle}
     if parameters.get("sslmode", "").startswith("verify"):
         _require_files(parameters)
     connection = await driver().connect(f"postgresql://?{urlencode(parameters)}", timeout=None, **options)

@@ -8,6 +8,10 @@ for that record before it appends. A clean restart loses nothing, and only updat
 A connection that cannot write the record stays in the recorded history. That is correct until another
 process records the fork, so such a connection compares the record again with every call.
 
+A logical replica accepts writes, but a fork there would lie before the events that still arrive, and any
+other row could conflict with theirs. Its connections are therefore read-only until the switchover: the
+subscription is disabled, or the application appends there.
+
 Releases up to 0.6 ignore the row, and stay in the founding history.
 """
 
@@ -16,7 +20,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from hashlib import sha256
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 from uuid import uuid4
 
 import msgspec
@@ -24,7 +28,7 @@ import msgspec
 from allsource.storage.model.errors import Corrupt, Unavailable
 from allsource.storage.model.history import CONTINUED, Fork, Lineage, current_history, history_id
 from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.postgres.driver import IS_WRITABLE, Fetch, literal, quoted
+from allsource.storage.postgres.driver import IS_WRITABLE, Fetch, is_subscribed, literal, quoted
 from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.lookups import last_until
 from allsource.storage.postgres.migrate import repository_lineage
@@ -32,6 +36,9 @@ from allsource.storage.postgres.target import Target
 
 _log = logging.getLogger("allsource.storage")
 _UNDETECTED = "%s works, but this role cannot detect lost commits; grant it %s"
+
+Intent = Literal["read", "write", "switch over"]
+"""What a connection is for. `read` records no fork, and only `switch over` does on a logical replica."""
 
 _ROW = "forks"
 _DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())"
@@ -74,6 +81,10 @@ class DataIdentity(msgspec.Struct, frozen=True):
         is_new_server = self.system != earlier.system and self.catalog == earlier.catalog
         return self.tables != earlier.tables or is_new_server
 
+    def is_in_place_of(self, earlier: DataIdentity) -> bool:
+        """Whether these are known to be the same tables, or a physical copy of them."""
+        return self.tables == earlier.tables and self.system == earlier.system != ""
+
     def continues(self, earlier: DataIdentity) -> bool:
         """Whether a server that has started since `earlier` is known to have all its commits."""
         return (
@@ -105,6 +116,10 @@ class Histories(NamedTuple):
     """SQL that is true while they are up to date. It does not depend on the session's settings."""
     is_final: bool = True
     """Whether they stay up to date for as long as the server's session lasts."""
+    is_replica: bool = False
+    """Whether the schema is a logical replica before its switchover."""
+    is_new_dump: bool = False
+    """Whether it was restored from a dump, and no process has recorded that yet."""
 
     @property
     def current(self) -> int:
@@ -113,7 +128,9 @@ class Histories(NamedTuple):
 
     def is_from_dump(self, partition: int, position: int) -> bool:
         """Whether the event at this position was restored from a dump."""
-        return any(fork.is_from_dump and position <= fork.ends[partition] for fork in self.forks)
+        return self.is_new_dump or any(
+            fork.is_from_dump and position <= fork.ends[partition] for fork in self.forks
+        )
 
     async def lineage(
         self,
@@ -139,7 +156,7 @@ class Histories(NamedTuple):
         return (*self.founding, *[Fork(end, fork.history, CONTINUED) for end, fork in forks])
 
 
-async def load_histories(connection: Any, target: Target) -> Histories:
+async def load_histories(connection: Any, target: Target, intent: Intent = "write") -> Histories:
     """Read the histories in the open transaction, and record a fork if one is due. They are valid once the
     transaction has committed."""
     if not await connection.fetchval("SELECT has_table_privilege('meta', 'SELECT')"):
@@ -152,27 +169,43 @@ async def load_histories(connection: Any, target: Target) -> Histories:
         [IS_WRITABLE, *[f"has_table_privilege({literal(meta)}, '{each}')" for each in ("INSERT", "UPDATE")]]
     )
     founding, started = await repository_lineage(connection), await _if_revealed(connection, _STARTED)
-    stored, tables, may_record = await connection.fetchrow(
-        f"SELECT {record_sql}, {tables_sql}, {may_record_sql}"
+    stored, tables, may_record, has_subscription = await connection.fetchrow(
+        f"SELECT {record_sql}, {tables_sql}, {may_record_sql}, {is_subscribed(target)}"
     )
     record = _decode(stored, target)
     is_final = record is not None and (record.identity.tables, record.identity.started) == (tables, started)
-    if may_record and started and not is_final:
+    is_replica = is_new_dump = False
+    if started and not is_final:
         server = [await _if_revealed(connection, sql) for sql in (_RECOVERED, _TIMELINE, _SYSTEM, _CATALOG)]
-        if (ends := await connection.fetchval(_ENDS)) is None:
-            raise Unavailable(f"{target.description} is incomplete, as during a restore; nothing happened")
         identity = DataIdentity(tables, started, *server)
-        updated = _updated(record, identity, history_id(uuid4().bytes), tuple(ends))
-        stored = await connection.fetchval(_REPLACE, stored, msgspec.json.encode(updated))
-        record, is_final = _decode(stored, target), True
+        has_switched = record is not None and identity.is_in_place_of(record.identity)
+        if has_subscription and not has_switched and not (may_record and intent == "switch over"):
+            is_replica = True
+        elif may_record and intent != "read":
+            updated = _updated(record, identity, history_id(uuid4().bytes), await _ends(connection, target))
+            stored = await connection.fetchval(_REPLACE, stored, msgspec.json.encode(updated))
+            record, is_final = _decode(stored, target), True
+        elif record is not None:
+            is_new_dump = identity.is_dump_of(record.identity)
+        if intent == "read":
+            await _ends(connection, target)
     condition = f"encode(sha256({record_sql}), 'hex') = '{sha256(stored).hexdigest()}'"
     if is_final:
         condition = f"{tables_sql} = '{tables}' AND {_STARTED} = '{started}'"
-    elif started:
-        condition += f" AND NOT ({may_record_sql})"  # a session outlasts its server's promotion
-    else:
+    elif is_replica:
+        condition += f" AND {is_subscribed(target)}"
+    elif not started:
         _log.warning(_UNDETECTED, target.description, "EXECUTE on pg_postmaster_start_time()")
-    return Histories(founding, record.forks if record else (), condition, is_final)
+    elif intent != "read":
+        condition += f" AND NOT ({may_record_sql})"  # a session outlasts its server's promotion
+    return Histories(founding, record.forks if record else (), condition, is_final, is_replica, is_new_dump)
+
+
+async def _ends(connection: Any, target: Target) -> tuple[int, ...]:
+    """The last position of each partition. Raises `Unavailable` if a partition is missing."""
+    if (ends := await connection.fetchval(_ENDS)) is None:
+        raise Unavailable(f"{target.description} is incomplete, as during a restore; nothing happened")
+    return tuple(ends)
 
 
 def _updated(

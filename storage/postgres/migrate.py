@@ -37,7 +37,7 @@ from allsource.storage.model.history import FOUNDED, Fork, Lineage, history_id
 from allsource.storage.model.identity import Identity
 from allsource.storage.postgres import format1, planner_statistics
 from allsource.storage.postgres.deleting import HAS_TYPES
-from allsource.storage.postgres.driver import quoted
+from allsource.storage.postgres.driver import IS_WRITABLE, is_subscribed, quoted
 from allsource.storage.postgres.failures import driver, explain
 from allsource.storage.postgres.log_tables import RAISE_FORMAT, STORED_FORMAT_MAX
 from allsource.storage.postgres.target import Target
@@ -123,21 +123,29 @@ def migrations() -> list[Migration]:
 
 
 async def prepare(
-    connection: Any, target: Target, wanted: SchemaOwner, *, lock_timeout_s: float = LOCK_TIMEOUT_S
+    connection: Any,
+    target: Target,
+    wanted: SchemaOwner,
+    *,
+    lock_timeout_s: float = LOCK_TIMEOUT_S,
+    only_reads: bool = False,
 ) -> Identity:
     """Create or upgrade the schema, check its owner, and return its identity.
 
     Concurrent calls are safe. Raises `FormatTooNew`, `ForeignDirectory`, `Corrupt` or `DirectoryInUse` (a
     node of log format 1 is running) without changing anything, or `StorageFault` if the server is unusable.
+    With `only_reads`, and on a replica, it leaves out the optional changes.
     """
     await _check_server(connection, target)
     try:
-        return await _prepare(connection, target, wanted, lock_timeout_s)
+        return await _prepare(connection, target, wanted, lock_timeout_s, only_reads)
     except driver().InsufficientPrivilegeError as error:
         raise await _not_permitted(connection, target, str(error)) from error
 
 
-async def _prepare(connection: Any, target: Target, wanted: SchemaOwner, lock_timeout_s: float) -> Identity:
+async def _prepare(
+    connection: Any, target: Target, wanted: SchemaOwner, lock_timeout_s: float, only_reads: bool
+) -> Identity:
     progress = None
     async with connection.transaction():
         await connection.execute(_LOCK, target.schema)
@@ -154,12 +162,15 @@ async def _prepare(connection: Any, target: Target, wanted: SchemaOwner, lock_ti
         if progress is not None:
             await format1.convert_data(connection, progress, is_node=wanted.kind == NODE)
         identity = await _owner(connection, target, wanted)
-        await _revise(connection, target)
-        await _stop_statistics(connection, target)
-        await _prepare_for_labels(connection, target)
-        if log_format in (FORMAT_WITH_DELETIONS, FORMAT_WITH_LABELS + 1, STORED_FORMAT_MAX):
-            await update_views(connection, target)
-            await _keep_deleted_types(connection, target)
+        if not only_reads and await connection.fetchval(
+            f"SELECT {IS_WRITABLE} AND NOT {is_subscribed(target)}"
+        ):
+            await _revise(connection, target)
+            await _stop_statistics(connection, target)
+            await _prepare_for_labels(connection, target)
+            if log_format in (FORMAT_WITH_DELETIONS, FORMAT_WITH_LABELS + 1, STORED_FORMAT_MAX):
+                await update_views(connection, target)
+                await _keep_deleted_types(connection, target)
     if progress is not None:
         progress.finish()
     return identity
@@ -228,11 +239,22 @@ async def _make_schema(connection: Any, target: Target) -> None:
     elif not schema_row["usable"]:
         raise await _not_permitted(connection, target, "permission denied for the schema")
     elif schema_row["relation"] is not None and await schema_version(connection) == 0:
+        if await connection.fetchval("SELECT to_regclass('allsource_migrations')") is not None:
+            raise _without_rows(target)
         raise ForeignDirectory(
             f"{target.description} is not empty and not allsource's (it holds {schema_row['relation']!r});"
             " name another schema in the URL: ?schema=NAME",
             schema=target.schema,
         )
+
+
+def _without_rows(target: Target) -> ForeignDirectory:
+    return ForeignDirectory(
+        f"{target.description} has the tables of a store without their rows, like a schema-only copy."
+        " If a restore or replication is filling them, wait for it. Otherwise drop the schema, or leave it"
+        " out of the copy (pg_dump --exclude-schema); a client then creates a new store",
+        schema=target.schema,
+    )
 
 
 async def _not_permitted(connection: Any, target: Target, reason: str) -> StorageFault:
@@ -266,7 +288,9 @@ async def _log_format(connection: Any, target: Target) -> int:
     if applied == 0:
         return FORMAT
     has_column = await connection.fetchval(_HAS_FORMAT_COLUMN)
-    log_format: int = await connection.fetchval("SELECT log_format FROM store") if has_column else 1
+    log_format: int | None = await connection.fetchval("SELECT log_format FROM store") if has_column else 1
+    if log_format is None:
+        raise _without_rows(target)
     if log_format > STORED_FORMAT_MAX:
         raise FormatTooNew(
             f"{target.description} has log format {log_format}, this version of allsource reads up to"

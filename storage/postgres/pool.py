@@ -14,6 +14,7 @@ and ends such sessions between them.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
@@ -35,7 +36,7 @@ from allsource.storage.postgres.driver import (
     watched,
 )
 from allsource.storage.postgres.failures import connection_errors, driver, explain, is_lost, is_read_only
-from allsource.storage.postgres.histories import Histories, load_histories
+from allsource.storage.postgres.histories import Histories, Intent, load_histories
 from allsource.storage.postgres.target import Target
 
 T = TypeVar("T")
@@ -56,6 +57,17 @@ _END_FROZEN = """
           SELECT pid FROM pg_locks WHERE relation = to_regclass({table}) AND mode <> 'AccessShareLock')
 """
 
+_REPLICA = (
+    "%s is a logical replica, so consumer groups, timers and retention wait until its subscription is"
+    " disabled, or the application appends here"
+)
+_SWITCHED = "%s is a logical replica, and an append has made it the primary copy; disable its subscription"
+_NEW_HISTORY = (
+    "%s continues after a crash, a failover or a restore. Readers continue too, and raise an error only if"
+    " the database has lost an event that they have passed"
+)
+_log = logging.getLogger("allsource.storage")
+
 _waiting: ContextVar[asyncio.Timeout] = ContextVar("waiting")
 """The limit on the current task's wait for a free connection."""
 
@@ -72,7 +84,9 @@ class Pool:
         statement_timeout_s: float,
         durability: str,
         frozen_s: float = SILENCE_S,
+        only_reads: bool = False,
     ) -> None:
+        self._intent: Intent = "read" if only_reads else "write"
         self._target = target
         self._size = size
         self._acquire_timeout_s = acquire_timeout_s
@@ -109,13 +123,15 @@ class Pool:
         """Run `prepare` in a transaction without a time limit, and create the pool. Its connections are
         opened on demand."""
         settings = session_settings(self._target)
-        connection, _ = await dial(self._target, {}, statement_cache_size=0)
+        connection, _ = await dial(
+            self._target, {}, writable=self._target.wants_primary, statement_cache_size=0
+        )
 
         async def run() -> None:
             async with connection.transaction(isolation="read_committed"):
                 await connection.execute(set_statement(settings, local=True))
                 await prepare(connection)
-                self.histories = await load_histories(connection, self._target)
+                self._adopt(await load_histories(connection, self._target, self._intent))
 
         try:
             await watched(self._target, connection, run())
@@ -138,10 +154,12 @@ class Pool:
         connection, histories = await self._dial(), self.histories
         try:
             if not await holds(connection, histories.condition):
-                await connection.execute(begin_statement({**self._settings, "lock_timeout": "0"}))
-                histories = await load_histories(connection, self._target)
-                await connection.execute("COMMIT")
-                self.histories = histories
+                histories = await self._load_histories(connection, self._intent)
+            settings = self._settings
+            if histories.is_replica or self._intent == "read":
+                settings = {**settings, "transaction_read_only": "on"}
+                if not self._is_pooled:
+                    await connection.execute("SET default_transaction_read_only = on")
         except BaseException as error:
             connection.terminate()
             if isinstance(error, TimeoutError):  # `_acquire` would take it for its own
@@ -149,8 +167,37 @@ class Pool:
             raise
         is_checked = self._is_pooled or not histories.is_final
         connection.histories = histories
-        connection.begin = begin_statement(self._settings, histories.condition) if is_checked else "BEGIN"
+        connection.begin = begin_statement(settings, histories.condition) if is_checked else "BEGIN"
         return connection
+
+    async def _load_histories(self, connection: Any, intent: Intent) -> Histories:
+        await connection.execute(begin_statement({**self._settings, "lock_timeout": "0"}))
+        histories = await load_histories(connection, self._target, intent)
+        await connection.execute("COMMIT")
+        self._adopt(histories)
+        return histories
+
+    def _adopt(self, histories: Histories) -> None:
+        before, self.histories = self.histories, histories
+        if histories.is_replica and not before.is_replica and self._intent != "read":
+            _log.warning(_REPLICA, self._target.description)
+        elif self._pool is not None and histories.current != before.current:
+            _log.warning(_NEW_HISTORY, self._target.description)
+
+    async def switch_over(self) -> None:
+        """Let a logical replica accept writes, although its subscription is still enabled."""
+        await self.fetch("SELECT")  # which updates the histories
+        if not self.histories.is_replica or self._intent == "read":
+            return
+        connection = await self._dial()
+        try:
+            histories = await self._load_histories(connection, "switch over")
+        except connection_errors() as error:
+            raise explain(error, self._target) from error
+        finally:
+            connection.terminate()
+        if histories.is_final:
+            _log.warning(_SWITCHED, self._target.description)
 
     async def _dial(self) -> Any:
         while True:

@@ -23,6 +23,7 @@ append that has not begun, is retried once on another connection if its own was 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from math import inf
@@ -31,6 +32,7 @@ from time import time_ns
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
+from allsource.config.connection_string import unwrapped
 from allsource.config.schema import Limits
 from allsource.storage.embedded.append_order import PartitionTurns
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, ScavengeResult
@@ -48,6 +50,7 @@ from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import (
     DELETIONS,
+    GROUPS,
     PARTITION_COUNT,
     POLICY_STREAM,
     SYSTEM_PREFIX,
@@ -77,10 +80,11 @@ from allsource.storage.postgres.migrate import (
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.scavenging import MAY_SCAVENGE, Scavenging
 from allsource.storage.postgres.searching import LAST_NUMBER, LAST_POSITION, search
+from allsource.storage.postgres.server_clock import ServerClock
 from allsource.storage.postgres.stored_ids import ids_page
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
-from allsource.storage.postgres.target import SCHEMA, parse_target
-from allsource.storage.reading.timers import QueuePage
+from allsource.storage.postgres.target import SCHEMA, ignored_search_path, parse_target
+from allsource.storage.reading.timers import NEVER, QueuePage
 
 T = TypeVar("T")
 
@@ -111,6 +115,16 @@ _STATISTICS = f"""
     ) AS live (events)
     WHERE partition_id = $1 AND {IS_LIVE} AND {_IS_LISTED} GROUP BY partition_id
 """
+_NOW = "SELECT clock_timestamp()"
+_SHARED_STORE = (
+    "search_path=%s does not select a store: this address uses %s, whatever its search_path. Add"
+    " ?schema=NAME for a separate, empty store, or ?schema=%s to keep this one"
+)
+_log = logging.getLogger("allsource.storage")
+
+
+def _system_us() -> int:
+    return time_ns() // 1000
 
 
 class PostgresEventStreamRepository(EventStreamRepository):
@@ -119,6 +133,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
     _compresses = False
     _poll_every_s = 0.25
     _pool_class = Pool
+    _only_reads = False
     _frozen_s: float = SILENCE_S
     """How long a process that is frozen during a write may hold its partition's lock."""
 
@@ -132,7 +147,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         statement_timeout_s: float = 30.0,
         durability: str = "fsync",
         limits: Limits | None = None,
-        clock_us: Callable[[], int] = lambda: time_ns() // 1000,
+        clock_us: Callable[[], int] = _system_us,
         deduplication_window_s: float = DEDUPLICATION_WINDOW_S,
     ) -> None:
         """`url` is `postgresql://user:password@host/database`. Its parameters `schema` and `pool_size`
@@ -140,10 +155,16 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
         `pool_size` is the maximum number of connections. With `durability="os"`, an append returns before
         the server has synced it. A retried append is recognized for at least `deduplication_window_s` after
-        its events were deleted.
+        its events were deleted. The server's clock bounds the system's, but not a `clock_us` that you pass.
         """
+        self._server_clock = ServerClock(lambda: self._server_us())
+        self._is_clock_bounded = clock_us is _system_us
+        if self._is_clock_bounded:
+            clock_us = self._bounded_us
         super().__init__(limits=limits, clock_us=clock_us, deduplication_window_s=deduplication_window_s)
+        url = unwrapped(url)
         self.target = parse_target(url, schema)
+        self._ignored_path = ignored_search_path(url) if schema == SCHEMA else ""
         self._pool = self._pool_class(
             self.target,
             size=int(self.target.parameters.get("pool_size", pool_size)),
@@ -151,6 +172,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
             statement_timeout_s=statement_timeout_s,
             durability=durability,
             frozen_s=self._frozen_s,
+            only_reads=self._only_reads,
         )
         self._scavenging = Scavenging(
             self._pool, self.target, self._policies, self._transact, clock_us, self._appends.notify
@@ -174,14 +196,20 @@ class PostgresEventStreamRepository(EventStreamRepository):
             may_fire = await connection.fetchval(f"SELECT {timers.MAY_FIRE}")
             self._has_label_tables = await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}")
             self._may_lag = await connection.fetchval("SELECT pg_is_in_recovery()")
+            self._server_clock.set(as_microseconds(await connection.fetchval(_NOW)))
 
+        if self._ignored_path:
+            _log.warning(_SHARED_STORE, self._ignored_path, self.target.description, SCHEMA)
         await self._pool.open(open_schema)
+        self._may_lag |= self._pool.histories.is_replica
         self._scavenger.open(is_needed=is_needed)
         self._firing.open(is_needed=may_fire)  # another process may set timers at any time
         return self
 
     async def _prepare(self, connection: Any) -> None:
-        await prepare(connection, self.target, SchemaOwner(REPOSITORY, PARTITION_COUNT))
+        await prepare(
+            connection, self.target, SchemaOwner(REPOSITORY, PARTITION_COUNT), only_reads=self._only_reads
+        )
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -194,6 +222,19 @@ class PostgresEventStreamRepository(EventStreamRepository):
     @property
     def partition_count(self) -> int:
         return PARTITION_COUNT
+
+    # -- time
+
+    def _bounded_us(self) -> int:
+        return self._server_clock.bounded(_system_us())
+
+    async def _verify_clock(self) -> None:
+        if self._is_clock_bounded:
+            await self._server_clock.verify(_system_us(), "this machine's clock")
+
+    async def _server_us(self) -> int:
+        ((moment,),) = await self._pool.fetch(_NOW)
+        return as_microseconds(moment)
 
     # -- appending
 
@@ -215,6 +256,9 @@ class PostgresEventStreamRepository(EventStreamRepository):
     async def _append_in_turn(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
+        if self._pool.histories.is_replica and _is_applications(request):
+            await self._pool.switch_over()
+        await self._verify_clock()
         appending = Appending(
             partition, request, checked, self._clock_us, self._scavenger.window_start_us()
         )
@@ -274,12 +318,11 @@ class PostgresEventStreamRepository(EventStreamRepository):
         """Any process fires the timers of all, so its clock counts only as far as the server's agrees."""
         if not await self._has_timers_table():
             return 0
+        await self._verify_clock()
         self._next_timer_us, now_us = await timers.earliest(self._pool.fetch), self._clock_us()
+        if self._pool.histories.is_replica:
+            self._next_timer_us = NEVER
         return now_us if now_us < self._next_timer_us else min(await self._server_us(), now_us)
-
-    async def _server_us(self) -> int:
-        ((moment,),) = await self._pool.fetch("SELECT clock_timestamp()")
-        return as_microseconds(moment)
 
     async def _due_timers(self, now_us: int) -> AsyncGenerator[QueuePage, None]:
         if now_us < self._next_timer_us:
@@ -307,6 +350,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     async def _policies(self) -> Policies:
         """A client that shares the store may have suspended them."""
+        await self._verify_clock()  # a run reads the time next
         return (await self._stored_policies()).in_effect
 
     async def _append_own(self, request: AppendRequest) -> AppendResult:
@@ -417,6 +461,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     async def _ids_page(self, request: LookupIds) -> IdsPage:
         partition = self._partition_of(ReadStream(request.stream))
+        await self._verify_clock()
         return await ids_page(self._pool.fetch, request, partition, self._scavenger.window_start_us())
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
@@ -493,6 +538,12 @@ class PostgresEventStreamRepository(EventStreamRepository):
             as_microseconds(oldest),
             as_microseconds(newest),
         )
+
+
+def _is_applications(request: AppendRequest) -> bool:
+    """Whether the application has asked for the append, and not a consumer group or a due timer."""
+    has_events = any(not part.stream.startswith(GROUPS) for part in request.parts)
+    return request.firing is None and (has_events or bool(request.timers))
 
 
 def _info(row: Any) -> StreamInfo:

@@ -52,18 +52,17 @@ _POLICIES_CHECKED_EVERY = 64
 _IDLE_AFTER, _IDLE_EVERY = 3, 6
 """After the first number of intervals without a new event, a process runs once in the second number."""
 
-MAY_SCAVENGE = """
-    SELECT has_table_privilege('events', 'DELETE') AND current_setting('transaction_read_only') = 'off'
+MAY_SCAVENGE = "SELECT has_table_privilege('events', 'DELETE')"
+HAS_POLICIES = f"""
+    SELECT true FROM event_streams WHERE stream_id BETWEEN '{POLICY_STREAM}' AND '{POLICY_STREAM}'
+    ORDER BY stream_id LIMIT 1
 """
 _EVENTS_IF_NEEDED = f"""
-    SELECT sum(last_position)::bigint FROM partitions
-    WHERE {deleting.HAS_DELETIONS} OR (
-        SELECT true FROM event_streams WHERE stream_id BETWEEN '{POLICY_STREAM}' AND '{POLICY_STREAM}'
-        ORDER BY stream_id LIMIT 1)
+    SELECT sum(last_position)::bigint FROM partitions WHERE {deleting.HAS_DELETIONS} OR ({HAS_POLICIES})
 """
 """How many events were ever stored; NULL if the store never had a deletion or a policy."""
 _TAKE_TURN = """
-    INSERT INTO meta AS m VALUES ('scavenged at', convert_to(now()::text, 'UTF8'))
+    INSERT INTO meta AS m VALUES ($2, convert_to(now()::text, 'UTF8'))
     ON CONFLICT (name) DO UPDATE SET value = excluded.value
     WHERE abs(date_part('epoch', now() - convert_from(m.value, 'UTF8')::timestamptz)) >= $1
     RETURNING true
@@ -119,17 +118,19 @@ class Scavenging:
         self._errors = StoredErrors(pool)
         self._events = self._idle_intervals = 0
 
-    async def is_due(self) -> bool:
+    async def is_due(self, is_early: bool = False) -> bool:
         """Whether this process makes the background run of this interval. Any process can store the first
         policy or deletion, so each keeps asking."""
         ((events,),) = await self._pool.fetch(_EVENTS_IF_NEEDED)
-        if events is None:
+        if events is None or self._pool.histories.is_replica:
             return False
         self._idle_intervals = self._idle_intervals + 1 if events == self._events else 0
         self._events = events
         if self._idle_intervals >= _IDLE_AFTER and self._idle_intervals % _IDLE_EVERY:
             return False
-        return bool(await self._pool.fetch(_TAKE_TURN, scavenging.INTERVAL_S / 2))
+        # A new process may end before its run does, so it must not use up the turn of the others.
+        turn = "scavenged early at" if is_early else "scavenged at"
+        return bool(await self._pool.fetch(_TAKE_TURN, scavenging.INTERVAL_S / 2, turn))
 
     async def run(self, run: Run) -> ScavengeResult:
         """Raises `Overloaded`, `Unavailable`, `DiskFull` or `StorageFault`."""

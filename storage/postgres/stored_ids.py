@@ -12,6 +12,7 @@ from allsource.storage.model.appends.stored_ids import IdsPage, IdsPageBuilder, 
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.entry import Part, StoredAppend, filler
 from allsource.storage.model.times import as_microseconds
+from allsource.storage.postgres import kept_ids
 from allsource.storage.postgres.deleting import HAS_TYPES
 
 _APPEND_OF_ID = """(
@@ -24,7 +25,7 @@ _ROWS_OF_APPEND = f"""
               AND append_position > a.first ORDER BY position LIMIT 1), {NUMBER_MAX})"""
 """The end of the range keeps the scan of the index short."""
 _PARTS = """
-    SELECT a.first, part.*, (
+    SELECT a.first, part.*, {is_kept}, (
         SELECT CASE WHEN append_position = a.first THEN timestamp END FROM events
         WHERE partition_id = $1 AND position >= a.first ORDER BY position LIMIT 1)
     FROM (SELECT DISTINCT coalesce({appends}) AS first FROM unnest($2::uuid[]) AS w (id) OFFSET 0) AS a,
@@ -41,9 +42,11 @@ _DELETED_PARTS = f"""
     SELECT position, stream_id, first_version, event_count, uuid_send(first_id),
            coalesce(first_tag_number, 0), deleted_us
     {_ROWS_OF_APPEND.format(table="deleted_parts")}"""
-_WITHOUT_DELETIONS = _PARTS.format(appends=_KEPT_APPEND, parts=_KEPT_PARTS)
+_WITHOUT_DELETIONS = _PARTS.format(is_kept="false", appends=_KEPT_APPEND, parts=_KEPT_PARTS)
 _WITH_DELETIONS = _PARTS.format(
-    appends=f"{_KEPT_APPEND}, {_DELETED_APPEND}", parts=f"{_KEPT_PARTS} UNION ALL {_DELETED_PARTS}"
+    is_kept=kept_ids.is_kept("$1", "a.first"),
+    appends=f"{_KEPT_APPEND}, {_DELETED_APPEND}",
+    parts=f"{_KEPT_PARTS} UNION ALL {_DELETED_PARTS}",
 )
 
 
@@ -58,7 +61,7 @@ async def ids_page(
         rows = await fetch(_WITH_DELETIONS, partition, ids)
     by_id: dict[bytes, StoredAppend] = {}
     for _, group in groupby(rows, itemgetter(0)):
-        if (stored := _append_of(partition, list(group), window_start_us)) is not None:
+        if (stored := _append_of(partition, list(group), window_start_us, request.keeps_ids)) is not None:
             by_id.update((part.first_id, stored) for part in stored.parts if part.stream)
     page = IdsPageBuilder(request, partition)
     for event_id in request.ids:
@@ -66,13 +69,16 @@ async def ids_page(
     return page.page()
 
 
-def _append_of(partition: int, rows: Sequence[Any], window_start_us: int) -> StoredAppend | None:
+def _append_of(
+    partition: int, rows: Sequence[Any], window_start_us: int, finds_kept: bool
+) -> StoredAppend | None:
     """The append with these parts, or None if its deduplication window has passed."""
-    first, moment = rows[0][0], rows[0][-1]
-    if moment is None and max(row[-2] for row in rows) <= window_start_us:
+    first, *_, is_kept, moment = rows[0]
+    may_expire = moment is None and not (is_kept and finds_kept)
+    if may_expire and kept_ids.has_expired(max(row[-3] for row in rows), window_start_us):
         return None
     parts, position = [], first
-    for _, at, stream, version, count, first_id, number, _, _ in rows:
+    for _, at, stream, version, count, first_id, number, *_ in rows:
         parts += [filler(at - position)] if at > position else []
         parts.append(Part(stream, version, count, first_id, number, (), ()))
         position = at + count

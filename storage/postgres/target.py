@@ -7,6 +7,7 @@ is refused only if a connection without it would be less secure, or could not wr
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from typing import NamedTuple
 from urllib.parse import parse_qsl, urlencode
@@ -39,7 +40,10 @@ _NOT_FOR_THE_DRIVER = frozenset(
         *("async_fallback", "prepared_statement_cache_size", "pgbouncer"),
     )
 )
-_VERIFY = "the driver cannot do that; use sslmode=verify-full to authenticate the server"
+_VERIFY = (
+    "the driver cannot do that. To authenticate the server, write sslmode=verify-full&sslrootcert=system"
+    " instead. If the provider has its own CA, replace `system` with the file of that CA's certificate"
+)
 _RESTRICTED = {
     "channel_binding": (("disable", "prefer"), _VERIFY),
     "gssencmode": (("disable", "prefer"), "the driver cannot encrypt with GSSAPI; use sslmode=verify-full"),
@@ -127,6 +131,14 @@ def parse_target(url: str, schema: str = SCHEMA) -> Target:
         raise StorageFault(f"the PostgreSQL connection string cannot be used: {error}") from None
     _check_schema(target.schema)
     return target
+
+
+def ignored_search_path(url: str) -> str:
+    """The `search_path` of a valid connection string, if it seems to select a store, which it does not."""
+    given = parameters_of(url)
+    paths = re.findall(r"search[_-]path=(\S+)", given.get("options", ""), re.IGNORECASE)
+    path = given.get("search_path", paths[-1] if paths else "")
+    return "" if "schema" in given or path.split(",")[0].strip('"') in ("public", SCHEMA) else path
 
 
 def with_schema(url: str, schema: str) -> str:

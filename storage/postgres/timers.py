@@ -19,8 +19,8 @@ from allsource.storage.reading.timers import NEVER, DueStreams, QueuePage
 
 STREAMS_AT_ONCE = 64
 
-MAY_FIRE = "has_table_privilege('events', 'INSERT') AND current_setting('transaction_read_only') = 'off'"
-"""Whether this session can append."""
+MAY_FIRE = "has_table_privilege('events', 'INSERT')"
+"""Whether this role can append."""
 EVER_USED = f"SELECT {HAS_LABELS} FROM store"
 """If it is false, the table is empty, or does not exist yet."""
 _OF_STREAMS = "SELECT record, append_position FROM timers WHERE stream_id = ANY ($1::text[])"

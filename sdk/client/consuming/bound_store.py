@@ -60,4 +60,6 @@ class BoundStore:
         except UpgradeRequired:  # release 0.4 cannot check the history as part of the write
             if current_history(await self._feed.lineage(self._source, self._lineage)) == bound.history:
                 return await send(list(bound))
-        raise self._error(f"{self._source} was restored or recovered by force since its position was read")
+        raise self._error(
+            f"{self._source} has begun a new history since its position was read", new_history=True
+        )

@@ -30,7 +30,7 @@ from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.groups import PAUSED, group_exists, mark_of_group, parked_stream
 
 _OBSTACLES = {
-    "unavailable": "the cluster has not responded",
+    "unavailable": "the store has not responded",
     "no_group": "it does not exist, because no member has joined it",
     "paused": "it is paused",
     "behind": "it has events left to handle",

@@ -45,4 +45,4 @@ async def record_failure(
             metadata = await error_metadata(store, quoted)
             await store.append(failures_stream(group), NewEvent.json(FAILED, record, metadata))
     except (AllsourceError, TimeoutError) as error:
-        LOG.get().warning("group %s: the failure was not recorded in the cluster: %r", group, error)
+        LOG.get().warning("group %s: the failure was not recorded in the store: %r", group, error)

@@ -266,7 +266,9 @@ class PartitionWorker:
             if not isinstance(first, PartitionLost | HistoryChanged):
                 raise first from first.__cause__
             self.fenced_by = max(self.fenced_by, first.details.get("generation", 0))
-            LOG.get().info("group %s: %s", self._options.group, first.message)
+            # All partitions of a database change their history together, and the client logs that once.
+            if not (self._access.can_move and first.details.get("new_history")):
+                LOG.get().info("group %s: %s", self._options.group, first.message)
 
     async def _hold(self) -> None:
         options = self._options
@@ -475,7 +477,9 @@ class PartitionWorker:
     def check_history(self, history: int) -> None:
         """Raise `PartitionLost` unless the partition was claimed in this history."""
         if history != current_history(self.lineage):
-            raise PartitionLost(f"{self.source} was recovered by force since it was claimed")
+            raise PartitionLost(
+                f"{self.source} has begun a new history since it was claimed", new_history=True
+            )
 
     async def handle_in_turn(self, events: list[Event]) -> bool:
         """Handle events one at a time. Returns False if the rest is left to the next member."""

@@ -289,7 +289,7 @@ def _history_changed(group: str, partition: int, position: int, end: int | None)
     keep = f"; or, to keep the effects, set the row's position to {end}" if end is not None else ""
     return HandlerFailed(
         f"group {group!r}: its table has handled partition {partition} up to position {position}, and "
-        "that event belongs to another cluster, or a restore or a forced recovery has lost it. Call the "
+        "that event belongs to another store, or a restore or a recovery has lost it. Call the "
         f"consumer's `rebuild`, or delete the group's rows in {TABLE} and the effects of its handler, so "
         f"that it starts again{keep}",
         partition=partition,

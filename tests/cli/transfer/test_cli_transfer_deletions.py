@@ -110,7 +110,7 @@ def test_a_database_passes_on_what_it_imports(start, postgres_url, tmp_path, cap
             assert [timer.due for timer in copy.db.timers("timed")] == [source.db.timers("timed")[0].due]
             assert copy.verify() == []
         database.write([row | {"id": str(UUID(int=row["data"]))} for row in plain(1, 2)])
-        assert "will forget the ids" in database.load()
+        assert "will forget the ids" not in database.load()
         assert database.data("s") == {1: 1, 2: 2}
 
 

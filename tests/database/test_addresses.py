@@ -1,0 +1,72 @@
+"""What a client makes of an address, and of the schema that it finds there."""
+
+import pytest
+from pydantic import PostgresDsn
+from sqlalchemy import make_url
+
+from allsource import Client, ConnectionRefused, InvalidRequest
+from allsource.client.arguments import database_of
+from allsource.database.store import Store
+from allsource.storage.postgres.target import ignored_search_path
+from allsource.storage.repository import open_repository
+from tests.storage.postgres_server import PostgresServer
+from tests.support.postgres import sql
+
+URL = "postgresql://ada:hunter2@127.0.0.1/shop"
+
+
+@pytest.mark.parametrize("kind", [PostgresDsn, make_url])
+def test_a_url_object_is_an_address(kind):
+    assert (
+        database_of(kind(URL)) == database_of([kind(URL)]) == open_repository(kind(URL)).target.dsn == URL
+    )
+
+
+@pytest.mark.parametrize("opener", [Client, open_repository])
+@pytest.mark.parametrize(
+    "address",
+    [
+        URL.encode(),
+        [URL.encode()],
+        "jdbc:postgresql://db?password=hunter2",
+        make_url("mysql://a:hunter2@db"),
+    ],
+)
+def test_no_error_shows_a_password(opener, address):
+    with pytest.raises(InvalidRequest) as caught:
+        opener(address)
+    assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("query", "ignored"),
+    [
+        ("options=-csearch_path%3Dnorth,public", "north,public"),
+        ("options=--search-path%3Dnorth%20-cjit%3Doff", "north"),
+        ("search_path=public", ""),
+        ("search_path=north&schema=allsource", ""),
+    ],
+)
+def test_a_search_path_that_seems_to_select_a_store_is_recognized(query, ignored):
+    assert ignored_search_path(f"{URL}?{query}") == ignored
+
+
+@pytest.mark.postgres
+async def test_a_client_warns_once_of_such_a_search_path(caplog):
+    with PostgresServer() as server:
+        async with Client(f"{server.dsn}&search_path=north", timeout_s=60):
+            assert caplog.text.count("?schema=NAME") == 1
+
+
+@pytest.mark.parametrize("emptied", ["store", "store, allsource_migrations"])
+async def test_a_schema_only_copy_is_named(postgres_url, emptied):
+    async with Store(postgres_url):
+        sql(postgres_url, f"TRUNCATE {emptied}")
+    with pytest.raises(ConnectionRefused, match="schema-only"):
+        await Client(postgres_url, timeout_s=60).open()
+
+
+@pytest.mark.parametrize(("given", "used"), [("remote_apply", "remote_apply"), ("off", "on")])
+async def test_synchronous_commit_is_never_lowered(postgres_url, given, used):
+    async with Store(f"{postgres_url}&synchronous_commit={given}") as store:
+        assert (await store.fetch("SHOW synchronous_commit"))[0][0] == used
