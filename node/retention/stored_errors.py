@@ -5,6 +5,8 @@ new error of the partition, and after a deletion all errors about its events. Li
 their events, and come from the local log. Failures and retries can be in any partition, and come from
 linearizable reads, so one of the two checks sees both records.
 
+The leader of a group's stream also erases the errors of resolved failures (`groups.resolved_errors`).
+
 Nothing is stored about the progress. A node checks everything once after it has started.
 """
 
@@ -12,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import suppress
 
 from structlog.typing import FilteringBoundLogger
 
@@ -29,13 +32,20 @@ from allsource.cluster.protocol.requests import (
 from allsource.cluster.shell.replica import Replica
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.internal import SubmitSystem, call, gather_all
+from allsource.storage.groups.resolved_errors import ResolvedErrors
 from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.cleanup.retention_sizes import RetentionLog
 from allsource.storage.model.deletion.deletions import RANGES_MAX, Deletion, DeletionView, mark_name, merged
-from allsource.storage.model.deletion.stored_errors import StoredError, erased_as_of, error_in, is_outdated
-from allsource.storage.model.errors import AllsourceError, Unavailable
-from allsource.storage.model.events import new_event_id
+from allsource.storage.model.deletion.stored_errors import (
+    RESOLVED_EVERY_US,
+    StoredError,
+    erased_as_of,
+    error_in,
+    is_outdated,
+)
+from allsource.storage.model.errors import AllsourceError, NotFound, Unavailable
+from allsource.storage.model.events import Event, new_event_id
 from allsource.storage.model.log import StreamHead
 from allsource.storage.model.partition import GROUPS, SYSTEM_PREFIX, deletions_stream
 from allsource.storage.model.stream_names.groups import PARKED, has_failures
@@ -76,6 +86,7 @@ class StoredErrors:
         self._lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._ended_us, self._took_us, self._slice_ends_us = steady_us(), 0, 0
+        self._resolved_at_us = steady_us()
         self._commits: dict[int, int] = {}
         """By partition, the commit index at its last check."""
         self._versions: dict[str, int] = {}
@@ -102,17 +113,22 @@ class StoredErrors:
         if self._task is not None:
             self._task.cancel()
 
-    async def remove_now(self) -> None:
+    async def remove_now(self, *, with_resolved: bool = True) -> None:
         """Run a round for the partitions that this node leads, and wait for the commits."""
         async with self._lock:
             await self._check_partitions()
             await self._check_failures()
+            if with_resolved:
+                self._resolved_at_us = self._steady_us()
+                await self._check_resolved()
 
     async def _in_background(self) -> None:
         began_us = self._steady_us()
+        with_resolved = self._storage.has_deletions and began_us >= self._resolved_at_us + RESOLVED_EVERY_US
         try:
-            await self.remove_now()
-            self._took_us = self._steady_us() - began_us
+            await self.remove_now(with_resolved=with_resolved)
+            if not with_resolved:
+                self._took_us = self._steady_us() - began_us
         except Unavailable:  # other parts of the node report that
             pass
         except AllsourceError as error:
@@ -124,10 +140,12 @@ class StoredErrors:
 
     # -- the local log
 
+    def _led_partitions(self) -> Iterator[int]:
+        partitions = range(self._storage.partition_count)
+        return (each for each in partitions if each in self._hosted and self._replica.is_leader(each))
+
     async def _check_partitions(self) -> None:
-        for partition in range(self._storage.partition_count):
-            if partition not in self._hosted or not self._replica.is_leader(partition):
-                continue
+        for partition in self._led_partitions():
             group, bound = self._hosted[partition], self._replica.commit_index(partition)
             if self._commits.get(partition) != bound:
                 await self._check_partition(partition, group, bound)
@@ -194,6 +212,27 @@ class StoredErrors:
         if self._hosted.get(partition) is not group:
             raise Unavailable("this node gave up a replica while it checked stored errors; try again")
 
+    # -- resolved failures
+
+    async def _check_resolved(self) -> None:
+        resolved = ResolvedErrors(self._events_of, self._mark, self._storage.partition_count)
+        for partition in self._led_partitions():
+            group = self._hosted[partition]
+            for stream, _ in self._group_streams(partition):
+                await self._erase(stream, await resolved.versions_in(stream))
+                await self._pause(partition, group)
+
+    async def _mark(self, partition: int, name: str) -> MarkState:
+        return await call(self._submit, ReadMark(partition, name), MarkState)
+
+    async def _events_of(self, stream: str, version: int = 1) -> AsyncIterator[Event]:
+        with suppress(NotFound):
+            while version:
+                page = await call(self._submit, ReadStream(stream, version, _PAGE), StreamPage)
+                for event in page.events():
+                    yield event
+                version = page.next_from
+
     # -- failures
 
     async def _check_failures(self) -> None:
@@ -225,12 +264,9 @@ class StoredErrors:
             request = request._replace(after=page.next_after)
 
     async def _errors_of(self, stream: str, version: int) -> AsyncIterator[tuple[int, StoredError, int]]:
-        while version:
-            page = await call(self._submit, ReadStream(stream, version, _PAGE), StreamPage)
-            for event in page.events():
-                if stored := error_in(event.type, event.data):
-                    yield event.version, stored, erased_as_of(event.metadata)
-            version = page.next_from
+        async for event in self._events_of(stream, version):
+            if stored := error_in(event.type, event.data):
+                yield event.version, stored, erased_as_of(event.metadata)
 
     async def _is_gone(self, stored: StoredError, as_of: int) -> bool:
         """`as_of` is the error's `erased_as_of`. If the partition is shorter, a restore came between."""
@@ -248,7 +284,7 @@ class StoredErrors:
 
     async def _newest_removal(self, stored: StoredError) -> int:
         """The position of the newest deletion record of an erased event's stream."""
-        mark = await call(self._submit, ReadMark(stored.partition, mark_name(stored.stream)), MarkState)
+        mark = await self._mark(stored.partition, mark_name(stored.stream))
         records = deletions_stream(stored.partition, self._storage.partition_count)
         page = await call(self._submit, ReadStream(records, mark.position, 1), StreamPage)
         return next((event.position for event in page.events()), NUMBER_MAX)  # or a newer one replaced it

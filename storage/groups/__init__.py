@@ -6,6 +6,7 @@ Modules
     stream_standing  where a group stands with one stream
     listing          the states and standings of many groups, with a bound on counting their lag
     parked_index     counts and pages parked events, without reading their links twice
+    resolved_errors  finds the stored errors that a group no longer needs
     origin           where a group stood before `allsource move`
     partition_reads  lets a read of many partitions continue without those that are unavailable
 

@@ -142,11 +142,9 @@ class Scavenging:
     async def _run(self, run: Run) -> ScavengeResult:
         expired = await self._expire(run)
         ((records, purged),) = await self._pool.fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
-        if not records:
-            return ScavengeResult(expired, 0)
         await self._errors.remove(records, run.pause, is_thorough=run.is_thorough)
         forget = partial(deleting.forget, until_us=run.forget_until_us, now_us=run.now_us)
-        while await self._pool.transaction(forget) == deleting.FORGOTTEN_AT_ONCE:
+        while records and await self._pool.transaction(forget) == deleting.FORGOTTEN_AT_ONCE:
             await run.pause()
         if not run.is_thorough:
             return ScavengeResult(expired, 0)

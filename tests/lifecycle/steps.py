@@ -53,6 +53,7 @@ from tests.lifecycle.conditions import SEATS
 from tests.lifecycle.labels import labels_for
 from tests.lifecycle.model import DATA_BYTES, Ended, Filter, Model, Pending, Stored, Stream, key_of
 from tests.lifecycle.ordering import causes_come_first
+from tests.lifecycle.stored_errors import resolved_quotations
 from tests.lifecycle.world import Backup, World, expect, require
 
 STREAMS = ("order-1", "order-2", "order-4", "order-eu-1", "log-1", "log-2")
@@ -459,6 +460,7 @@ async def resume_policies(world: World) -> None:
 async def scavenge(world: World) -> None:
     """`scavenge --wait` succeeds only if no file holds removed data, and otherwise names the obstacle."""
     removed = [event for event in world.model.events.values() if event.deleted or event.erased]
+    resolved = await resolved_quotations(world)
     report = json.loads((await world.run("scavenge", "--wait", "--json", may_fail=True)).stdout)
     if not world.cluster.is_complete:
         require(not report["ok"], "`scavenge --wait` succeeds while a node is down")
@@ -469,6 +471,8 @@ async def scavenge(world: World) -> None:
             await world.run("checkpoint", name, "--remove", may_fail=True)  # a newer node lacks it
         await world.run("scavenge", "--wait")
     oracle.no_file_holds_removed_data(world, await world.cluster.stored_bytes(), removed)
+    require(not resolved & await resolved_quotations(world), "a resolved error still quotes its event")
+    world.seen["resolved error removed"] += len(resolved)
 
 
 @step(1)

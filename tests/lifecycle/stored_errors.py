@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
+from allsource.client import NotFound
+from allsource.storage.model.stream_names.groups import PARKED, parked_stream
 from tests.lifecycle.applications import Group, quotation_of
+from tests.lifecycle.cluster import PARTITIONS
 from tests.lifecycle.model import Stored
 from tests.lifecycle.world import World, expect, require
 
@@ -19,6 +23,20 @@ async def errors_go_with_their_events(world: World, group: Group) -> None:
             if event := removed.get((record.partition, record.position)):
                 clause(quotation_of(event.data) not in record.error, f"{group.name} still quotes {event}")
                 world.seen["stored error of a removed event"] += 1
+
+
+async def resolved_quotations(world: World) -> set[bytes]:
+    """The ids of the links that quote an event which is no longer parked."""
+    quotations, found = {quotation_of(one.data).encode() for one in world.model.events.values()}, set()
+    for name in world.groups:
+        links = []
+        for partition in range(PARTITIONS):
+            with suppress(NotFound):
+                stream = world.client.stream(parked_stream(name, partition, PARTITIONS), types=[PARKED])
+                links += [link async for link in stream if any(each in link.data for each in quotations)]
+        parked = {each[:2] for each in await world.client.group(name).parked()}
+        found |= {link.id for link in links if (link.partition, link.json()["position"]) not in parked}
+    return found
 
 
 def no_file_holds_removed_errors(world: World, files: Mapping[Path, bytes], removed: list[Stored]) -> None:

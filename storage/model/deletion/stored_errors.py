@@ -5,6 +5,8 @@ release must be able to read it. An erasure in a group's stream therefore remove
 (`DeletionState.errors_only`), and the node submits it (`node.retention.stored_errors`). A repository in
 PostgreSQL rewrites the row instead (`postgres.stored_errors`).
 
+Scavenging removes the errors of resolved failures in the same way (`groups.resolved_errors`).
+
 A link to a parked event is in that event's partition, so readers omit its error without waiting for that.
 
 A handler that gets an event which is already erased cannot quote it. The metadata of such a record has the
@@ -31,6 +33,9 @@ LOST = "parked before a restore, which lost the error"
 REMOVED = "the error was removed, because its event was erased or deleted"
 _REMOVED_CRASH = f"{CRASHED}; {REMOVED}"
 _WITHOUT_QUOTATIONS = frozenset(("", CRASHED, HELD_UP, WHOLE_BATCH, LOST, REMOVED, _REMOVED_CRASH))
+
+RESOLVED_EVERY_US = 600_000_000
+"""How often a store with deletions looks for resolved errors by itself, which reads all their streams."""
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 

@@ -185,3 +185,15 @@ async def test_the_error_of_an_event_that_a_recovery_has_lost_goes_too():
         await ask(cluster, REMOVALS["erase"]())
         await remove_now(cluster)
         assert [each["error"] for each in await records(cluster, FAILURES)] == [REMOVED, REMOVED, "stays"]
+
+
+async def test_a_store_with_deletions_removes_resolved_errors_in_the_background(monkeypatch):
+    for name in ("PAUSE_US", "RESOLVED_EVERY_US"):
+        monkeypatch.setattr(stored_errors, name, 20_000)
+    async with Cluster(3) as cluster, asyncio.timeout(DEADLINE_S):
+        await append(cluster, STREAM, "T", 1, 2)
+        await store_errors(cluster)
+        await append(cluster, LINKS, REPLAYED, {"position": 2, "stream": STREAM})
+        await ask(cluster, REMOVALS["erase"]())
+        while (await records(cluster, LINKS))[1] != link(2, REMOVED):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
