@@ -136,7 +136,7 @@ def test_a_cause_without_its_place_is_found_by_its_id(cli, add):
 def test_junk_ends_the_chain(cli, add, keys, reason):
     link = {"causation_id": str(uuid4()), "causation_stream": "junk", "causation_version": 1}
     event = add("junk", **{**link, **keys})
-    assert why(cli, event) == {"causes": [reason]}
+    assert why(cli, event) == ({"causes": [reason]} if reason else {})
     assert cli("why", "junk", event.version)[0] == 0
 
 
