@@ -16,9 +16,16 @@ _VERSION = """
     VALUES ($1, $2, $3, $3, $4, $4)
     ON CONFLICT (stream_id) DO UPDATE SET current_version = $3, watermark = $3, updated_at = $4
 """
-_PART = "INSERT INTO deleted_parts VALUES ($1, $2, $3, $4, $5, $6, $7, $2, $8{})"
+_PART_COLUMNS = """
+    partition_id, position, append_position, first_id, stream_id, first_version, event_count,
+    first_tag_number, deleted_us
+"""
+_PART = f"INSERT INTO deleted_parts ({_PART_COLUMNS}) VALUES ($1, $2, $2, $3, $4, $5, $6, $7, $8)"
+_PART_WITH_TYPES = f"""
+    INSERT INTO deleted_parts ({_PART_COLUMNS}, event_types) VALUES ($1, $2, $2, $3, $4, $5, $6, $7, $8, $9)
+"""
 _TAG = """
-    INSERT INTO marks VALUES ($1, $2, $3, 0, $4)
+    INSERT INTO marks (partition_id, name, position, generation, append_position) VALUES ($1, $2, $3, 0, $4)
     ON CONFLICT (partition_id, name) DO UPDATE SET position = $3
 """
 
@@ -26,15 +33,17 @@ _TAG = """
 async def store_skipped(
     connection: Any, partition: int, position: int, parts: Sequence[Part], timestamp_us: int, now_us: int
 ) -> int:
-    """Store the hollow parts of one stream after a position, and return their last one. The caller moves
-    the partition's end. Their deduplication window begins at `now_us`."""
+    """Record the ids and numbers of one stream's skipped events, which have no data, after `position`.
+
+    Returns the last position that they use; the caller moves the partition's end there. The deduplication
+    window of the ids begins at `now_us`."""
     has_types, rows, last = await connection.fetchval(HAS_TYPES), [], parts[-1]
     for part in parts:
         numbers = part.first_version, part.count, part.first_tag_number or None
         row = partition, position + 1, UUID(bytes=part.first_id), part.stream, *numbers, now_us
         rows.append((*row, part.types) if has_types else row)
         position += part.count
-    await connection.executemany(_PART.format(", $9" if has_types else ""), rows)
+    await connection.executemany(_PART_WITH_TYPES if has_types else _PART, rows)
     await connection.execute(_VERSION, last.stream, partition, last.last_version, as_datetime(timestamp_us))
     if tag := tag_of(last.stream):
         number = last.first_tag_number + last.count - 1
