@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
 import pytest
@@ -32,6 +33,10 @@ class Database(Cluster):
     async def start(self) -> None:
         """The first client creates the store."""
 
+    def restore_dump(self) -> None:
+        dump = self.postgres._run("pg_dump", "-n", "allsource", self._dsn)
+        self.postgres.psql(f"\\c {self._database}\nDROP SCHEMA allsource CASCADE;\n{dump}")
+
 
 def adjust_databases(patches: pytest.MonkeyPatch, clocks: Clocks) -> None:
     """Give databases the run's partitions and clock, and shorter pauses between background rounds."""
@@ -47,11 +52,28 @@ def adjust_databases(patches: pytest.MonkeyPatch, clocks: Clocks) -> None:
     patches.setattr("allsource.storage.embedded.scavenging.INTERVAL_S", 0.1)
 
 
+@steps.step(3)
+async def restore_dump(world: World) -> None:
+    """Replace the store with a dump of itself. The groups continue, while retention is suspended."""
+    database = world.cluster
+    steps.only_if(not database.members)
+    running = await steps.stop_members(world)
+    await steps.wait_until_members_have_left(world)
+    await world.client.close()
+    await asyncio.to_thread(database.restore_dump)
+    world.model.suspended |= bool(world.model.policies)
+    world.client = database.client()
+    await world.client.open()
+    await steps.start_members(world, running)
+
+
 @steps.step(4)
 async def move(world: World) -> None:
     """Let the groups catch up, and move to a cluster. They continue there with the same tables."""
     database = world.cluster
     steps.only_if(not database.members)
+    if world.model.suspended:
+        await steps.resume_policies(world)
     for name, wanted in world.model.filters.items():
         group = world.groups[name]
         if group.parked or group.failing:

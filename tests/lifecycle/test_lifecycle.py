@@ -45,7 +45,7 @@ EVERY_STEP = parse("""
 def test_a_run_of_every_step_holds(backend: str) -> None:
     outcome = run(0, EVERY_STEP, backend=backend)
     assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
-    left_out = STEPS.keys() - {call.name for call in outcome.calls}
+    left_out = STEPS.keys() - {"restore_dump"} - {call.name for call in outcome.calls}
     assert left_out == ({"move", "checkpoint"} if backend == "postgres" else {"move"})
     assert outcome.seen["restore that resumes"]
     assert outcome.seen["write rejected by the quota"]
@@ -82,6 +82,19 @@ def test_a_run_begins_on_a_database_and_moves_to_a_cluster() -> None:
     assert outcome.seen["stored error of a removed event"]
     assert outcome.seen["cursor of another history"]
     assert not outcome.seen["table rebuilt"]
+
+
+def test_groups_run_on_a_restored_database_while_retention_is_suspended() -> None:
+    steps = parse("""
+        start_member('model', 'all'); append('log-1', 1); set_policy('log-', 'count', False);
+        subscribe('orders'); restore_dump(); append('log-1', 3); append('log-1', 3); scavenge();
+        subscribe('orders'); resume_policies(); scavenge()
+    """)
+    outcome = run(0, steps, backend="database")
+    assert not outcome.failure, outcome.report("scripts/lifecycle --backend database")
+    assert outcome.calls == steps
+    assert outcome.seen["preview with events"] == 1
+    assert outcome.seen["event expired"]
 
 
 def test_a_command_acts_once_whatever_happens_to_its_stream() -> None:
