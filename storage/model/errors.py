@@ -203,7 +203,8 @@ class TimerFired(Rejected):
     def __init__(self, stream: str, names: list[str]) -> None:
         super().__init__(
             f"stream {stream!r}: too late to cancel {', '.join(map(repr, names))}, because the event is"
-            " already stored; nothing was written, read the stream and decide again",
+            " already stored; nothing was written, read the stream and decide again. In a typed command,"
+            " Decision(clear_timers=...) cancels only the timers that are still pending",
             stream=stream,
             names=names,
         )
