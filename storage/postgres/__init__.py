@@ -22,6 +22,8 @@ Modules of the repository
     skipping       the versions that an import skips, because their events are deleted
     moving         makes the store read-only for `allsource move`
     timers         the table of timers
+    kept_ids       the ids of imported events, which outlast their deletion
+    server_clock   bounds this process's clock by the server's
     pool           the connection pool
     histories      starts a new history after a failover, a restore or a crash
 
