@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
-from typing import Annotated, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta
 
@@ -56,11 +56,12 @@ Reaches = Annotated[bytes, Meta(max_length=(KEY_BYTES + POINT_BYTES) * HISTORY_M
 
 class Timer(NamedTuple):
     """An event that the store appends to a stream, with these `labels`, when it is due. `due` is a time
-    with a time zone, or a delay from the append that sets the timer. `name` is unique in the stream."""
+    with a time zone, or a delay from the append that sets the timer. `name` is unique in the stream.
+    In `allsource.typed`, `event` may be a value of a registered class."""
 
     name: str
     due: datetime | timedelta
-    event: NewEvent
+    event: NewEvent | Any
     labels: Iterable[str] = ()
 
 
