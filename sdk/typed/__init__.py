@@ -5,14 +5,16 @@ renames         applies filters and queries to the former names of types (pure)
 codecs          encodes pydantic, msgspec, attrs and dataclass values (pure)
 fields          describes the fields of such classes, and their shape (pure)
 comparison      finds what a value would lose in its encoding (pure)
+columns         walks a large value with few Python calls (pure)
 set_order       writes the members of sets in a fixed order (pure)
 states          encodes a state for a snapshot (pure)
+conversions     restores the classes in a state that JSON does not record (pure)
 store           `Typed`, which appends and reads values, and `TypedSubscription`
 equal_retries   recognizes a retry whose values are stored with other bytes
 aggregate       `Aggregate`, which loads the state that a stream's events fold to, and runs commands
 loading         folds a stream's events, and takes its snapshots
 snapshot_store  stores, finds and deletes snapshots
-blocking        `BlockingAggregate`
+blocking        `BlockingAggregate` and `BlockingTyped`
 commands        the idempotency keys of commands
 updates         the loop that loads, decides and appends, and its `Decision`
 command_queue   lets the commands of one process on one stream wait for each other
@@ -29,7 +31,7 @@ registers a type must be imported by then.
 """
 
 from allsource.typed.aggregate import Aggregate, Loaded, Snapshots
-from allsource.typed.blocking import BlockingAggregate
+from allsource.typed.blocking import BlockingAggregate, BlockingTyped
 from allsource.typed.codecs import Codec
 from allsource.typed.commands import KeyReused
 from allsource.typed.registry import ErasedEvent, EventTypes, Recorded, UnreadableEvent
@@ -39,6 +41,7 @@ from allsource.typed.updates import Decision
 __all__ = [
     "Aggregate",
     "BlockingAggregate",
+    "BlockingTyped",
     "Codec",
     "Decision",
     "ErasedEvent",

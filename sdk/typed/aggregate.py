@@ -98,7 +98,8 @@ class Aggregate(Generic[S, V]):
         If a call with this `key` has stored events in the stream, the result is that call's, with
         `duplicate` set, and nothing is decided or checked. If both calls have a `fingerprint`, such as the
         request's body, and the two differ, it raises `KeyReused`. With a key, an append with an unknown
-        outcome is repeated up to `attempts` times. Without one, it raises `OutcomeUnknown` at once.
+        outcome is repeated up to `attempts` times. Without one, it raises `OutcomeUnknown` at once, and
+        ignores `fingerprint`.
         """
         check_stream_id(stream)
         expected, events = parse_expected(expected_version), self._events
@@ -122,7 +123,7 @@ class Aggregate(Generic[S, V]):
             return events.append(stream, **vars(decision), expected_version=version)
 
         return await update(
-            events._runner, stream, load, decide, command.store if command else store, attempts
+            events.base, events._runner, stream, load, decide, command.store if command else store, attempts
         )
 
     async def take(self, stream: str) -> Loaded[S]:

@@ -1,6 +1,6 @@
-"""`BlockingAggregate`: `Aggregate` without `await`, for Django, Flask and scripts.
+"""`BlockingAggregate` and `BlockingTyped`: commands without `await`, for Django, Flask and scripts.
 
-It runs the coroutines of `Aggregate` in the caller's thread, over a store whose calls block instead of
+They run the async classes' coroutines in the caller's thread, over a store whose calls block instead of
 suspending. So `decide`, `evolve` and `metadata` can use thread-local state, such as Django's connections.
 """
 
@@ -9,15 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from allsource.storage.concurrency.forwarding import Blocking
+from allsource.storage.concurrency.forwarding import Blocking, parameters_of
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.expected import Expectation
+from allsource.storage.model.labels import Match
 from allsource.storage.subscriptions.subscription import OnDeleted
 from allsource.typed.aggregate import Aggregate, Loaded
 from allsource.typed.codecs import Codec
-from allsource.typed.registry import EventTypes
+from allsource.typed.registry import EventTypes, Recorded
 from allsource.typed.runners import ThreadRunner
 from allsource.typed.store import Typed
 from allsource.typed.updates import ATTEMPTS, Decided
@@ -51,7 +52,56 @@ def _completed(call: Coroutine[Any, Any, _T]) -> _T:
     except StopIteration as stop:
         return cast("_T", stop.value)
     call.close()
-    raise InvalidRequest("a BlockingAggregate cannot await: make `decide` a plain function")
+    raise InvalidRequest("a blocking command cannot await: make `decide` a plain function")
+
+
+class BlockingTyped(Generic[V]):
+    """`Typed.update`, `append` and `read_stream` for a `BlockingClient` or a `BlockingRepository`. Many
+    threads may use it."""
+
+    def __init__(
+        self,
+        store: Blocking,
+        types: EventTypes[V],
+        *,
+        metadata: Callable[[], Mapping[str, Any]] | None = None,
+    ) -> None:
+        """`types` and `metadata` are as in `Typed`."""
+        if not isinstance(store, Blocking):
+            raise InvalidRequest(
+                f"store must be a BlockingClient or a BlockingRepository, not {describe_value(store)}"
+            )
+        self._target = Typed(cast("Base", _NeverSuspending(store)), types, metadata=metadata)
+        self._target._runner = ThreadRunner(store)
+
+    def update(
+        self,
+        stream: str,
+        query: Match | Iterable[Match],
+        decide: Callable[[list[V]], Decided[V]],
+        *,
+        attempts: int = ATTEMPTS,
+    ) -> AppendResult | None:
+        """See `Typed.update`. `decide` is a plain function, and runs in the caller's thread."""
+        return _completed(self._target.update(stream, query, decide, attempts=attempts))
+
+    @parameters_of(Typed[Any].append)
+    def append(self, *arguments: Any, **options: Any) -> AppendResult:
+        """See `Typed.append`."""
+        return _completed(self._target.append(*arguments, **options))
+
+    def read_stream(
+        self,
+        stream: str,
+        *,
+        from_version: int | None = None,
+        limit: int | None = 1000,
+        backward: bool = False,
+    ) -> list[Recorded[V]]:
+        """See `Typed.read_stream`."""
+        return _completed(
+            self._target.read_stream(stream, from_version=from_version, limit=limit, backward=backward)
+        )
 
 
 class BlockingAggregate(Generic[S, V]):
@@ -76,14 +126,8 @@ class BlockingAggregate(Generic[S, V]):
         on_deleted: OnDeleted = "raise",
     ) -> None:
         """`types` and `metadata` are as in `Typed`, and the other arguments as in `Aggregate`."""
-        if not isinstance(store, Blocking):
-            raise InvalidRequest(
-                f"store must be a BlockingClient or a BlockingRepository, not {describe_value(store)}"
-            )
-        events = Typed(cast("Base", _NeverSuspending(store)), types, metadata=metadata)
-        events._runner = ThreadRunner(store)
         self._target = Aggregate(
-            events,
+            BlockingTyped(store, types, metadata=metadata)._target,
             state,
             evolve,
             initial=initial,

@@ -6,12 +6,14 @@ classes, dataclasses and NamedTuples use msgspec. Any other class needs its own 
 
 from __future__ import annotations
 
+import json
 from typing import Any, Generic, Protocol, TypeVar, get_origin
 
 import msgspec
 
-from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.errors import AllsourceError, InvalidRequest
 from allsource.storage.model.events import JSON
+from allsource.typed.columns import LARGE_BYTES
 from allsource.typed.comparison import lost_field
 from allsource.typed.fields import fields_of
 from allsource.typed.set_order import with_sorted_sets
@@ -27,11 +29,11 @@ class Codec(Protocol[T]):
         """The encoding of the data that `encode` returns: `allsource.JSON` or `allsource.BINARY`."""
         ...
 
-    def encode(self, value: T) -> bytes:
+    def encode(self, value: T, /) -> bytes:
         """Encode a value. Raises `ValueError` or `TypeError` if that is impossible."""
         ...
 
-    def decode(self, data: bytes) -> T:
+    def decode(self, data: bytes, /) -> T:
         """Decode data. Raises `ValueError` or `TypeError` if it is invalid."""
         ...
 
@@ -118,15 +120,13 @@ def encoded(codec: Codec[T], value: T) -> bytes:
         data = codec.encode(value)
         back = codec.decode(data)
         is_ours = isinstance(codec, _Msgspec | _Pydantic)
-        lost = lost_field(value, back) if is_ours else None
-        if is_ours and lost is None and (ordered := with_sorted_sets(value, data)) != data:
-            data, back = ordered, codec.decode(ordered)
-        first, again = data, codec.encode(back)
-        if again != first and is_ours and lost is None:  # any set may come back in another order
-            first = with_sorted_sets(back, first, every=True)
-            again = with_sorted_sets(back, again, every=True)
-        if lost is None and (again == first or is_same(codec, value, data)):
-            return data
+        lost = lost_field(value, back, is_large=len(data) >= LARGE_BYTES) if is_ours else None
+        if lost is None:
+            stored, again = with_sorted_sets(value, data) if is_ours else data, codec.encode(back)
+            if again == data == stored or is_same(codec, value, stored):
+                return stored
+            if is_ours and _is_stable(codec, stored):
+                return stored
     except Exception as error:  # a class's own validation may raise anything
         raise InvalidRequest(f"this {type(value).__name__} cannot be stored: {fault(error)}") from error
     raise InvalidRequest(
@@ -134,15 +134,24 @@ def encoded(codec: Codec[T], value: T) -> bytes:
     )
 
 
+def _is_stable(codec: Codec[T], data: bytes) -> bool:
+    """Whether the JSON is written again as it was read, except for the order of sets, and `1.0` for `1`."""
+    back = codec.decode(data)
+    first, again = (with_sorted_sets(back, each, every=True) for each in (data, codec.encode(back)))
+    return first == again or bool(json.loads(first) == json.loads(again))
+
+
 def is_same(codec: Codec[T], value: T, data: bytes) -> bool:
     """Whether the value comes back equal by its own `==`. Values that cannot be compared count as equal."""
-    back, again = codec.decode(data), codec.decode(data)
+    back = codec.decode(data)
     try:
-        return bool(back == value or back != again)
+        return bool(back == value or back != codec.decode(data))
     except Exception:  # for example numpy arrays
         return True
 
 
 def fault(error: Exception) -> str:
     """The message for an error of a codec or of a class's own validation."""
+    if isinstance(error, AllsourceError):
+        return error.message
     return str(error) if isinstance(error, ValueError | TypeError) else repr(error)

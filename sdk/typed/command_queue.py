@@ -3,6 +3,9 @@
 Of several commands that have loaded the same state, only one can append. The others would load and decide
 again, and most of a large burst would use up their attempts. So each attempt waits for the one before it.
 
+Commands with a query often cannot conflict, and only their decisions show that. So the queue is a fair
+readers-writer lock: their first attempts share it, and an attempt after a conflict holds it alone.
+
 The queue only saves work: the expected version keeps commands correct. It is therefore given up whenever
 waiting does not help, and the commands then compete. That is so if an attempt takes `HELD_MAX_S`, as when
 its `decide` waits for another command, and if it finds the store unavailable, because the queued commands
@@ -51,21 +54,25 @@ class ThreadWaiter(threading.Event):
 
 
 class CommandQueue:
-    """The attempt that is running on a stream, and those that wait for it."""
+    """The attempts that are running on a stream, and those that wait for them."""
 
-    __slots__ = ("_key", "_since", "_waiters")
+    __slots__ = ("_is_shared", "_key", "_running", "_since", "_waiters", "has_overlap")
 
     def __init__(self, key: Hashable) -> None:
-        self._key, self._since = key, monotonic()
-        self._waiters: deque[Waiter] = deque()
+        self._key, self._since = key, 0.0
+        self._running, self._is_shared = 0, False
+        self._waiters: deque[tuple[Waiter, bool]] = deque()
+        """Each with whether it shares the queue."""
+        self.has_overlap = False
+        """Whether the running attempts have run beside others."""
 
     def leave(self) -> None:
-        """End the running attempt, and let the next one begin."""
+        """End a running attempt, and let the next ones begin."""
         with _mutex:
-            if self._waiters:
-                self._since = monotonic()
-                self._waiters.popleft().set()
-            elif _queues.get(self._key) is self:
+            self._running -= 1
+            while self._waiters and self._admit(self._waiters[0][1]):
+                self._waiters.popleft()[0].set()
+            if not self._running and _queues.get(self._key) is self:
                 del _queues[self._key]
 
     def give_up(self) -> None:
@@ -74,9 +81,17 @@ class CommandQueue:
             if _queues.get(self._key) is self:
                 del _queues[self._key]
             while self._waiters:
-                self._waiters.popleft().set()
+                self._waiters.popleft()[0].set()
 
-    async def _wait(self, waiter: Waiter) -> None:
+    def _admit(self, is_shared: bool) -> bool:
+        """Count an attempt as running, if it can begin now."""
+        if self._running and not (is_shared and self._is_shared):
+            return False
+        self._running += 1
+        self._since, self._is_shared, self.has_overlap = monotonic(), is_shared, self._running > 1
+        return True
+
+    async def _wait(self, waiter: Waiter, is_shared: bool) -> None:
         try:
             while not waiter.is_set():
                 if (left_s := self._since + HELD_MAX_S - monotonic()) > 0:
@@ -86,20 +101,21 @@ class CommandQueue:
         except BaseException:
             with _mutex:
                 if not (has_begun := waiter.is_set()):
-                    self._waiters.remove(waiter)
+                    self._waiters.remove((waiter, is_shared))
             if has_begun:
                 self.leave()
             raise
 
 
-async def enter(key: Hashable, new_waiter: Callable[[], Waiter]) -> CommandQueue:
+async def enter(key: Hashable, new_waiter: Callable[[], Waiter], *, is_shared: bool) -> CommandQueue:
     """Wait for the earlier attempts with this key, which names a store and a stream. Call `leave` then."""
     with _mutex:
         if (queue := _queues.get(key)) is None:
             queue = _queues[key] = CommandQueue(key)
+        if not queue._waiters and queue._admit(is_shared):
             return queue
-        queue._waiters.append(waiter := new_waiter())
-    await queue._wait(waiter)
+        queue._waiters.append((waiter := new_waiter(), is_shared))
+    await queue._wait(waiter, is_shared)
     return queue
 
 

@@ -29,11 +29,12 @@ from allsource.storage.model.errors import (
     OutcomeUnknown,
     Rejected,
     StreamDeleted,
+    TimerFired,
     Unavailable,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event, NewEvent
-from allsource.typed.bases import pages
+from allsource.typed.bases import pages, read_page
 from allsource.typed.store import Typed
 from allsource.typed.updates import Decision
 
@@ -103,6 +104,7 @@ class KeyedCommand:
         values = self._events._events(decision.values, decision.metadata)
         values[:1] = map(self._as_first, values[:1])
         options = vars(decision) | {"values": values, "metadata": None, "expected_version": version}
+        options["timers"] = self._events._timers(decision.timers)  # a retry must have the same ids
         try:
             result = await resolving(partial(self._events.append, self._stream, **options), self._attempts)
         except EventIdConflict:
@@ -131,8 +133,8 @@ class KeyedCommand:
             return
         stored = ""
         with suppress(NotFound, StreamDeleted, ValueError):
-            page = await self._events.base.read_stream(self._stream, from_version=version, limit=1)
-            for event in page if isinstance(page, list) else page.events:
+            page = await read_page(self._events.base, self._stream, from_version=version, limit=1)
+            for event in page.events:
                 stored = msgspec.json.decode(
                     (members_of(event.metadata) or {}).get(FINGERPRINT, b""), type=str
                 )
@@ -149,9 +151,7 @@ class KeyedCommand:
 def keyed_command(
     events: Typed[Any], stream: str, key: object, fingerprint: object, attempts: int
 ) -> KeyedCommand | None:
-    """None for a call without a key. Raises `InvalidRequest`."""
-    if key is None and fingerprint is not None:
-        raise InvalidRequest("a fingerprint belongs to a key: pass key too")
+    """None for a call without a key, whose fingerprint is ignored. Raises `InvalidRequest`."""
     return None if key is None else KeyedCommand(events, stream, key, fingerprint, attempts)
 
 
@@ -187,7 +187,7 @@ async def resolving(append: Callable[[], Awaitable[R]], attempts: int) -> R:
         except OutcomeUnknown as error:
             unknown = error
         except Rejected as error:
-            if unknown is None or isinstance(error, WrongExpectedVersion | EventIdConflict):
+            if unknown is None or isinstance(error, WrongExpectedVersion | EventIdConflict | TimerFired):
                 raise
             if not isinstance(error, Unavailable):  # it says nothing about the earlier attempt
                 break

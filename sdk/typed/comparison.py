@@ -17,18 +17,28 @@ from collections.abc import Collection, Iterable, Mapping
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
-from typing import Any, NamedTuple
+from itertools import compress, repeat
+from typing import Any, NamedTuple, get_origin
 from uuid import UUID
 
 import msgspec
 
-from allsource.typed.fields import Field, are_other_members, attributes_of, fields_of, is_frozen
+from allsource.typed.columns import SCALARS, attributes_in, classes_in, has_class, items_in
+from allsource.typed.fields import (
+    Field,
+    are_other_members,
+    attributes_of,
+    fields_of,
+    is_frozen,
+    unparametrized,
+)
 
 _PLAIN = frozenset((str, int, bool, bytes, date, timedelta, UUID))
 """The classes whose `==` compares all that an instance holds."""
 _NUMBERS = (int, float, Decimal)
 _SETS = (set, frozenset)
-_COLLECTIONS = (list, tuple, deque, *_SETS)
+_SEQUENCES = (list, tuple, deque)
+_COLLECTIONS = (*_SEQUENCES, *_SETS)
 _PRINTED = ("pathlib", "ipaddress", "fractions", "pydantic.networks", "pydantic_core")
 """The modules of the immutable classes whose `repr` shows all that an instance holds."""
 _ASTERISKS = "*" * 10
@@ -142,6 +152,7 @@ class _Comparison:
             elif found := self.compare(item, left.pop(item), field):
                 return found.within("{...}")
         for item in unpaired:  # converted, or without an `==`
+            found = None
             for candidate in left:
                 if not (found := self._tried(item, candidate, field)):
                     del left[candidate]
@@ -177,7 +188,7 @@ class _OfEvents(_Comparison):
             return Difference("is NaN or infinite, and would come back as None", may_be_intended=False)
         if back is None or back is _MISSING:
             return _other_class(value, back)
-        if are_other_members(field.annotation, type(value), type(back)):
+        if not _is_equivalent(value, back) and are_other_members(field.annotation, type(value), type(back)):
             found = _other_class(value, back, ", another member of its union")
             return found._replace(may_be_intended=fields_of(type(value)) is None)
         if (fields := fields_of(type(value))) is not None:
@@ -193,7 +204,7 @@ class _OfEvents(_Comparison):
     def _converted_record(
         self, value: Any, back: Any, fields: tuple[Field, ...], field: Field
     ) -> Difference | None:
-        if _unparametrized(type(value)) is _unparametrized(type(back)):
+        if unparametrized(type(value)) is unparametrized(type(back)):
             return self._records(value, back, fields)
         if fields_of(type(back)) is not None:
             advice = ": name its class in the field's type, with a tag or discriminator if that is a union"
@@ -215,6 +226,71 @@ class _OfEvents(_Comparison):
         if isinstance(value, (*_NUMBERS, datetime, time, Enum, str, bytes)):
             return super()._scalars(value, back)
         return _hidden_secret(value, back)  # any other class brings its own serializer
+
+
+_Columns = tuple[list[Any], list[Any], Field]
+"""A column of a value, the same column of its copy, and the innermost field that holds them."""
+
+
+class _OfLargeEvents(_OfEvents):
+    """Applies the same standard by `columns`, but cannot name the place of a difference."""
+
+    def is_whole(self, value: object, back: object) -> bool:
+        pending: list[_Columns] = [([value], [back], _NO_FIELD)]
+        while pending:
+            values, backs, field = pending.pop()
+            if (inner := self._divided(values, backs, field)) is not None:
+                pending += inner
+            elif any(map(self._fields, values, backs, repeat(field))):
+                return False
+        return True
+
+    def _divided(self, values: list[Any], backs: list[Any], field: Field) -> list[_Columns] | None:
+        """The columns that remain to be compared. None if the objects must be compared one by one."""
+        classes = classes_in(values)
+        if classes <= SCALARS and _are_equal(values, backs):
+            return []
+        column, mixed = (values, classes) if len(classes) > 1 else (backs, classes_in(backs))
+        if len(mixed) > 1:
+            selectors = [has_class(column, cls) for cls in mixed]
+            return [([*compress(values, each)], [*compress(backs, each)], field) for each in selectors]
+        cls, cls_back = type(values[0]), type(backs[0])
+        if cls is not cls_back and are_other_members(field.annotation, cls, cls_back):
+            return None
+        if cls in SCALARS or issubclass(cls, Enum):
+            is_printed = cls_back is str and cls is not str  # as in a field of type `Any`
+            return [] if is_printed or _are_equal(values, backs) else None
+        if (fields := fields_of(cls)) is None:
+            return self._items(values, backs, field)
+        if unparametrized(cls) is not unparametrized(cls_back):
+            return None
+        if hasattr(cls, "__pydantic_extra__"):
+            fields += (_NO_FIELD._replace(name="__pydantic_extra__"),)
+        return [
+            (attributes_in(values, each.name, _MISSING), attributes_in(backs, each.name, _MISSING), each)
+            for each in fields
+        ]
+
+    def _items(self, values: list[Any], backs: list[Any], field: Field) -> list[_Columns] | None:
+        value, back = values[0], backs[0]
+        if isinstance(value, _SETS):
+            return [] if classes_in(items_in(values)) <= SCALARS and _are_equal(values, backs) else None
+        are_dicts = isinstance(value, dict) and isinstance(back, dict)
+        are_sequences = isinstance(value, _SEQUENCES) and isinstance(back, _SEQUENCES)
+        if not (are_dicts or are_sequences) or [*map(len, values)] != [*map(len, backs)]:
+            return None
+        columns = [(items_in(values), items_in(backs), field)]
+        if are_dicts:
+            held, held_back = map(type(value).values, values), map(type(back).values, backs)
+            columns.append((items_in(held), items_in(held_back), field))
+        return columns
+
+
+def _are_equal(value: object, back: object) -> bool:
+    try:
+        return bool(value == back)
+    except Exception:  # for example numpy arrays
+        return False
 
 
 class _OfStates(_Comparison):
@@ -270,6 +346,7 @@ class _OfStates(_Comparison):
         if (
             cls in (float, Decimal, complex)
             or isinstance(value, Enum)
+            or get_origin(value)  # the `__orig_class__` of a generic class's instance
             or cls.__module__.startswith(_PRINTED)
         ):
             return _CHANGED if repr(value) != repr(back) else None
@@ -283,9 +360,12 @@ def _other_class(value: object, back: object, more: str = "") -> Difference:
     return Difference(f"has the class {type(value).__name__}, and would come back as {name}{more}")
 
 
-def _unparametrized(cls: type[Any]) -> Any:
-    """pydantic makes a class of its own for `Cart[int]`."""
-    return getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
+def _is_equivalent(value: Any, back: Any) -> bool:
+    """Whether another member of a union can stand for the value. The class of a record is information, and
+    so is the choice between two enums."""
+    if fields_of(type(value)) is not None or (isinstance(value, Enum) and isinstance(back, Enum)):
+        return False
+    return _are_equal(value, back)
 
 
 def _is_secret(value: object) -> bool:
@@ -310,7 +390,7 @@ def _zone(moment: datetime | time) -> object:
     return zone
 
 
-_VALUES, _EVENTS = _Comparison(), _OfEvents()
+_VALUES, _EVENTS = _Comparison(), _OfLargeEvents()
 
 
 def other_value(value: object, back: object) -> Difference | None:
@@ -318,9 +398,9 @@ def other_value(value: object, back: object) -> Difference | None:
     return _VALUES.compare(value, back, _NO_FIELD)
 
 
-def lost_field(value: object, back: object) -> Difference | None:
+def lost_field(value: object, back: object, *, is_large: bool = False) -> Difference | None:
     """Where an event would lose a field, its value, or the class of a record or of a union's member."""
-    return _EVENTS.compare(value, back, _NO_FIELD)
+    return None if is_large and _EVENTS.is_whole(value, back) else _EVENTS.compare(value, back, _NO_FIELD)
 
 
 def other_state(value: object, back: object) -> Difference | None:

@@ -43,8 +43,8 @@ def _find_fields(cls: Any) -> tuple[Field, ...] | None:
         found = {field.name: field.default for field in dataclasses.fields(cls)}
     elif hasattr(cls, "__attrs_attrs__"):
         found = {field.name: field.default for field in cls.__attrs_attrs__}
-    elif issubclass(cls, tuple) and hasattr(cls, "_fields"):
-        found = dict.fromkeys(cls._fields, ...) | getattr(cls, "_field_defaults", {})
+    elif issubclass(cls, tuple) and (declared := getattr(cls, "_fields", None)) is not None:
+        found = dict.fromkeys(declared, ...) | getattr(cls, "_field_defaults", {})
     else:
         return None
     keys, hints = getattr(cls, "__struct_encode_fields__", found), _hints(cls)
@@ -63,6 +63,7 @@ def _pydantic_fields(cls: Any) -> tuple[Field, ...]:
         from pydantic.dataclasses import rebuild_dataclass
 
         getattr(cls, "model_rebuild", partial(rebuild_dataclass, cls))(raise_errors=False)
+    infos = getattr(cls, "__pydantic_fields__", None)  # a model has it from pydantic 2.10 on
     return tuple(
         Field(
             name,
@@ -71,7 +72,7 @@ def _pydantic_fields(cls: Any) -> tuple[Field, ...]:
             info.default,
             not info.exclude and _is_serialized(cls, name, info),
         )
-        for name, info in (getattr(cls, "__pydantic_fields__", None) or cls.model_fields).items()
+        for name, info in (cls.model_fields if infos is None else infos).items()
     )
 
 
@@ -93,7 +94,7 @@ def _inherits_config(cls: Any) -> bool:
     return dataclasses.is_dataclass(cls) or hasattr(cls, "_field_defaults")
 
 
-def _hints(cls: type[Any]) -> dict[str, Any]:
+def _hints(cls: Any) -> dict[str, Any]:
     """The annotations of a class and its bases. They stay texts if one cannot be evaluated, as when it
     names a class that is imported only for type checkers."""
     with suppress(Exception):
@@ -127,6 +128,16 @@ def _aliased(annotation: Any) -> list[Any]:
             if (meaning := getattr(annotation, name, None)) is not None:
                 return [meaning]
     return []
+
+
+def declared_types(field: Field) -> dict[str, Any]:
+    """The parts of a field's annotation and the class of its default, by their `repr`."""
+    return {repr(each): each for each in (*_parts(field.annotation), type(field.default))}
+
+
+def unparametrized(cls: type[Any]) -> Any:
+    """pydantic makes a class of its own for `Cart[int]`."""
+    return getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
 
 
 def are_other_members(annotation: Any, one: type[Any], other: type[Any]) -> bool:

@@ -30,7 +30,8 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event
 from allsource.storage.model.expected import Expectation
-from allsource.typed.bases import PAGE, pages
+from allsource.typed.bases import PAGE, pages, read_page
+from allsource.typed.codecs import fault
 from allsource.typed.snapshot_store import INTACT, Origin, SnapshotStore
 from allsource.typed.states import InexactState
 from allsource.typed.store import Typed
@@ -113,18 +114,18 @@ class Loader(Generic[S, V]):
                 pass  # another writer has just taken one
             except InexactState as error:
                 self._warn_once(error)
-            except AllsourceError as error:
-                _log.warning("no snapshot of %s was taken: %s", stream, error.message)
+            except Exception as error:  # the state is right without a snapshot
+                _log.warning("no snapshot of %s was taken: %s", stream, fault(error))
         return now.loaded, None
 
     async def _read_short(self, stream: str) -> list[Event] | None:
         """None if the stream is long, or has lost events."""
         try:
-            page = await self._events.base.read_stream(stream, limit=self._short_end)
+            page = await read_page(self._events.base, stream, limit=self._short_end)
         except NotFound as missing:
             return None if "deleted_at" in missing.details else []
-        events = page if isinstance(page, list) else page.events
-        is_whole = events and events[0].version == 1 and (isinstance(page, list) or not page.next_from)
+        events = page.events
+        is_whole = events and events[0].version == 1 and not page.next_version
         return events if is_whole and len(events) < self._short_end else None
 
     async def take(self, stream: str) -> Loaded[S]:

@@ -171,7 +171,7 @@ _version_in = msgspec.json.Decoder(_Versioned).decode
 class EventTypes(Generic[V]):
     """A registry of event classes; `V` is what comes back, a union of the classes::
 
-        types: EventTypes[OrderPlaced | OrderPaid] = EventTypes()
+        types = EventTypes["OrderPlaced | OrderPaid"]()
 
         @types.register("OrderPlaced", version=2)
         @dataclass(frozen=True)
@@ -479,11 +479,13 @@ class EventTypes(Generic[V]):
                 return [self.recorded(event) for event in given]
             return self.recorded(given)
 
-        @functools.wraps(handle)
+        wraps = functools.wraps(cast("Callable[..., Any]", handle))
+
+        @wraps
         async def recorded(given: Event | list[Event], context: X) -> None:
             await handle(values_of(given), context)
 
-        @functools.wraps(handle)
+        @wraps
         def recorded_blocking(given: Event | list[Event], context: X) -> None:
             handle(values_of(given), context)
 

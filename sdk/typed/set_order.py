@@ -14,11 +14,13 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable
 from datetime import datetime, time, timedelta
 from decimal import Decimal
+from itertools import repeat
 from typing import Any
 from uuid import UUID
 
 import msgspec
 
+from allsource.typed.columns import LARGE_BYTES, sets_in
 from allsource.typed.fields import fields_of, is_frozen
 
 _SCALARS = frozenset((str, int, float, bool, Decimal, UUID, type(None)))
@@ -31,7 +33,9 @@ _members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 def with_sorted_sets(value: Any, data: bytes, *, every: bool = False) -> bytes:
     """`data` is the JSON of the value. A part that does not have the value's structure stays as it is.
     `every` also sorts the sets that otherwise keep their order, for a comparison."""
-    if b"[" not in data or not _holds_set(value, every):
+    if b"[" not in data:
+        return data
+    if not any(map(_holds_set, sets_in(value) if len(data) >= LARGE_BYTES else [value], repeat(every))):
         return data
     if getattr(value, "__pydantic_root_model__", False):
         return with_sorted_sets(value.root, data, every=every)
@@ -40,10 +44,9 @@ def with_sorted_sets(value: Any, data: bytes, *, every: bool = False) -> bytes:
         value, msgspec.Struct
     )  # a tag would shift its fields
     if is_array and len(items := _items(data)) == len(parts):
-        written = [
-            with_sorted_sets(part, bytes(item), every=every)
-            for part, item in zip(parts, items, strict=True)
-        ]
+        written = list(map(bytes, items))
+        if data.count(b"[") > 1:
+            written = [with_sorted_sets(*pair, every=every) for pair in zip(parts, written, strict=True)]
         return b"[%b]" % b",".join(sorted(written) if isinstance(value, set | frozenset) else written)
     if data.startswith(b"{"):
         members = _members(data)

@@ -13,14 +13,14 @@ stop a worker of release 0.6 that has `on_deleted="raise"`.
 from __future__ import annotations
 
 import logging
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
 from allsource.storage.appending.contexts import only
 from allsource.storage.model.answers import Removals, StreamAppend
-from allsource.storage.model.errors import AccessDenied, AllsourceError, NotFound, StreamDeleted
+from allsource.storage.model.errors import AccessDenied, NotFound, StreamDeleted
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.json_text import json_of
@@ -32,8 +32,9 @@ from allsource.storage.model.stream_names.snapshots import (
     snapshots_prefix,
     stream_of_snapshots,
 )
-from allsource.typed.bases import Base, append, pages
+from allsource.typed.bases import Base, append, read_page
 from allsource.typed.codecs import fault
+from allsource.typed.conversions import Conversions
 from allsource.typed.states import StateCodec
 
 S = TypeVar("S")
@@ -52,6 +53,9 @@ class Origin(msgspec.Struct, omit_defaults=True):
     """What had been removed from the stream before the events were read."""
     unset: tuple[int, ...] = ()
     """See `states.Encoded`."""
+    converted: tuple[str, Conversions] | None = None
+    """The event's id and the conversions, if the state needs any. `event_id` is then stored empty, so that
+    release 0.7, which would not apply them, ignores the snapshot."""
 
 
 class Newest(NamedTuple):
@@ -85,20 +89,21 @@ class SnapshotStore(Generic[S]):
                 return Newest((await self._base.stream_info(self.stream_of(stream))).current_version)
         except NotFound:
             return Newest(0)
-        except AllsourceError as error:
-            _log.warning("the newest snapshot of %s cannot be read: %s", stream, error.message)
+        except Exception as error:  # the stream's name depends on the application's classes
+            _log.warning("the newest snapshot of %s cannot be read: %s", stream, fault(error))
             return Newest("any")
         try:
             origin = _decode(event.metadata)
-            return Newest(event.version, origin, self.codec.decode(event.data, origin.unset))
+            origin.event_id, conversions = origin.converted or (origin.event_id, None)
+            return Newest(event.version, origin, self.codec.decode(event.data, origin.unset, conversions))
         except Exception as error:  # the class's own validation may raise anything
             _log.warning("the newest snapshot of %s cannot be read: %s", stream, fault(error))
         return Newest(event.version)
 
     async def _read_newest(self, stream: str) -> Event | None:
         async def read(name: str) -> Event | None:
-            async with aclosing(pages(self._base, name, None, True, 1)) as snapshot_pages:
-                return next(iter(await anext(snapshot_pages)), None)
+            page = await read_page(self._base, name, from_version=None, limit=1, backward=True)
+            return next(iter(page.events), None)
 
         is_scoped, first, second = (
             self._is_scoped,
@@ -118,8 +123,10 @@ class SnapshotStore(Generic[S]):
 
     async def save(self, stream: str, state: S, origin: Origin, number: Expectation) -> None:
         """Raises `InexactState`, and the errors of an append."""
-        data, unset = self.codec.encode(state)
-        noted = msgspec.to_builtins(msgspec.structs.replace(origin, unset=unset))
+        data, unset, conversions = self.codec.encode(state)
+        if conversions:
+            origin = msgspec.structs.replace(origin, event_id="", converted=(origin.event_id, conversions))
+        noted = msgspec.to_builtins(msgspec.structs.replace(origin, unset=unset), str_keys=True)
         event = NewEvent(
             SNAPSHOT, data, json_of({"stream": stream, **noted}, "metadata"), self.codec.encoding
         )

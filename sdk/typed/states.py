@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import cached_property
-from typing import Any, Generic, NamedTuple, TypeVar, get_args
+from typing import Any, Generic, NamedTuple, TypeVar, get_args, get_origin
 
 from allsource.storage.model.errors import InvalidRequest
 from allsource.typed.codecs import Codec, codec_for, encoded, fault, is_same
 from allsource.typed.comparison import other_state
-from allsource.typed.fields import attributes_of, fields_of, shape_of
+from allsource.typed.conversions import Conversions, conversions_of, converted
+from allsource.typed.fields import Field, attributes_of, fields_of, shape_of
 
 S = TypeVar("S")
 
@@ -29,6 +31,7 @@ class Encoded(NamedTuple):
     unset: tuple[int, ...] = ()
     """For each pydantic model in the state, a bit for each field that is not in `model_fields_set`. JSON
     does not say that, and `exclude_unset` depends on it."""
+    conversions: Conversions | None = None
 
 
 class StateCodec(Generic[S]):
@@ -59,7 +62,11 @@ class StateCodec(Generic[S]):
                 why = "its codec would return another state"
             else:
                 result = Encoded(self._codec.encode(state), self._unset(state))
-                if not (difference := other_state(state, self.decode(*result))):
+                if difference := other_state(state, back := self.decode(*result)):
+                    with suppress(Exception):  # the difference explains more than a failed conversion
+                        result = result._replace(conversions=conversions_of(state, back))
+                        difference = other_state(state, self.decode(*result))
+                if not difference:
                     return result
                 why, is_equal = str(difference), is_same(self._codec, state, result.data)
         except InvalidRequest as rejection:
@@ -70,18 +77,21 @@ class StateCodec(Generic[S]):
         error.is_equal = is_equal
         raise error
 
-    def decode(self, data: bytes, unset: Sequence[int]) -> S:
+    def decode(self, data: bytes, unset: Sequence[int], conversions: Conversions | None) -> S:
         """Raises whatever the class's validation raises."""
         state = self._codec.decode(data)
+        if conversions:
+            state = converted(state, conversions, Field("", "", self.cls, None))
         for model, bits in zip(_models(state), unset, strict=False) if unset else ():
             names = [name for at, name in enumerate(type(model).model_fields) if bits >> at & 1]
             model.model_fields_set.difference_update(names)
         return state
 
     def _unset(self, state: S) -> tuple[int, ...]:
+        is_pydantic = hasattr(get_origin(self.cls) or self.cls, "__pydantic_validator__")
         unset = [
             sum(1 << at for at, name in enumerate(type(model).model_fields) if name not in given)
-            for model in (_models(state) if hasattr(self.cls, "__pydantic_validator__") else ())
+            for model in (_models(state) if is_pydantic else ())
             for given in [model.model_fields_set]
         ]
         return tuple(unset) if any(unset) else ()

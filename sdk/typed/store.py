@@ -123,8 +123,8 @@ class TypedSubscription(Generic[V]):
                 base.passed_all(delivery)
             batch = TypedBatch(values, base.cursor, is_whole and base.is_caught_up)
             if self._unreported:
-                batch = counted = _TypedBatchWithDeleted(*batch)
-                counted._deleted, self._unreported = self._unreported, 0
+                counted: Any = _TypedBatchWithDeleted(*batch)
+                batch, counted._deleted, self._unreported = counted, self._unreported, 0
             yield batch
 
 
@@ -171,7 +171,7 @@ class Typed(Generic[V]):
         cancel_timers: Iterable[str] = (),
     ) -> AppendResult:
         """Append one or more values to a stream atomically, each with `metadata`. The other arguments are
-        those of `Client.append`. `types.to_event` creates the event of a timer. A type in `fail_if`
+        those of `Client.append`. The event of a timer may be a value too. A type in `fail_if`
         includes its former names.
 
         After `OutcomeUnknown` it is safe to append the same *events* again, but not the same values,
@@ -179,7 +179,7 @@ class Typed(Generic[V]):
         append those. An exact `expected_version` rejects the new events if the first ones were stored, but
         a caller that then decides again acts twice.
         """
-        events = self._events(values, metadata)
+        events, timers = self._events(values, metadata), self._timers(timers)
         part = StreamAppend(
             stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers
         )
@@ -200,6 +200,8 @@ class Typed(Generic[V]):
         for part in parts:
             stream, values, expected = part
             options = vars(part) if isinstance(part, StreamAppend) else {}
+            if "timers" in options:
+                options = options | {"timers": self._timers(options["timers"])}
             packed.append(StreamAppend(stream, self._events(values, metadata), expected, **options))
         return await self._append(packed, expected_tag, marks, fail_if)
 
@@ -235,7 +237,7 @@ class Typed(Generic[V]):
         in `query` includes its former names.
 
         `decide` and the result are as in `Aggregate.update`. The last of `attempts` conflicts raises
-        `ConditionFailed`.
+        `ConditionFailed`. Calls on one stream run side by side, and wait for each other after a conflict.
         """
         check_stream_id(stream)
         tag, items = tag_of(stream), query_of("query", query)
@@ -256,9 +258,20 @@ class Typed(Generic[V]):
             except UpgradeRequired:  # in a rolling upgrade, the leader may now run release 0.4
                 return await self.append(stream, **vars(decision), fail_if=condition._replace(history=None))
 
-        return await update(self._runner, stream, load, decide, store, attempts)
+        return await update(self.base, self._runner, stream, load, decide, store, attempts, is_shared=True)
 
-    def _events(self, values: Values[V], metadata: Mapping[str, Any] | None) -> list[NewEvent]:
+    def _timers(self, timers: Any) -> Any:
+        """The timers with events in the place of values. The store rejects an invalid argument."""
+        if isinstance(timers, str | bytes) or not isinstance(timers, Iterable):
+            return timers
+        return tuple(
+            timer._replace(event=self.types.to_event(timer.event))
+            if isinstance(timer, Timer) and not isinstance(timer.event, NewEvent)
+            else timer
+            for timer in ([timers] if isinstance(timers, Timer) else timers)
+        )
+
+    def _events(self, values: Any, metadata: Mapping[str, Any] | None) -> list[NewEvent]:
         several: Sequence[Any]
         if isinstance(values, NewEvent) or self.types.knows(values):  # first: a value may be a tuple
             several = [values]

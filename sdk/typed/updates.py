@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import inspect
 import random
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from allsource.storage.model.answers import AppendResult
-from allsource.storage.model.arguments import whole_number
+from allsource.storage.model.arguments import describe_value, whole_number
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import (
     ConditionFailed,
+    EventIdConflict,
+    InvalidRequest,
     OutcomeUnknown,
+    TimerFired,
     Unavailable,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import NewEvent
+from allsource.storage.model.timer_rules.timed_append import TIMERS_UNCHANGED
 from allsource.storage.model.timers import Timer
 from allsource.typed import command_queue
+from allsource.typed.bases import Base
 from allsource.typed.runners import Runner
 
 V = TypeVar("V")
@@ -35,8 +40,11 @@ _FIRST_WAIT_S, _LONGEST_WAIT_S = 0.002, 0.25
 
 @dataclass(frozen=True)
 class Decision(Generic[V]):
-    """What the function of an `update` returns if it needs more than the values. The fields are the
-    arguments of `Typed.append`."""
+    """What the function of an `update` returns if it needs more than the values.
+
+    `clear_timers` cancels the named timers that are still pending, whereas `cancel_timers` raises
+    `TimerFired` for one that has fired. The other fields are the arguments of `Typed.append`.
+    """
 
     values: Values[V]
     _: KW_ONLY
@@ -44,6 +52,14 @@ class Decision(Generic[V]):
     timers: Sequence[Timer] = ()
     cancel_timers: Sequence[str] = ()
     metadata: Mapping[str, Any] | None = None
+    clear_timers: Sequence[str] = ()
+
+    def __post_init__(self) -> None:
+        for name in ("labels", "timers"):  # the append can be repeated
+            if isinstance(given := getattr(self, name), Iterator):
+                object.__setattr__(self, name, list(given))
+        if not self.clear_timers:  # so that `vars(decision)` has only arguments of `Typed.append`
+            vars(self).pop("clear_timers", None)
 
 
 Decided: TypeAlias = Decision[V] | Values[V] | None
@@ -51,34 +67,40 @@ Decide: TypeAlias = Callable[[S], Decided[V] | Awaitable[Decided[V]]]
 
 
 async def update(
+    base: Base,
     runner: Runner,
     stream: str,
     load: Callable[[], Awaitable[tuple[S, G] | AppendResult]],
     decide: Decide[S, V],
     append: Callable[[Decision[V], G], Awaitable[AppendResult]],
     attempts: int,
+    *,
+    is_shared: bool = False,
 ) -> AppendResult | None:
     """`load` returns the state, and the expectation under which `append` stores a decision on that state.
     If it returns a result instead, the command was run before.
 
     Only a conflict of that append is retried. After `OutcomeUnknown`, a second decision could act twice.
+
+    With `is_shared`, the first attempt runs beside those of other such commands. If it did, its conflict
+    does not count, because one of them may be the cause.
     """
     whole_number("attempts", attempts)
     conflicts = 0
     while True:
-        queue = await command_queue.enter((runner.store_id, stream), runner.new_waiter)
+        queue = await command_queue.enter((runner.store_id, stream), runner.new_waiter, is_shared=is_shared)
         try:
             if isinstance(loaded := await load(), AppendResult):
                 return loaded
             state, expectation = loaded
             decided: Any = decide(state)
-            if (
-                decision := _decision_of(await decided if inspect.isawaitable(decided) else decided)
-            ) is None:
-                return None
+            decision = _decision_of(await decided if inspect.isawaitable(decided) else decided)
             try:
-                return await append(decision, expectation)
+                return await _store(base, stream, append, decision, expectation)
             except (WrongExpectedVersion, ConditionFailed):
+                was_shared, is_shared = is_shared, False
+                if was_shared and queue.has_overlap:
+                    continue
                 conflicts += 1
                 if conflicts == attempts:
                     raise
@@ -90,8 +112,50 @@ async def update(
         await runner.sleep(backoff_s(conflicts - 1, _FIRST_WAIT_S, _LONGEST_WAIT_S, random.random()))
 
 
-def _decision_of(decided: Any) -> Decision[Any] | None:
-    """None if there is nothing to append."""
-    decision = decided if isinstance(decided, Decision) else Decision([] if decided is None else decided)
-    has_no_values = type(decision.values) in (list, tuple) and not decision.values
-    return None if has_no_values and not (decision.timers or decision.cancel_timers) else decision
+def _decision_of(decided: Any) -> Decision[Any]:
+    return decided if isinstance(decided, Decision) else Decision([] if decided is None else decided)
+
+
+async def _store(
+    base: Base,
+    stream: str,
+    append: Callable[[Decision[V], G], Awaitable[AppendResult]],
+    decision: Decision[V],
+    expectation: G,
+) -> AppendResult | None:
+    """Append the decision, unless it is empty.
+
+    It cancels all `clear_timers`, and repeats the append without those that the store reports as fired. The
+    store checks the expectation first, so a firing that has changed the state is a conflict instead.
+    """
+    if not decision.clear_timers:
+        has_no_values = type(decision.values) in (list, tuple) and not decision.values
+        is_empty = has_no_values and not (decision.timers or decision.cancel_timers)
+        return None if is_empty else await append(decision, expectation)
+    required = _names("cancel_timers", decision.cancel_timers)
+    optional = [name for name in _names("clear_timers", decision.clear_timers) if name not in required]
+    while True:
+        cancelling = replace(decision, cancel_timers=(*required, *optional), clear_timers=())
+        try:
+            return await _store(base, stream, append, cancelling, expectation)
+        except (TimerFired, EventIdConflict) as error:
+            fired = await _fired(base, stream, error)
+            if fired.isdisjoint(optional):
+                raise
+            optional = [name for name in optional if name not in fired]
+
+
+async def _fired(base: Base, stream: str, error: TimerFired | EventIdConflict) -> set[str]:
+    """The fired timers that have caused the error. If the events are stored already, as when a handler is
+    repeated, the store reports the timers that the first append left out."""
+    if isinstance(error, TimerFired):
+        return set(error.details["names"])
+    if error.details.get("reason") != TIMERS_UNCHANGED:
+        return set()
+    return {name for _, name in error.details["timers"]} - {each.name for each in await base.timers(stream)}
+
+
+def _names(argument: str, names: object) -> list[str]:
+    if isinstance(names, str | bytes) or not isinstance(names, Iterable):
+        raise InvalidRequest(f"{argument} must be a list of names, not {describe_value(names)}")
+    return list(names)

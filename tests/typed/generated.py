@@ -6,7 +6,7 @@ import typing
 from collections import Counter, OrderedDict, defaultdict, deque
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, IntEnum, StrEnum
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -24,6 +24,9 @@ _numbers = itertools.count()
 class Colour(Enum):
     RED = "red"
     BLUE = "blue"
+
+
+Size, Level = StrEnum("Size", "S M"), IntEnum("Level", "LOW HIGH")
 
 
 class Typ(NamedTuple):
@@ -57,12 +60,13 @@ KEYS = [INT, STR, Typ(UUID, lambda draw: UUID(int=draw.random.getrandbits(128)))
 SCALARS = [
     *KEYS,
     Typ(bool, lambda draw: draw.random.random() < 0.5),
-    Typ(float, lambda draw: 1 if draw.risky() else draw.random.random()),
+    Typ(float, lambda draw: draw.random.choice([1, draw.random.random()])),
     Typ(float | None, lambda draw: float("nan") if draw.risky() else None),
     Typ(Decimal, lambda draw: Decimal(draw.random.choice(["1.10", "0", "-7"]))),
     Typ(date, lambda draw: NOON.date()),
     Typ(datetime, _time),
     Typ(Colour, lambda draw: draw.random.choice(list(Colour))),
+    Typ(str, lambda draw: Size.S if draw.risky() else "s"),
     Typ(int | str, lambda draw: draw.random.choice([1, "1"])),
 ]
 
@@ -96,7 +100,7 @@ class Generator:
         if not depth or self.random.random() < 0.3:
             return self.random.choice(SCALARS)
         inner, key = self.typ(depth - 1), self.random.choice(KEYS)
-        kinds = ("pydantic", "dataclass") if self.is_pydantic else KINDS[:4]
+        kinds = ("pydantic", "dataclass", "pydantic_dataclass") if self.is_pydantic else KINDS[:4]
         record = self.record(self.random.choice(kinds), depth - 1)
         options = [
             record,
@@ -112,6 +116,8 @@ class Generator:
         if self.is_pydantic:
             options += [
                 self.union(),
+                Typ(Size | str, lambda draw: draw.random.choice([Size.S, "xl"])),
+                Typ(int | Level, lambda draw: draw.random.choice([Level.LOW, 7])),
                 Typ(str | datetime, lambda draw: NOON if draw.risky() else "noon"),
                 Typ(deque[int], lambda draw: deque(draw.several(INT), 9 if draw.risky() else None)),
                 Typ(typing.Counter[str], lambda draw: Counter(draw.several(STR))),
@@ -124,7 +130,7 @@ class Generator:
         return Typ(first | second, lambda draw: (second if draw.risky() else first)(size=INT.make(draw)))
 
     def record(self, kind, depth):
-        fields = {f"f{n}": self.typ(depth) for n in range(self.random.randint(1, 3))}
+        fields = {f"f{n}": self.typ(depth) for n in range(self.random.choice([0, 1, 1, 2, 2, 3, 3]))}
         uncompared = {name for name in fields if self.random.random() < 0.3}
         cls = _define(kind, fields, uncompared)
         child = cls if kind == "namedtuple" else _define(kind, {"more": INT}, set(), cls)
@@ -146,9 +152,10 @@ class Generator:
 def _define(kind, fields, uncompared, base=None):
     name, types = f"{kind.title()}{next(_numbers)}", {key: typ.annotation for key, typ in fields.items()}
     bases = (base,) if base else ()
-    if kind == "dataclass":
+    if kind.endswith("dataclass"):
         declared = [(key, types[key], dataclasses.field(compare=key not in uncompared)) for key in types]
         cls = dataclasses.make_dataclass(name, declared, bases=bases)
+        cls = cls if kind == "dataclass" else pydantic.dataclasses.dataclass(cls)
     elif kind == "namedtuple":
         cls = NamedTuple(name, list(types.items()))
     elif kind == "struct":

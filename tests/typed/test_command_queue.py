@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from allsource import BlockingRepository, Match, Unavailable, open_repository
-from allsource.typed import Aggregate, BlockingAggregate, Typed, command_queue
+from allsource.typed import Aggregate, BlockingAggregate, BlockingTyped, Decision, Typed, command_queue
 from tests.support.snapshots import Sum
 from tests.typed.orders import OrderPaid, order_types
 from tests.waiting import DEADLINE_S, until
@@ -46,6 +46,48 @@ async def test_updates_by_a_query_wait_too(base):
     orders, query = Typed(base, order_types()), Match(types=["OrderPaid"])
     await asyncio.gather(*[orders.update("{t}s", query, pay, attempts=1) for _ in range(10)])
     assert len(await orders.read_stream("{t}s")) == 10
+
+
+async def test_updates_that_do_not_conflict_decide_side_by_side(base):
+    orders, all_decide = Typed(base, order_types()), asyncio.Barrier(10)
+
+    def register(name):
+        async def decide(taken):
+            await all_decide.wait()
+            return Decision(OrderPaid(1), labels=[name])
+
+        return orders.update("{t}s", Match([name]), decide, attempts=1)
+
+    async with asyncio.timeout(DEADLINE_S / 2):
+        await asyncio.gather(*map(register, "abcdefghij"))
+
+
+async def test_updates_whose_queries_overlap_cause_each_other_no_failure(base):
+    orders = Typed(base, order_types())
+
+    async def enrol(student):
+        def decide(taken):
+            return Decision(OrderPaid(len(taken)), labels=["course", student])
+
+        for _ in range(3):
+            await orders.update("{t}s", [Match(["course"]), Match([student])], decide, attempts=1)
+
+    await asyncio.gather(*map(enrol, "abcdef"))
+    assert [value.amount for value, _ in await orders.read_stream("{t}s")] == list(range(18))
+
+
+def test_blocking_updates_decide_in_their_own_threads_and_cause_each_other_no_failure():
+    with BlockingRepository("memory://") as store, ThreadPoolExecutor(4) as threads:
+        orders, all_decide = BlockingTyped(store, order_types()), threading.Barrier(4)
+        orders.append("{t}s", OrderPaid(0))
+
+        def decide(paid):
+            if len(paid) == 1:
+                all_decide.wait(DEADLINE_S)
+            return OrderPaid(len(paid))
+
+        list(threads.map(lambda _: orders.update("{t}s", Match(), decide, attempts=1), range(4)))
+        assert [value.amount for value, _ in orders.read_stream("{t}s")] == list(range(5))
 
 
 def test_threads_wait_too():

@@ -5,10 +5,13 @@ import dataclasses
 import subprocess
 import sys
 import threading
-from collections import defaultdict
-from datetime import UTC, datetime, timedelta
-from enum import Enum
+from collections import Counter, defaultdict
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
+from enum import Enum, StrEnum
+from functools import cached_property
 from types import ModuleType
+from typing import Generic, TypeVar
 from zoneinfo import ZoneInfo
 
 import pydantic
@@ -21,6 +24,7 @@ from allsource.storage.model.stream_names.snapshots import (
     snapshot_stream,
 )
 from allsource.typed import Aggregate, Typed
+from tests.releases.builds import RELEASE_0_7, build_of
 from tests.support.snapshots import Sum, counting
 from tests.typed.orders import OrderPaid, order_types
 from tests.waiting import DEADLINE_S
@@ -54,12 +58,11 @@ def with_attribute(state, name, value):
     [
         (int, lambda cls: with_attribute(cls(1), "_seen", {"a"}), "_seen"),
         (int, lambda cls: with_attribute(cls(1), "lock", threading.Lock()), "lock"),
-        (dict[str, int], lambda cls: cls(defaultdict(int)), "held"),
-        (float, lambda cls: cls(0), "held"),
-        (datetime, lambda cls: cls(datetime(2026, 1, 1, tzinfo=ZoneInfo("Europe/Berlin"))), "held"),
+        (dict[str, int], lambda cls: cls(defaultdict(lambda: 1)), "held"),
+        (datetime, lambda cls: cls(datetime(2026, 1, 1, tzinfo=timezone(timedelta(0), "WET"))), "held"),
         (list[list[int]], lambda cls: cls([[1]] * 2), "held[1]"),
     ],
-    ids=["undeclared", "unknown", "container", "number", "zone", "shared"],
+    ids=["undeclared", "unknown", "container", "zone", "shared"],
 )
 async def test_an_inexact_state_is_loaded_from_its_events_with_one_warning(
     orders, caplog, annotation, make, place
@@ -71,6 +74,97 @@ async def test_an_inexact_state_is_loaded_from_its_events_with_one_warning(
     assert await snapshots_in(orders.base) == []
     [warning] = caplog.messages
     assert f"State cannot be stored: {place} " in warning
+
+
+Item = TypeVar("Item")
+Status = StrEnum("Status", "NEW PAID")
+
+
+@dataclasses.dataclass
+class Box(Generic[Item]):
+    item: Item
+
+    @cached_property
+    def text(self):
+        return str(self.item)
+
+
+class Crate(pydantic.BaseModel, Generic[Item]):
+    item: Item
+    share: float = 0
+
+
+@pydantic.dataclasses.dataclass
+class Nothing:
+    pass
+
+
+def holding(annotation, value, default=None):
+    cls = holder(annotation, default=default)
+    return cls, cls(value)
+
+
+ORDINARY = {
+    "float": holding(float, 0),
+    "decimal": holding(Decimal, 0),
+    "nested": holding(dict[str, list[float]], {"a": (1, 2.0), "b": [3]}),
+    "defaultdict": holding(dict[str, list[float]], defaultdict(list, a=[1])),
+    "counter": holding(dict[str, int], Counter("aab")),
+    "zone": holding(datetime, datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))),
+    "enum": holding(str, Status.PAID, Status.NEW),
+    "generic": (Box[int], Box[int](1)),
+    "generic field": holding(list[Box[float]], [Box[float](1)]),
+    "generic model": (Crate[int], Crate(item=1)),
+    "cached": (Box, with_attribute(Box(1), "text", "1")),
+    "no fields": (Nothing, Nothing()),
+}
+
+
+@pytest.mark.parametrize(("cls", "state"), ORDINARY.values(), ids=ORDINARY)
+async def test_an_ordinary_state_comes_back_exactly_from_its_snapshot(orders, cls, state):
+    states = Aggregate(orders, cls, lambda *_: state, initial=lambda: state, every=1)
+    await states.load("s")
+    with counting(orders) as seen:
+        cached = (await states.load("s")).state
+    assert seen == []
+    assert (type(cached), repr(vars(cached))) == (type(state), repr(vars(state)))
+
+
+@pytest.mark.parametrize("function", ["states.shape_of", "states.other_state", "snapshot_store.json_of"])
+async def test_a_failure_of_the_snapshot_code_fails_no_command(orders, monkeypatch, caplog, function):
+    monkeypatch.setattr(f"allsource.typed.{function}", lambda *_: 1 / 0)
+    sums = Aggregate(orders, type("Total", (Sum,), {}), Sum.after, every=1)
+    await sums.update("s", lambda state: OrderPaid(state.paid))
+    assert (await sums.load("s")).state.paid == 6
+    assert "ZeroDivisionError" in caplog.text
+
+
+PRICED = """
+import dataclasses, sys
+from allsource import BlockingClient
+from allsource.typed import BlockingAggregate, EventTypes
+
+@dataclasses.dataclass
+class Priced:
+    discount: float = 0
+
+types, folded = EventTypes(), []
+types.register("Priced")(Priced)
+with BlockingClient(sys.argv[1], secret=sys.argv[2], timeout_s=60) as client:
+    states = BlockingAggregate(client, types, Priced, lambda state, _: folded.append(1) or state, every=2)
+    states.load("s")
+    folded.clear()
+    print(states.load("s").state.discount, len(folded))
+"""
+
+
+@pytest.mark.process
+def test_release_0_7_ignores_a_snapshot_that_it_would_read_inexactly(allsource_node):
+    with allsource_node.blocking_client(timeout_s=60) as client:
+        client.append("s", [NewEvent.json("Priced", {}) for _ in range(2)])
+    arguments = ["-c", PRICED, allsource_node.address, allsource_node.secret]
+    assert subprocess.check_output([sys.executable, *arguments], text=True).split() == ["0", "0"]
+    assert build_of(RELEASE_0_7).run(*arguments).split() == ["0", "2"]
 
 
 async def test_an_object_of_an_unknown_kind_counts_as_different(orders, caplog):

@@ -1,5 +1,7 @@
-"""For generated classes: an accepted event reads back whole, and a snapshot changes no state."""
+"""For generated classes: an accepted event reads back whole, a value that a release stored whole is still
+accepted, and a snapshot changes no state."""
 
+import json
 from collections import Counter
 from dataclasses import dataclass
 from random import Random
@@ -7,7 +9,9 @@ from random import Random
 import pytest
 
 from allsource import InvalidRequest, open_repository
-from allsource.typed import Aggregate, EventTypes, Typed
+from allsource.typed import Aggregate, EventTypes, Typed, codecs, set_order
+from tests.releases.builds import RELEASE_0_6, RELEASE_0_7, ROOT, build_of
+from tests.typed import released
 from tests.typed.generated import KINDS, Draw, Generator, everything, fields
 
 CLASSES, VALUES = 15, 6
@@ -52,6 +56,28 @@ def test_an_accepted_event_reads_back_with_every_field(kind, random):
                 assert fields(types.to_value(event)) == fields(value), value
                 outcomes["accepted"] += 1
     assert outcomes["accepted"] >= CLASSES * VALUES // 3, outcomes
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("release", [RELEASE_0_6, RELEASE_0_7])
+def test_a_value_that_a_release_stored_whole_is_still_accepted(release, random):
+    seed = random.getrandbits(32)
+    earlier = json.loads(build_of(release).run("-m", released.__name__, seed, cwd=ROOT))
+    assert any(is_whole for is_whole, _ in earlier)
+    for (was_whole, data), (is_whole, result) in zip(earlier, released.outcomes(seed), strict=True):
+        assert is_whole or not was_whole, f"{data} now gives {result}"
+        if was_whole and release != RELEASE_0_6:  # which did not sort sets
+            assert result == data
+
+
+def test_a_walk_by_columns_changes_no_outcome(random, monkeypatch):
+    for types, value in released.values(random.getrandbits(32)):
+        outcomes = set()
+        for size in (0, 1 << 30):
+            monkeypatch.setattr(codecs, "LARGE_BYTES", size)
+            monkeypatch.setattr(set_order, "LARGE_BYTES", size)
+            outcomes.add(released.outcome(types, value))
+        assert len(outcomes) == 1, value
 
 
 @pytest.mark.parametrize("kind", KINDS)

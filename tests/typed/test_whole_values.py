@@ -2,6 +2,7 @@
 
 import dataclasses
 import itertools
+import sys
 import warnings
 from collections import defaultdict
 from datetime import UTC, datetime
@@ -19,10 +20,16 @@ import pytest
 from pydantic import BaseModel, Field
 
 from allsource import InvalidRequest
-from allsource.typed import EventTypes
+from allsource.typed import EventTypes, codecs, set_order
 
 T = TypeVar("T")
 REPEATED_HOUR = datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+
+
+@pytest.fixture(autouse=True, params=["by size", "by columns"])
+def walk(request, monkeypatch):
+    for module in (codecs, set_order) if request.param == "by columns" else ():
+        monkeypatch.setattr(module, "LARGE_BYTES", 0)
 
 
 class Place(BaseModel, frozen=True):
@@ -75,6 +82,11 @@ class Box(BaseModel, Generic[T]):
 
 
 class Open(BaseModel, extra="allow"):
+    pass
+
+
+@pydantic.dataclasses.dataclass
+class Empty:
     pass
 
 
@@ -142,7 +154,7 @@ def event_of(library, annotation, value):
         ("pydantic", Place | Twin, Twin(), "held"),
         ("pydantic", dict[str, str] | Twin, Twin(), "held"),
         ("pydantic", str | datetime, datetime.now(UTC), "held"),
-        ("pydantic", str | Size, Size.SMALL, "held"),
+        ("pydantic", StrEnum("Unit", {"SECOND": "s"}) | Size, Size.SMALL, "held"),
         ("pydantic", list[int] | tuple[int, ...], (1, 2), "held"),
         ("pydantic", dict[str | int, str], {1: "a"}, r"held.keys\(\)"),
         ("pydantic", Encoded, Encoded(to=Twin()), "held.to"),
@@ -172,6 +184,7 @@ def test_a_value_that_would_come_back_as_another_is_rejected_with_its_place(
         (dict[str, int], defaultdict(int, a=1)),
         (datetime, REPEATED_HOUR),
         (float | None, 1),
+        (list[float], (1, 2.5)),
         (list[int], (1, 2)),
         (str, Size.SMALL),
         (tuple[int, int], Pair(1, 2)),
@@ -197,6 +210,9 @@ def test_a_value_that_loses_no_field_is_stored(library, annotation, value):
         ("pydantic", Encoded, Encoded(price="1.2"), b'{"price":1,"to":{"city":"Ulm"},"at":""}'),
         ("pydantic", Box, Box[int](item=1), b'{"item":1}'),
         ("pydantic", Hidden, Hidden(), b"{}"),
+        ("pydantic", Empty, Empty(), b"{}"),
+        ("pydantic", str | Size, Size.SMALL, b'"s"'),
+        ("pydantic", set[int] | frozenset[int], frozenset([1]), b"[1]"),
         ("pydantic", Open, Open(more=(1,)), b'{"more":[1]}'),
         ("pydantic", Any, Locker(), b'{"city":"Ulm","number":7}'),
         ("pydantic", Any, pydantic.RootModel[list[int]]([1]), b"[1]"),
@@ -237,3 +253,22 @@ def test_a_set_of_numbers_may_come_back_in_another_order():
         value = Picked(numbers=frozenset(numbers))
         value._cache = 1  # so that `==` does not find the copy equal
         assert types.to_value(types.to_event(value)).numbers == value.numbers
+
+
+@pytest.mark.parametrize(
+    ("item", "make"),
+    [
+        (float | None, int),
+        (Point, Point),
+        (Any, lambda number: {"at": REPEATED_HOUR, "pair": (number, "a")}),
+    ],
+    ids=["numbers", "records", "untyped"],
+)
+def test_a_large_event_is_checked_without_a_python_call_for_each_item(item, make):
+    items, calls = list(map(make, range(5000))), []
+    sys.setprofile(lambda frame, kind, _: kind == "call" and calls.append(frame.f_code))
+    try:
+        event_of("msgspec", list[item], items)
+    finally:
+        sys.setprofile(None)
+    assert len(calls) < len(items)
