@@ -18,7 +18,7 @@ from allsource.typed import Aggregate, EventTypes, Typed
 NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
 
-types: EventTypes[Lent | Returned] = EventTypes()
+types = EventTypes["Lent | Returned"]()
 
 
 @types.register("Lent", version=2)

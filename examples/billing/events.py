@@ -14,7 +14,7 @@ from uuid import UUID
 from allsource.typed import EventTypes
 
 Plan = Literal["basic", "pro"]
-types: EventTypes[BillingEvent] = EventTypes()
+types = EventTypes["BillingEvent"]()
 
 
 @types.register("EmailChanged")

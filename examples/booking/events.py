@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from allsource import Event
 from allsource.typed import EventTypes
 
-types: EventTypes[BookingEvent] = EventTypes()
+types = EventTypes["BookingEvent"]()
 
 
 @types.register("CustomerRegistered")

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from allsource.typed import EventTypes
 
-types: EventTypes[OrderEvent | StockEvent] = EventTypes()
+types = EventTypes["OrderEvent | StockEvent"]()
 
 
 @types.register("OrderPlaced")
