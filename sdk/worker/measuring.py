@@ -111,4 +111,4 @@ async def _outbox_samples(relay: Relay) -> list[Sample]:
     finally:
         await database.close()
     values = {"outbox_rows": rows, "outbox_held_rows": held, "outbox_oldest_age_seconds": age_s}
-    return [Sample(name, {"outbox": outbox}, value) for name, value in values.items()]
+    return [Sample(name, {"outbox": outbox or "new"}, value) for name, value in values.items()]

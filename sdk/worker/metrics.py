@@ -116,7 +116,11 @@ class WorkerMetrics(Collector):
         self._refresh_at = now + max(REFRESH_S, min(_PAUSE_MAX_S, _PAUSE_FACTOR * (now - began)))
 
     def collect(self) -> Iterator[Metric]:
-        """The metric families."""
+        """The metric families that have samples."""
+        return (each for each in self.families() if each.samples)
+
+    def families(self) -> Iterator[Metric]:
+        """All metric families."""
         gauges = {name: Metric(f"allsource_{name}", text, "gauge") for name, text in GAUGES.items()}
         # Two clients can have the same store.
         distinct = {(each.name, *each.labels.values()): each for each in self._samples}

@@ -95,11 +95,7 @@ async def test_on_a_database_any_process_reports_all_groups_until_it_cannot_read
 
         assert {each.name: set(each.labels) for each in samples_in(text)} == WORKER_GAUGES
         values = values_in(text)
-        assert [values[name] for name in ("group_members", "group_events_behind", "outbox_rows")] == [
-            0,
-            1,
-            1,
-        ]
+        assert (values["group_members"], values["group_events_behind"], values["outbox_rows"]) == (0, 1, 1)
         assert values["outbox_oldest_age_seconds"] > 3599
         assert values["timers_late_seconds"] > 0
     assert "worker_info" not in values_in((await exported.page()).decode())
@@ -115,6 +111,6 @@ def test_the_probe_names_a_database_as_such():
 def test_the_reference_lists_every_metric():
     rows = [
         f"| `{each.name}{'_total' * (each.type == 'counter')}` | {each.documentation} |"
-        for each in metrics.WorkerMetrics().collect()
+        for each in metrics.WorkerMetrics().families()
     ]
     assert page("reference/metrics").partition("## Workers")[2].splitlines()[-len(rows) :] == rows
