@@ -143,6 +143,13 @@ def test_no_import_brings_a_removed_snapshot_back() -> None:
     assert outcome.seen["undelete that skips a snapshot"] == 1
 
 
+def test_the_error_of_a_discarded_event_is_removed() -> None:
+    steps = "start_member('ledger', 'orders'); break_handler('ledger', 'order-1'); discard('ledger')"
+    outcome = run(0, parse(f"{steps}; scavenge(); backup(False); restore(0, 0, False); migrate()"))
+    assert not outcome.failure, outcome.report("scripts/lifecycle")
+    assert outcome.seen["resolved error removed"]
+
+
 def test_a_row_for_a_closed_stream_is_held_and_discarded() -> None:
     outcome = run(0, parse("relay_outbox(False); delete('log-2', True); relay_outbox(True)"))
     assert not outcome.failure, outcome.report("scripts/lifecycle")
