@@ -3,6 +3,7 @@
     command   the command and its options
     moving    the steps, and why they have their order
     source    what the database has beside its events, and what forbids a move
+    preview   what a dry run predicts of the copy
     groups    creates the consumer groups on the cluster
     copying   runs `export` and `import`
 

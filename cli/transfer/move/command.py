@@ -10,6 +10,7 @@ import click
 
 from allsource.cli.database import require_store
 from allsource.cli.loop import run_loop
+from allsource.cli.options import dry_run_option
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.move.moving import abandon_move, move_store
 from allsource.client.arguments import database_of
@@ -27,6 +28,8 @@ def _or_abandon(command: Callable[..., int]) -> Callable[..., int]:
             raise click.UsageError("DATABASE must be a connection string: postgresql://USER@HOST/NAME")
         if force and not abandon:
             raise click.UsageError("--force needs --abandon")
+        if abandon and options["dry_run"]:
+            raise click.UsageError("--abandon has no dry run; `allsource status` shows an unfinished move")
         run_loop(require_store(database))
         if not abandon:
             return command(database=database, **options)
@@ -44,7 +47,8 @@ def _or_abandon(command: Callable[..., int]) -> Callable[..., int]:
     type=click.Choice(["copy", "drop"]),
     help="What to do with the application's own marks, if it has any. Copies keep their values.",
 )
-def move(target: Target, database: str, marks: str | None) -> int:
+@dry_run_option("what prevents the move and how long it would stop the writes")
+def move(target: Target, database: str, marks: str | None, dry_run: bool) -> int:
     """Move a database's store to an empty cluster.
 
     DATABASE is the application's postgresql:// address. The options name the cluster, where the command
@@ -53,12 +57,13 @@ def move(target: Target, database: str, marks: str | None) -> int:
     need no rebuild.
 
     Stop the application first. The command refuses while a group has a member, an unhandled event or a
-    parked one, or the outbox has a row. Otherwise it makes the database's store read-only, and copies it.
+    parked one, or the outbox has a row. Otherwise it makes the database's store read-only, and copies it,
+    which takes minutes for a million events. --dry-run works while the application runs.
 
     If the command is interrupted, run it again. When it has succeeded, start the application with the
     cluster's address.
     """
     if target.database:
         raise click.UsageError("the destination must be a cluster: pass its --config, or --node HOST:PORT")
-    run_loop(move_store(database, target, marks))
+    run_loop(move_store(database, target, marks, dry_run=dry_run))
     return 0

@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import secrets
+import time
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -18,19 +19,22 @@ import click
 from msgspec.structs import replace
 
 from allsource.cli.database import store_at
+from allsource.cli.options import NOTHING_CHANGED
 from allsource.cli.output import note, say
 from allsource.cli.targets import Target
 from allsource.cli.transfer.destination import CALL_S, Destination
-from allsource.cli.transfer.importer.checking import newest_of
+from allsource.cli.transfer.importer.checking import CLOCK_TOLERANCE_US, newest_of
 from allsource.cli.transfer.move.copying import copy_events, copy_timers, exported
 from allsource.cli.transfer.move.groups import MovedGroup
-from allsource.cli.transfer.move.source import Source
+from allsource.cli.transfer.move.preview import preview_copy
+from allsource.cli.transfer.move.source import Obstacle, Source
 from allsource.client import Client
+from allsource.client.client import limits_of
 from allsource.database.store import Store
 from allsource.storage.model.appends.append import MARKS_MAX
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.model.times import as_microseconds
+from allsource.storage.model.times import as_microseconds, rfc3339
 from allsource.storage.postgres.moving import Move, read_move, replace_move
 from allsource.storage.subscriptions.subscription import first_of
 
@@ -38,9 +42,11 @@ _UNFINISHED = (
     "allsource: the move is unfinished, and the database's store is read-only. Run the same command again,"
     " or add --abandon to continue on the database"
 )
+_SKEW_US = 10_000_000
+"""A dry run accepts events that are this far ahead. Stopping the application takes longer."""
 
 
-async def move_store(url: str, target: Target, marks: str | None) -> None:
+async def move_store(url: str, target: Target, marks: str | None, *, dry_run: bool = False) -> None:
     """Begin or continue a move. `marks` is the value of `--marks`."""
     source = Target((url,), "", timeout_s=max(target.timeout_s, CALL_S))
     async with source.connect() as database, store_at(url) as store:
@@ -49,7 +55,11 @@ async def move_store(url: str, target: Target, marks: str | None) -> None:
             name = f"cluster {view['cluster_id']!r} at {', '.join(target.addresses)}"
             cluster = Destination(client, len(view["partitions"]))
             new = Move(secrets.token_hex(8), view.get("founding_id", ""), name, marks)
-            await _Moving(store, database, target, cluster).run(new)
+            moving = _Moving(store, database, target, cluster)
+            if dry_run:
+                await moving.preview(new, source)
+                return
+            await moving.run(new)
         say(f"the store has moved to {name}. Start the application with that address")
 
 
@@ -106,9 +116,35 @@ class _Moving:
                 note(_UNFINISHED)
                 raise
 
+    async def preview(self, new: Move, source: Target) -> None:
+        if move := await read_move(self.store.fetch):
+            rest = "is complete" if move.stage == "done" else "has begun: finish it, or pass --abandon"
+            raise click.ClickException(f"the move to {move.cluster} {rest}")
+        obstacles = await self._obstacles(new, _SKEW_US)
+        copy = await preview_copy(
+            source, self.store, (await limits_of(self.cluster.client)).event_bytes_max
+        )
+        say(copy.estimate)
+        for each in obstacles:
+            if each.is_transient:
+                say(f"before the move: {each.text}")
+        if lasting := [each.text for each in obstacles if not each.is_transient] + copy.obstacles:
+            raise click.ClickException("\n- ".join(["the move would fail, because", *lasting]))
+        say(NOTHING_CHANGED)
+
     async def _check(self, move: Move) -> None:
+        if texts := [each.text for each in await self._obstacles(move, CLOCK_TOLERANCE_US)]:
+            raise click.ClickException("\n- ".join(["nothing was moved, because", *texts]))
+
+    async def _obstacles(self, move: Move, ahead_max_us: int) -> list[Obstacle]:
         source, client = await Source.read(self.database, self.store), self.cluster.client
-        obstacles = source.obstacles(self.cluster.partitions, move.marks)
+        obstacles = []
+        newest_us = max((await newest_of(Destination(self.database, self.store.partition_count))).times_us)
+        if newest_us > time.time_ns() // 1000 + ahead_max_us:
+            obstacles.append(
+                f"an event is dated {rfc3339(newest_us)}, and a cluster accepts no time in the future:"
+                " wait until then, or correct the clock of this machine"
+            )
         if await self.database.is_retention_suspended():
             obstacles.append("a restore has suspended retention: run `allsource retention resume` first")
         await client.retention()  # raises `AccessDenied` for an application's user
@@ -119,11 +155,11 @@ class _Moving:
                 f"{move.cluster} is not empty: it has {found}. If nobody needs its data, stop all its"
                 " nodes, delete their data directories, and start them again"
             )
-        if obstacles:
-            raise click.ClickException("\n- ".join(["nothing was moved, because", *obstacles]))
+        return [*source.obstacles(self.cluster.partitions, move.marks), *map(Obstacle, obstacles)]
 
     async def _finish(self, move: Move) -> None:
         store = self.store
+        note("allsource: the database's store is read-only now. A million events take minutes to copy")
         if move.stage == "checking":
             await _record(store, move, move := replace(move, stage="copying"))
         source = await Source.read(self.database, store)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from allsource.cli.consumers.groups import states_of_groups
 from allsource.client import Client, Mark
 from allsource.database.store import Store
+from allsource.outbox.schema import HELD
 from allsource.storage.groups.group_control import GroupState
 from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.printable import pluralize
@@ -23,7 +24,18 @@ _SCHEMAS_WITH_OUTBOX = """
       AND has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(oid, 'SELECT')
     GROUP BY relnamespace HAVING count(*) = 2
 """
-_OUTBOX_STATE = "SELECT (SELECT outbox FROM {0}.allsource_outbox_relay), count(*) FROM {0}.allsource_outbox"
+_OUTBOX_STATE = f"""
+    SELECT (SELECT outbox FROM {{0}}.allsource_outbox_relay), count(*), bool_or(state = {HELD})
+    FROM {{0}}.allsource_outbox
+"""
+
+
+class Obstacle(NamedTuple):
+    """A reason against a move, with its remedy."""
+
+    text: str
+    is_transient: bool = False
+    """Whether it ends when the application finishes its work and stops."""
 
 
 class Source(NamedTuple):
@@ -32,8 +44,8 @@ class Source(NamedTuple):
     groups: list[GroupState]
     marks: list[dict[str, Mark]]
     """By partition and name."""
-    outbox_rows: dict[str, int]
-    """By schema, for the outboxes that are not known to belong to another store."""
+    outbox_rows: dict[str, tuple[int, bool]]
+    """By schema, their number and whether one is held, unless the outbox belongs to another store."""
     outboxes: tuple[str, ...]
     """The prefixes of their marks."""
 
@@ -45,9 +57,9 @@ class Source(NamedTuple):
             marks[partition][mark[0]] = Mark(*mark)
         rows, outboxes = {}, []
         for (schema,) in await store.fetch(_SCHEMAS_WITH_OUTBOX):
-            ((outbox, count),) = await store.fetch(_OUTBOX_STATE.format(schema))
+            ((outbox, count, has_held),) = await store.fetch(_OUTBOX_STATE.format(schema))
             if outbox is None or f"{_OUTBOX}{outbox}" in marks[0]:
-                rows[schema] = count
+                rows[schema] = count, has_held
                 outboxes += [f"{_OUTBOX}{outbox}"] if outbox else []
         return cls(groups, marks, rows, tuple(outboxes))
 
@@ -74,15 +86,22 @@ class Source(NamedTuple):
             for own in self.marks
         ]
 
-    def obstacles(self, partitions: int, choice: str | None) -> list[str]:
-        """Each reason against a move, with its remedy. `choice` is that of `--marks`."""
-        found = [f"group {each.name!r} {why}" for each in self.groups for why in self._obstacles_of(each)]
+    def obstacles(self, partitions: int, choice: str | None) -> list[Obstacle]:
+        """`choice` is that of `--marks`."""
+        found = [obstacle for each in self.groups for obstacle in self._obstacles_of(each)]
         found += [
-            f"{schema}.allsource_outbox has {pluralize(count, 'row')}: let the relay finish, and look for"
-            " held rows with `allsource outbox list`"
-            for schema, count in self.outbox_rows.items()
+            Obstacle(
+                f"{schema}.allsource_outbox has {pluralize(count, 'row')}: let the relay finish, and look"
+                " for held rows with `allsource outbox list`",
+                is_transient=not has_held,
+            )
+            for schema, (count, has_held) in self.outbox_rows.items()
             if count
         ]
+        return [*found, *map(Obstacle, self._objections_to_marks(partitions, choice))]
+
+    def _objections_to_marks(self, partitions: int, choice: str | None) -> list[str]:
+        found = []
         if (names := self.marks_in_question(partitions)) and choice != "drop":
             what = f"the application has marks, such as {min(names)!r}"
             if partitions != len(self.marks):
@@ -96,12 +115,14 @@ class Source(NamedTuple):
                 )
         return found
 
-    def _obstacles_of(self, group: GroupState) -> list[str]:
+    def _obstacles_of(self, group: GroupState) -> list[Obstacle]:
         kinds = [self.marks_named(name(group.name)) for name in (table_mark, own_table_mark)]
-        reasons = {
+        of_work = {
             f"has {pluralize(len(group.members), 'running member')}: stop the workers": group.members,
             f"has {pluralize(group.lag, 'unhandled event')}: {'resume it, and ' if group.paused else ''}"
             "let a worker catch up, or delete the group": group.lag,
+        }
+        lasting = {
             f"has {pluralize(group.parked, 'parked event')}: replay or discard each": group.parked,
             "has its own class of table, whose positions cannot be converted: delete the group, and empty"
             " its table and its read model": any(
@@ -109,4 +130,8 @@ class Source(NamedTuple):
                 for table, own in zip(*kinds, strict=True)
             ),
         }
-        return [why for why, applies in reasons.items() if applies]
+        return [
+            Obstacle(f"group {group.name!r} {why}", why in of_work and group.status == "running")
+            for why, applies in (of_work | lasting).items()
+            if applies
+        ]

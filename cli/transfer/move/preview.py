@@ -1,0 +1,77 @@
+"""What `move --dry-run` predicts: how long the copy takes, and what would make it fail.
+
+The export and the import both spend their time in this process, event by event. So the speed of a short
+export accounts for this machine and for the size of the events.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from contextlib import suppress
+from tempfile import TemporaryFile, gettempdir
+from typing import NamedTuple
+
+from allsource.cli.targets import Target
+from allsource.cli.transfer.exporter.export import Export
+from allsource.client.client import for_export
+from allsource.database.store import Store
+from allsource.storage.model.printable import pluralize
+from allsource.storage.model.reads.subscriptions import Selection
+
+SAMPLE_S = 5.0
+_MOVE_PER_EXPORT = 7
+"""How many times as long as its export a move takes."""
+_EXPORTS_ON_DISK = 3
+_EVENTS = """
+    SELECT count(*), min(stream_id) FILTER (WHERE octet_length(data) + octet_length(metadata_bytes) > $1),
+        (SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = 'partitions'::regclass)
+    FROM events
+"""
+
+
+class Preview(NamedTuple):
+    """The prediction."""
+
+    estimate: str
+    obstacles: list[str]
+
+
+async def preview_copy(source: Target, store: Store, event_bytes_max: int) -> Preview:
+    """`event_bytes_max` is the cluster's limit."""
+    ((events, too_large, is_owner),) = await store.fetch(_EVENTS, event_bytes_max)
+    export_s, export_bytes = await _extrapolate_export(source, events)
+    pause_s, room = _MOVE_PER_EXPORT * export_s, _EXPORTS_ON_DISK * export_bytes
+    pause = f"{pause_s / 60:,.0f} min" if pause_s >= 120 else f"{max(1, pause_s):.0f} s"
+    reasons = {
+        f"the stream {too_large!r} has an event above the cluster's limit of {event_bytes_max:,} bytes:"
+        " raise the limit, or delete the event and scavenge": too_large,
+        "this role does not own the store: run the move as its owner": not is_owner,
+        f"the copy needs about {room / 2**20:,.0f} MiB in {gettempdir()}: set TMPDIR to a larger disk": (
+            shutil.disk_usage(gettempdir()).free < room
+        ),
+    }
+    return Preview(
+        f"copying {pluralize(events, 'event')} would stop the writes for roughly {pause}."
+        " Many timers or a slow cluster add to that",
+        [why for why, applies in reasons.items() if applies],
+    )
+
+
+async def _extrapolate_export(source: Target, events: int) -> tuple[float, float]:
+    """The seconds and the bytes of a whole export."""
+    export = Export(Selection(), "beginning", {})
+    async with for_export(source.connect()) as client:
+        with TemporaryFile() as file:
+            began, writing = time.monotonic(), asyncio.create_task(export.write_to(client, file))
+            try:
+                while not (writing.done() or export.progress.events):
+                    await asyncio.wait([writing], timeout=SAMPLE_S)
+                scale = 1 if writing.done() else events / export.progress.events
+                return scale * (time.monotonic() - began), scale * file.tell()
+            finally:
+                export.progress.end()
+                writing.cancel()
+                with suppress(asyncio.CancelledError):
+                    await writing
