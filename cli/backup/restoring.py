@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 
 from allsource.cli.backup.archive import Archive, describe_archived
 from allsource.cli.backup.manifest import LogEnd, Manifest, Segment, periods_in
@@ -109,9 +109,12 @@ class BackupRestore(Restore):
         existing = groups_in(entry for p in range(len(self._ends)) for entry in self._restored(p))
         groups: set[str] = set()
         for partition, later in self._later.items() if existing else ():
-            if missing := {
-                stream: deleted for stream, deleted, _ in later.missing() if deleted and waits(stream)
-            }:
+            missing = {}
+            for stream, deleted, erased in later.missing():
+                spans = [span for span in (deleted, *(erased if undelete else ())) if span]
+                if spans and waits(stream):
+                    missing[stream] = spans[0][0], spans[-1][1]
+            if missing:
                 groups |= groups_that_need(
                     existing, missing, self._restored(partition), self.point.horizon_us
                 )
@@ -396,7 +399,8 @@ class BackupRestore(Restore):
         timers = [
             f"{partition}: {len(records)} timer records" for partition, records in self._timers.items()
         ]
-        return [self.manifest.id, *map(repr, self.missing), *timers]
+        extended = [stream for later in self._later.values() for stream in later.extended()]
+        return [self.manifest.id, *map(repr, self.missing), *timers, *extended]
 
     def _timer_records(self, partition: int) -> list[NewAppend]:
         return self._timers.get(partition, [])
@@ -419,7 +423,9 @@ class BackupRestore(Restore):
             if min(segment.end.index, last) <= written:
                 continue
             needed = takewhile(lambda entry: entry.index <= last, self._entries(segment))
-            entries = (entry for entry in needed if entry.index > written)
+            later = self._later.get(partition)
+            filled = chain.from_iterable(map(later.filled, needed)) if later else needed
+            entries = (entry for entry in filled if entry.index > written)
             while batch := list(islice(entries, _ENTRIES_AT_ONCE)):
                 events = sum(entry.count for entry in batch)
                 self._events_read += events

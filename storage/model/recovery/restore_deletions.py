@@ -3,7 +3,8 @@
 Such a deletion concerns the restored log in two ways. It must stay in effect, unless the operator asks to
 undo it. And scavenging may have removed its events before the backup copied them, so that the log lacks
 events and also the record that explains why. In both cases the restore appends deletion records. Readers,
-subscribers and scavenging then treat the missing events like any other deleted ones.
+subscribers and scavenging then treat the missing events like any other deleted ones. A truncation would
+also hide the earlier events, so an undone deletion erases the missing ones after those (`placeholders`).
 
 Scavenging may also have removed a stream's last versions before the point without a trace. The stream then
 continues at the last version that it can have had, so that no version from before the point is reused.
@@ -13,6 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import accumulate
 from typing import NamedTuple
 
 from allsource.storage.model.chunks import pack_chunks
@@ -25,6 +28,7 @@ from allsource.storage.model.deletion.deletions import (
     applied,
     bitmaps_of,
     erasures,
+    merged,
     record_in,
     record_marks,
 )
@@ -42,6 +46,12 @@ from allsource.storage.model.entry import (
 )
 from allsource.storage.model.events import JSON
 from allsource.storage.model.partition import deletions_stream, tag_of
+from allsource.storage.model.recovery.placeholders import Forgotten, Placeholders, placeholders
+from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
+
+FORGOTTEN_MAX = 1_000_000
+"""The most placeholders for forgotten versions in a partition. Under retention, a gap of a few bytes can
+stand for more events than the disk holds."""
 
 
 class Missing(NamedTuple):
@@ -62,8 +72,11 @@ class _RestoredStream:
     """The position after its last event."""
     last_type: str = ""
     state: DeletionState = INTACT
-    first_stored: int = 1
-    """The first version after the last one that scavenging has removed."""
+    next_tag_number: int = 0
+    removed: list[tuple[int, int]] = field(default_factory=list)
+    """The ranges of versions that scavenging has removed."""
+    forgotten: list[Forgotten] = field(default_factory=list)
+    """Those of them that have no hollow part."""
     blank: list[int] = field(default_factory=list)
     """The versions whose data it has removed from a chunk that stays."""
 
@@ -91,6 +104,7 @@ class LaterDeletions:
         self._next_numbers: dict[str, int] = {}
         self._numbers: dict[str, int] = {}
         """By tag, the last restored number."""
+        self._placeholders = Placeholders()
         self._hole_position = 0
         """The first position of the last filler or gap."""
 
@@ -105,6 +119,7 @@ class LaterDeletions:
                 if not state.is_notice:  # the restored cluster removes stored errors again
                     continue
                 self.states[command.stream] = state
+                self._placeholders.tags[tag_of(command.stream)] = 1, 1
                 self._archived.setdefault(command.stream, []).extend(state.archived)
                 self.only_truncates &= command.only_truncates
             elif is_same_backup:
@@ -113,6 +128,8 @@ class LaterDeletions:
 
     def read_restored(self, entry: Entry) -> None:
         """Take the next entry of the restored log."""
+        if self._undelete:
+            self._placeholders.read(entry)
         if entry.kind == GAP and entry.count:
             self._hole_position = entry.first_position
         for append in entry.appends if entry.has_format_5 else ():
@@ -135,33 +152,89 @@ class LaterDeletions:
     def _read_part(self, entry: Entry, located: LocatedPart) -> None:
         part = located.part
         stream = self._streams.setdefault(part.stream, _RestoredStream())
-        if not part.chunks:
-            stream.first_stored = part.last_version + 1
-        elif part.first_version > stream.version + 1:
-            stream.first_stored = part.first_version
+        if versions := range(stream.version + 1, part.first_version):
+            positions = range(stream.next_position, located.first_position)
+            numbers = range(stream.next_tag_number, part.first_tag_number)
+            stream.forgotten.append(Forgotten(part.stream, versions, positions, numbers))
+        if versions or not part.chunks:
+            last = versions[-1] if part.chunks else part.last_version
+            stream.removed[-1:] = merged([*stream.removed[-1:], (stream.version + 1, last)])
         if entry.needs_deletions:
             stream.blank += [event.version for event in entry.events_of(located) if event.erased]
         stream.version, stream.last_type = part.last_version, part.types[-1]
         stream.next_position = located.first_position + part.count
+        stream.next_tag_number = part.first_tag_number and part.first_tag_number + part.count
 
     def missing(self) -> list[Missing]:
         """What the restored streams lack, ordered by stream."""
         candidates = map(self._missing_in, sorted(self._streams))
         return [missing for missing in candidates if missing.deleted or missing.erased]
 
+    def extended(self) -> list[str]:
+        """The streams that continue after their last part. Nothing need be missing from them, because a
+        deletion before the point may cover those versions."""
+        return sorted(filter(self._tail, self._streams))
+
+    def filled(self, entry: Entry) -> list[Entry]:
+        """What the new log holds in place of an entry of the restored one."""
+        return self._placeholders.filled(entry) if self._first_versions else [entry]
+
+    @cached_property
+    def _first_versions(self) -> dict[str, int]:
+        """The first readable version of each stream. The removed ones after it get placeholders."""
+        firsts = {
+            name: self._first_held(name, each.state.first_version) for name, each in self._streams.items()
+        }
+        while self._undelete:
+            forgotten = [
+                each
+                for name, stream in self._streams.items()
+                for each in (*stream.forgotten, Forgotten(name, self._tail(name), range(0), range(0)))
+                if each.versions and each.versions[0] > firsts[name]
+            ]
+            inner = [each for each in forgotten if each.versions[0] <= self._streams[each.stream].version]
+            if not (unplaced := _over_limit(forgotten) or self._placeholders.place(firsts, inner)):
+                break
+            for name, versions, _, _ in unplaced:
+                firsts[name] = self._first_held(name, max(firsts[name], versions.stop))
+        return firsts
+
+    def _first_held(self, name: str, first: int) -> int:
+        """The version from `first` on at which the restored stream can begin."""
+        removed, deleted_below = self._removed(name), self.states[name].first_version
+        if removed and (not self._undelete or is_snapshot_stream(name)):
+            first = max(first, removed[-1][1] + 1)
+        if not self._undelete:
+            return max(first, min(deleted_below, self._last_version(name) + 1))
+        # A truncation that ends inside a chunk leaves blank events.
+        truncated = [(blank, blank) for blank in self._blanked_later(name) if blank < deleted_below]
+        return next(
+            (high + 1 for low, high in merged([*removed, *truncated]) if low <= first <= high), first
+        )
+
+    def _removed(self, name: str) -> list[tuple[int, int]]:
+        tail = self._tail(name)
+        return self._streams[name].removed + ([(tail[0], tail[-1])] if tail else [])
+
+    def _tail(self, name: str) -> range:
+        """The versions that the stream may have had after its last part."""
+        return range(self._streams[name].version + 1, self._last_version(name) + 1)
+
+    def _blanked_later(self, name: str) -> list[int]:
+        state = self._state_of(name)
+        return [blank for blank in self._streams[name].blank if not state.blanks(blank, blank)]
+
+    def _state_of(self, name: str) -> DeletionState:
+        return self._streams[name].state.with_archive(bitmaps_of(name, self._blocks.get))
+
     def _missing_in(self, name: str) -> Missing:
-        stream, later, version = self._streams[name], self.states[name], self._last_version(name)
-        state = stream.state.with_archive(bitmaps_of(name, self._blocks.get))
-        later = later.with_erased(self._archived[name])
-        first = version + 1 if version > stream.version else max(state.first_version, stream.first_stored)
+        state, first, version = self._state_of(name), self._first_versions[name], self._last_version(name)
         if self._undelete:
-            erased = _ranges(
-                [blank for blank in stream.blank if blank >= first and not state.blanks(blank, blank)]
+            erased = merged(
+                [*self._removed(name), *((blank, blank) for blank in self._blanked_later(name))]
             )
-            if erased and erased[0][0] == first < later.first_version:  # a truncation ended inside a chunk
-                first = min(erased[0][1] + 1, later.first_version)
         else:
-            first, erased = max(first, min(later.first_version, version + 1)), later.erased
+            erased = self.states[name].with_erased(self._archived[name]).erased
         clipped = [(max(low, first), min(high, version)) for low, high in erased]
         return Missing(
             name,
@@ -179,14 +252,20 @@ class LaterDeletions:
     def appends(self, event_ids: Iterator[bytes]) -> Iterator[NewAppend]:
         """The appends that record what is missing, to follow the restored log."""
         number, tag_numbers, blocks = self._record_count, dict(self._numbers), dict(self._blocks)
-        for name, deleted, erased in self.missing():
+        for name, deleted, erased in map(self._missing_in, sorted(self._streams)):
             stream, version = self._streams[name], self._last_version(name)
-            if version > stream.version:
-                tag_number = 0
+            if tail := self._tail(name):
+                is_deleted, tag_number = self._first_versions[name] > version, 0
+                count = 1 if is_deleted else len(tail)
                 if tag := tag_of(name):
-                    tag_number = tag_numbers[tag] = max(tag_numbers[tag] + 1, self._next_numbers[tag] - 1)
-                hollow = Part(name, version, 1, next(event_ids), tag_number, (stream.last_type,), ())
-                yield NewAppend(Append((hollow,)), ())
+                    tag_number = max(tag_numbers[tag] + 1, self._next_numbers[tag] - count)
+                    tag_numbers[tag] = tag_number + count - 1
+                if is_deleted:
+                    hollow = Part(name, version, 1, next(event_ids), tag_number, (stream.last_type,), ())
+                    yield NewAppend(Append((hollow,)), ())
+                else:
+                    for part, data in placeholders(name, tail, tag_number):
+                        yield NewAppend(Append((part,)), data)
             commands = [Deletion("truncate", name, before=deleted[1] + 1)] if deleted else []
             commands += erasures(name, erased)
             state = stream.state
@@ -208,9 +287,8 @@ class LaterDeletions:
         return NewAppend(Append((part,), marks), (chunks[0].data,))
 
 
-def _ranges(versions: list[int]) -> Ranges:
-    ranges: list[tuple[int, int]] = []
-    for version in versions:
-        first = ranges.pop()[0] if ranges and ranges[-1][1] == version - 1 else version
-        ranges.append((first, version))
-    return tuple(ranges)
+def _over_limit(forgotten: list[Forgotten]) -> list[Forgotten]:
+    """The longest ranges, without which the others stay within `FORGOTTEN_MAX`."""
+    ordered = sorted(forgotten, key=lambda each: len(each.versions))
+    totals = accumulate(len(each.versions) for each in ordered)
+    return [each for each, total in zip(ordered, totals, strict=True) if total > FORGOTTEN_MAX]

@@ -32,6 +32,7 @@ from allsource.storage.model.index_rows import IDS, INDEXES, Index, Row, Sums, c
 from allsource.storage.model.log import MarkAt, PartitionState, StreamHead
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.recovery.placeholders import LOST
 
 _STREAMS = 1000
 """The page size for listing streams."""
@@ -135,6 +136,7 @@ class _Replay:
             if is_filler(located.part):
                 self.has_holes = True
             else:
+                self.has_holes |= entry.needs_deletions and located.part.types == (LOST,)  # it was a filler
                 self._part(entry, located)
         for ordinal, append in enumerate(entry.appends):
             for mark in append.marks:

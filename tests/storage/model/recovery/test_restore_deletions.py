@@ -6,16 +6,19 @@ import pytest
 
 from allsource.config.schema import Limits
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model.deletion.deletions import state_at
-from allsource.storage.model.entry import EVENTS, GAP, make_entry, make_gap
+from allsource.storage.model.appends.append import AppendRequest, append_part
+from allsource.storage.model.deletion.deletions import deletion, state_at, truncation
+from allsource.storage.model.entry import EVENTS, GAP, decode_entry, make_entry, make_gap
 from allsource.storage.model.errors import NotFound, StreamDeleted
+from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.reads.pages import ReadPartition, ReadStream, ReadTag
+from allsource.storage.model.recovery import restore_deletions
 from allsource.storage.model.recovery.restore_deletions import LaterDeletions
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.reader import LogReader
 from tests.storage.contract import PARTITIONS, P
-from tests.storage.scavenge_contract import ALWAYS, NEVER, STREAMS, TAG, Writer
+from tests.storage.scavenge_contract import ALWAYS, NEVER, STREAMS, TAG, A, Writer
 
 pytestmark = pytest.mark.long
 
@@ -68,6 +71,7 @@ def restore(log, point, *, undelete):
         later.read_later(entry, is_same_backup=True)
     for entry in kept:
         later.read_restored(entry)
+    kept = [decode_entry(filled.record) for entry in kept for filled in later.filled(entry)]
     new.term = kept[-1].term
     for append in later.appends(b"restored%8d" % number for number in count()):
         end = kept[-1]
@@ -88,6 +92,66 @@ def restore(log, point, *, undelete):
     return new, {(stream, version) for stream, (low, high) in spans for version in range(low, high + 1)}
 
 
+def extend(log, writer):
+    """Add an incremental backup to the chain."""
+    for entry in writer.entries():
+        if entry.index > (end := log[-1]).index:
+            log.append(make_gap(entry, end.index + 1, end.next_position) if entry.kind == GAP else entry)
+
+
+def events_in(writer, stream):
+    return [event for entry in writer.entries() for event in entry.events(stream)]
+
+
+@pytest.mark.parametrize(
+    ("types", "restored"), [("AAA", "A A A"), ("CAB", "C A B"), ("BAB", "B $Lost $Lost")]
+)
+def test_a_placeholder_has_its_type_only_if_that_is_known(types, restored):
+    old = new_writer(0)
+    old.write(old.request(A))
+    log = old.entries()
+    old.write(AppendRequest((append_part(A, [NewEvent(name, b"1") for name in types], "any"),)))
+    point, originals = old.last, events_in(old, A)
+    old.remove(deletion(A))
+    old.scavenge(NEVER)
+    extend(log, old)
+    kept, *lost = events_in(restore(log, point, undelete=True)[0], A)
+    assert (kept, lost[0].id) == (originals[0], originals[1].id)
+    assert [event.type for event in lost] == restored.split()
+
+
+@pytest.mark.parametrize(("limit", "first_missing"), [(2400, 2), (2399, 1)])
+def test_forgotten_versions_are_replaced_up_to_a_limit(monkeypatch, limit, first_missing):
+    monkeypatch.setattr(restore_deletions, "FORGOTTEN_MAX", limit)
+    old, stream = new_writer(0), STREAMS[-1]
+    old.write(old.request(stream))
+    log = old.entries()
+    for size in (1200, 1200, 1, 1):  # the last deleted append stays as a hollow part
+        old.write(old.request(stream, size))
+    point = old.last
+    old.remove(truncation(stream, 2403))
+    old.scavenge(ALWAYS)
+    extend(log, old)
+    new, missing = restore(log, point, undelete=True)
+    assert missing == {(stream, version) for version in range(first_missing, 2403)}
+    assert not list(new.storage.verify(P))
+
+
+@pytest.mark.parametrize("undelete", [False, True])
+def test_a_stream_that_was_deleted_at_the_point_reopens_after_its_forgotten_versions(undelete):
+    old = new_writer(0)
+    old.write(old.request(A))
+    old.write(old.request(A))
+    old.remove(deletion(A))
+    point = old.last
+    old.write(old.request(A))
+    old.remove(truncation(A, 4))
+    old.scavenge(ALWAYS)
+    new, _ = restore(old.entries(), point, undelete=undelete)
+    new.write(new.request(A))
+    assert list(readable(new)) == [(A, 3)]
+
+
 @pytest.mark.parametrize("undelete", [False, True])
 @pytest.mark.parametrize("seed", range(20))
 def test_every_event_from_before_the_point_is_readable_or_named(seed, undelete):
@@ -98,15 +162,16 @@ def test_every_event_from_before_the_point_is_readable_or_named(seed, undelete):
     point, before, reached = old.last, readable(old), numbers(old.storage)
     act(old, 25)
     old.scavenge(old.random.choice((NEVER, ALWAYS)))
-    for entry in old.entries():
-        if entry.index > (end := log[-1]).index:
-            log.append(make_gap(entry, end.index + 1, end.next_position) if entry.kind == GAP else entry)
+    extend(log, old)
 
     new, missing = restore(log, point, undelete=undelete)
     restored = readable(new)
     assert {key: data for key, data in before.items() if key not in missing}.items() <= restored.items()
     assert not missing & restored.keys()
-    if not undelete:
+    if undelete:
+        held = {(event.stream, event.version) for entry in log for event in entry.events() if event.data}
+        assert missing & before.keys() == before.keys() - held
+    else:
         assert restored.keys() == before.keys() & old.live().keys()
     assert all(numbers(new.storage)[name] >= number for name, number in reached.items())
     assert not list(new.storage.verify(P))
