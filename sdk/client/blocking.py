@@ -32,6 +32,7 @@ from allsource.storage.concurrency.forwarding import (
     parameters_of,
     wrapping,
 )
+from allsource.storage.concurrency.lazy_thread import LazyThread
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.concurrency.threads import greenlet_starter
 from allsource.storage.model.arguments import describe_value, is_async
@@ -55,12 +56,19 @@ _H = TypeVar("_H", bound=Callable[..., Any])
 class BlockingSubscription:
     """`Subscription` without `await`. One thread iterates over it; `close` or Ctrl-C ends the wait."""
 
-    def __init__(self, thread: LoopThread, subscription: Subscription) -> None:
+    def __init__(self, thread: LoopThread | LazyThread, subscription: Subscription) -> None:
         self._thread = thread
+        self._owner = thread  # a client that nothing refers to disconnects
         self._subscription = subscription
 
+    def _own_thread(self) -> LoopThread:
+        """The subscription stays in the loop of its first use, which has its tasks."""
+        if isinstance(self._thread, LazyThread):
+            self._thread = self._thread.connected()
+        return self._thread
+
     def __enter__(self) -> BlockingSubscription:
-        self._thread.request(self._subscription.__aenter__())
+        self._own_thread().request(self._subscription.__aenter__())
         return self
 
     def __exit__(
@@ -109,7 +117,7 @@ class BlockingSubscription:
 
     def _next(self) -> Delivery | None:
         try:
-            return self._thread.wait(self._subscription.next_delivery())
+            return self._own_thread().wait(self._subscription.next_delivery())
         except Unavailable:
             if self._subscription.is_closed:  # and then its client
                 return None
@@ -149,6 +157,8 @@ class BlockingConsumer(Generic[_H]):
         self._consumer = consumer
         consumer._probed = threads.probed
         self._declared: tuple[tuple[Any, ...], dict[str, Any]] = (), {}
+        self._owes_stop = False
+        """Whether `stop` was called, and no loop has passed that on yet."""
 
     def _copy_on(self, client: BlockingClient) -> BlockingConsumer[_H]:
         """The same handler with the same options, as a consumer of another client."""
@@ -171,17 +181,19 @@ class BlockingConsumer(Generic[_H]):
 
         async def start() -> asyncio.Task[None]:
             START_GREENLET.set(starter)
+            await self._pass_on_stop()
             return asyncio.create_task(self._consumer.run())
 
         async def end() -> None:
             await asyncio.shield(running)  # the consumer keeps running if this wait is interrupted
 
-        running = self._thread.wait(start())
+        thread = self._thread.connected()
+        running = thread.wait(start())
         try:
-            self._thread.wait(end())
+            thread.wait(end())
         except KeyboardInterrupt:
             self.stop()
-            self._thread.wait(end())
+            thread.wait(end())
             raise
         finally:
             if running.done():
@@ -202,17 +214,19 @@ class BlockingConsumer(Generic[_H]):
 
     def stop(self) -> None:
         """Finish the events in progress, and let `run` return."""
+        self._owes_stop = True
+        self._thread.finish(self._pass_on_stop())
 
-        async def stop() -> None:
+    async def _pass_on_stop(self) -> None:
+        if self._owes_stop:
+            self._owes_stop = False
             self._consumer.stop()
-
-        self._thread.finish(stop())
 
 
 class BlockingGroup(Blocking):
     """`ConsumerGroup` without `await`."""
 
-    def __init__(self, thread: LoopThread, group: ConsumerGroup) -> None:
+    def __init__(self, thread: LoopThread | LazyThread, group: ConsumerGroup) -> None:
         self.name = group.name
         self._thread = thread
         self._target = group
@@ -238,13 +252,15 @@ class BlockingClient(Blocking):
     """`Client` without `await`; takes the same arguments, and may be used from many threads.
 
     It has the same calls, and returns plain iterators. Its consumer handlers are plain functions, while
-    those of a `Client` are `async def`. Use it as a context manager::
+    those of a `Client` are `async def`. It connects at its first use in each process, so a module can
+    create one before a server forks. A `with` block connects at once, and closes the client::
 
         with BlockingClient("127.0.0.1:7101", secret=secret) as client:
             client.append("account-1", NewEvent.json("Opened", {"owner": "Ada"}))
     """
 
     _target: Client
+    _thread: LazyThread
     _handler_connections: Callable[[], Any] | None = None
     """Makes the `connections` of a consumer's `TableThreads`."""
 
@@ -276,23 +292,18 @@ class BlockingClient(Blocking):
             founding_id=founding_id,
             causation=causation,
         )
-        self._thread = LoopThread(stall_s=max(timeout_s, _STALL_S_MIN))
+        self._thread = LazyThread(self._target._reconnect, self._target.close, max(timeout_s, _STALL_S_MIN))
 
     connect = constructor(__init__, "The same as `BlockingClient(...)`.")
 
     def open(self) -> None:
-        """Start the thread and connect; raises as `Client.open` does."""
-        self._thread.start()
-        try:
-            self._thread.request(self._target.open())
-        except BaseException:
-            self.close()
-            raise
+        """Connect now instead of at the first use; raises as `Client.open` does."""
+        self._thread.open()
 
     def close(self) -> None:
         """Close every connection and stop the thread. It is safe to call twice, from a finalizer, and
         while other threads wait: their calls end as described in `Client.close`."""
-        self._thread.stop(self._target.close)
+        self._thread.close()
 
     def __enter__(self) -> BlockingClient:
         self.open()

@@ -82,12 +82,15 @@ _DATABASE = "allsource.database.dispatch"
 
 _H = TypeVar("_H", bound=Callable[..., Any])
 
+_inherited: list[object] = []
+"""The connections of a parent process. Their finalizers would close them for the parent too."""
+
 
 class Client(ClientWrites):
     """A connection to a cluster or a database. Use it with `async with`, and share one across the program.
 
     It discovers the other nodes, sends each call to the partition's leader, and keeps many calls in flight.
-    A client belongs to one event loop, cannot be reopened, and does not survive a fork.
+    A client belongs to one event loop, stays closed after `close`, and does not survive a fork.
 
     - `addresses`: one or more `"host:port"`, with the native port. A `postgresql://` address keeps the
       store in that database instead; `secret`, `tls`, `name`, `compression` and the ids are then unused.
@@ -157,25 +160,47 @@ class Client(ClientWrites):
         self._dialler: Dialler | None = None
         self._process = 0
         """The id of the process that opened this client."""
+        self._is_closed = False
 
     connect = constructor(
         __init__, "The same as `Client(...)`. It does not connect: use `async with` or `open()`."
     )
 
     async def open(self) -> None:
-        """Connect to at least one node. A client can be opened only once.
+        """Connect to at least one node. After a failure, it can be called again.
 
         Raises `ConnectionRefused` at once for a wrong secret, a wrong cluster or two clusters. Raises
         `Unavailable`, with the reason for each address, if no node is reachable within the timeout.
         """
-        if self._dispatcher is not None:
+        if self._dispatcher is not None or self._is_closed:
             raise InvalidRequest("a client is opened once; make a new one to connect again")
         self._process = os.getpid()
         try:
             await (self._open_database() if self._database else self._open_cluster())
         except BaseException:  # also on cancellation, after which nobody would call `close`
-            await self.close()
+            try:
+                await self._disconnect()
+            finally:
+                if not self._is_closed:
+                    self._forget_connections()
             raise
+
+    async def _reconnect(self, **options: Any) -> None:
+        """Open a blocking client in a new loop, with other arguments if any are given. Its groups and
+        consumers refer to this object, so it cannot be replaced."""
+        if self._process not in (0, os.getpid()):
+            _inherited.append((self._dispatcher, self._dialler, self._inflight))
+        self._forget_connections()
+        self._is_closed = False
+        if options:
+            vars(self).update(vars(Client(**options)), _database_use=self._database_use)
+        await self.open()
+
+    def _forget_connections(self) -> None:
+        self._dispatcher = self._dialler = None
+        self._inflight = self._inflight.emptied()
+        if not self._cluster.is_given:
+            self._cluster.founding_id = ""
 
     async def _open_database(self) -> None:
         self._dispatcher = dispatcher = import_module(_DATABASE).DatabaseDispatcher(
@@ -211,13 +236,17 @@ class Client(ClientWrites):
     async def close(self) -> None:
         """Close every connection. Calls in flight are rejected, or raise `OutcomeUnknown` if they were
         sent. In a forked child it does nothing, because the connections are the parent's."""
-        if self._process != os.getpid():
-            return
-        if self._dispatcher is not None:
-            self._dispatcher.close()
-            await self._dispatcher.wait_closed()
-        if self._dialler is not None:
-            await self._dialler.close()
+        if self._process == os.getpid():
+            self._is_closed = True
+            await self._disconnect()
+
+    async def _disconnect(self) -> None:
+        dispatcher, dialler = self._dispatcher, self._dialler
+        if dispatcher is not None:
+            dispatcher.close()
+            await dispatcher.wait_closed()
+        if dialler is not None:
+            await dialler.close()
 
     async def __aenter__(self) -> Self:
         await self.open()

@@ -33,6 +33,10 @@ class InflightLimit:
         self._bytes_max = bytes_max
         self._waiting: deque[_QueuedCall] = deque()
 
+    def emptied(self) -> InflightLimit:
+        """A limit with the same bounds, and without calls."""
+        return InflightLimit(self._calls_max, self._bytes_max)
+
     def try_enter(self, size: int) -> bool:
         """Admit a call at once if there is capacity and no other call waits."""
         if self._waiting or not self._has_room(size):

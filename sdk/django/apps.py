@@ -9,6 +9,8 @@ from django.apps import AppConfig, apps
 from django.core import checks
 from django.db import connections, router
 
+from allsource.django.isolation import real_names
+
 
 class AllsourceConfig(AppConfig):
     """The app of the outbox and of the positions of read models."""
@@ -17,7 +19,8 @@ class AllsourceConfig(AppConfig):
     label = "allsource"
 
     def ready(self) -> None:
-        """Register the system check."""
+        """Register the system check, and record the databases before a test runner renames them."""
+        real_names()
         checks.register(_check_sqlite)
 
 

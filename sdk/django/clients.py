@@ -1,70 +1,134 @@
-"""The client that the threads of a Django process share."""
+"""The clients of a Django process, which follow overridden settings and test databases."""
 
 from __future__ import annotations
 
-import os
-import threading
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, partial, wraps
 from typing import Any
+from weakref import WeakSet
 
+from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
+from django.db.backends.base.creation import BaseDatabaseCreation
 from django.dispatch import receiver
 
-from allsource.client import BlockingClient, Unavailable
-from allsource.django.conf import client_options
+from allsource.client import BlockingClient, Client, InvalidRequest
+from allsource.django.conf import configured_options, isolated
 from allsource.django.connections import Connections
+from allsource.django.isolation import NoTestDatabase, current_names, is_test_run
+from allsource.storage.concurrency.lazy_thread import Attempt, LazyThread
 
-_OPENING_S = 5.0
-
-
-@dataclass
-class _Shared:
-    lock: threading.Lock = field(default_factory=lambda: threading.Lock())
-    """Looked up late, because gevent may patch `threading` after this module is imported."""
-    client: BlockingClient | None = None
+_shared: dict[str, BlockingClient] = {}
+"""The client of `get_client`. `setdefault` stores it without a lock, which a fork could leave held."""
+_threads: WeakSet[_FollowingThread] = WeakSet()
 
 
-_by_process: dict[int, _Shared] = {}
-"""A forked child can use neither its parent's client nor its lock. Servers that fork in C run no hooks."""
+class _FollowingThread(LazyThread):
+    """Chooses the store for each connection. A module creates its client before a test run begins."""
+
+    def __init__(self, client: Client, options: dict[str, Any], stall_s: float, *, is_shared: bool) -> None:
+        super().__init__(client._reconnect, client.close, stall_s)
+        self._client, self._first_options, self._is_shared = client, options, is_shared
+        self._was_opened = False
+        self._options: dict[str, Any] = {}
+        """Those of the last connection."""
+        self._checked_names: dict[str, str] | None = None
+
+    def open(self) -> None:
+        if self._is_shared:
+            raise InvalidRequest("the client of get_client() is open and shared; use it without `with`")
+        self._was_opened = self._was_opened or not self.is_connected
+        with suppress(NoTestDatabase):  # a runner imports modules before it creates the databases
+            super().open()
+
+    def _connection(self) -> Attempt:
+        if not self.is_closed and not (self.is_connected and self._checked_names == _names_in_tests()):
+            self._choose_store()
+        return super()._connection()
+
+    def follow_setting(self) -> None:
+        """Choose the store again at the next call."""
+        self._checked_names = {}
+        if not self._was_opened:
+            self.disconnect()
+
+    def _setting(self) -> dict[str, Any]:
+        """A client that the program has opened keeps its first setting, unless only the current one is
+        meant for tests."""
+        if not self._was_opened:
+            return configured_options()
+        with suppress(ImproperlyConfigured):
+            if configured_options().get("for_tests") and not self._first_options.get("for_tests"):
+                return configured_options()
+        return self._first_options
+
+    def _choose_store(self) -> None:
+        options = isolated(self._setting())
+        if options != self._options:
+            if self.is_connected:
+                self.disconnect()
+            self._connect, self._options = partial(self._client._reconnect, **options), options
+        self._checked_names = _names_in_tests()
+        if is_test_run():
+            _release_test_databases()
 
 
-def _client_with(options: dict[str, Any]) -> BlockingClient:
-    client = BlockingClient(**options)
+def _names_in_tests() -> dict[str, str] | None:
+    return current_names() if is_test_run() else None
+
+
+def _client(*, is_shared: bool) -> BlockingClient:
+    options = configured_options()
+    client = BlockingClient(**{name: value for name, value in options.items() if name != "for_tests"})
     client._handler_connections = Connections
+    thread = _FollowingThread(client._target, options, client._thread._stall_s, is_shared=is_shared)
+    client._thread = thread
+    _threads.add(thread)
     return client
 
 
 def new_client() -> BlockingClient:
-    """A client with the setting `ALLSOURCE` that is not open yet. Declare consumers with it, so that their
-    module can be imported without a cluster. A worker opens and closes it."""
-    return _client_with(client_options())
+    """A client with the setting `ALLSOURCE` that connects at its first use. Declare consumers with it, so
+    that their module can be imported without a cluster."""
+    return _client(is_shared=False)
 
 
 def get_client() -> BlockingClient:
-    """The open client of this process, with the setting `ALLSOURCE`. Any thread may use it, and none should
-    close it. Call this function for each use: it connects at the first call, and again after a fork.
+    """The connected client of this process, with the setting `ALLSOURCE`. Any thread may use it, and none
+    should close it.
 
     Raises as `Client.open` does, and then tries again at the next call.
     """
-    shared = _by_process.get(os.getpid()) or _by_process.setdefault(os.getpid(), _Shared())
-    if shared.client is not None:
-        return shared.client
-    options = client_options()
-    if not shared.lock.acquire(
-        timeout=options.get("timeout_s", _OPENING_S)
-    ):  # an outage must not queue them
-        raise Unavailable("the store cannot be reached: another thread is still trying to connect")
-    try:
-        if shared.client is None:
-            client = _client_with(options)
-            client.open()
-            shared.client = client
-        return shared.client
-    finally:
-        shared.lock.release()
+    client = _shared.get("client") or _shared.setdefault("client", _client(is_shared=True))
+    if client._thread.is_closed:  # a forked child may close what it has inherited
+        client = _shared["client"] = _client(is_shared=True)
+    with suppress(NoTestDatabase):  # only a call needs the database
+        client._thread.connected()
+    return client
 
 
 @receiver(setting_changed)
 def _follow_overridden_settings(*, setting: str, **_: Any) -> None:
-    if setting == "ALLSOURCE" and (shared := _by_process.pop(os.getpid(), None)) and shared.client:
-        shared.client.close()
+    if setting == "ALLSOURCE":
+        _shared.clear()
+        for thread in list(_threads):
+            thread.follow_setting()
+
+
+@cache
+def _release_test_databases() -> None:
+    """PostgreSQL neither copies nor drops a database that has connections, and Django has no hook there."""
+
+    def after_disconnecting(method: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(method)
+        def call(*arguments: Any, **options: Any) -> Any:
+            for thread in list(_threads):
+                if thread._client._database:
+                    thread.disconnect()
+            return method(*arguments, **options)
+
+        return call
+
+    for name in ("clone_test_db", "destroy_test_db"):
+        setattr(BaseDatabaseCreation, name, after_disconnecting(getattr(BaseDatabaseCreation, name)))

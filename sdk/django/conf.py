@@ -14,16 +14,37 @@ from django.db import connections
 
 from allsource.client import Client
 from allsource.client.arguments import database_of
+from allsource.django.isolation import in_test_database, is_test_run, warn_once
 from allsource.outbox import Outbox
 
-_CLIENT_KEYS = [name.upper() for name in inspect.signature(Client).parameters]
+_CLIENT_KEYS = [*(name.upper() for name in inspect.signature(Client).parameters), "FOR_TESTS"]
 _OUTBOX_KEYS = [name.upper() for name in inspect.signature(Outbox).parameters]
 _NOT_OF_LIBPQ = ("prepare_threshold", "autocommit")
 
 
 def client_options() -> dict[str, Any]:
-    """The arguments of a client."""
+    """The arguments of a client that connects now."""
+    return isolated(configured_options())
+
+
+def isolated(configured: Mapping[str, Any]) -> dict[str, Any]:
+    """The arguments of a client. A test run gets its test database, or else a warning."""
+    options = dict(configured)
+    is_for_tests = options.pop("for_tests", False)
+    if is_test_run():
+        url = database_of(options["addresses"])
+        if url and (followed := in_test_database(url, is_for_tests=is_for_tests)):
+            options["addresses"] = followed
+        elif not is_for_tests:
+            warn_once()
+    return options
+
+
+def configured_options() -> dict[str, Any]:
+    """The arguments of a client as the setting has them, and `for_tests`."""
     options = _options(_CLIENT_KEYS)
+    if not isinstance(options.get("for_tests", False), bool):
+        raise ImproperlyConfigured('ALLSOURCE["FOR_TESTS"] must be True or False')
     if "addresses" not in options or not (
         "secret" in options or "tls" in options or database_of(options["addresses"])
     ):

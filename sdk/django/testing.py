@@ -48,8 +48,7 @@ def working(
     For each new node, it first empties allsource's tables in the database `using`. So it raises
     `ImproperlyConfigured` unless that is a test database. If one node serves several tests, the consumers
     keep their positions despite Django's `flush`. The test must commit its transactions, as with
-    `TransactionTestCase` or pytest-django's `transactional_db`. Handlers must reach the store with
-    `get_client()`, because the client that declared them stays closed.
+    `TransactionTestCase` or pytest-django's `transactional_db`.
     """
     for consumer in consumers:
         if not isinstance(consumer, BlockingConsumer):
@@ -62,7 +61,9 @@ def working(
     kept = {k: v for k, v in getattr(settings, "ALLSOURCE", {}).items() if k not in _OF_THE_CLUSTER}
     with (
         _tables_of(node, using, {table._using for table in tables if isinstance(table, DjangoTable)}),
-        override_settings(ALLSOURCE={**kept, "ADDRESSES": [node.address], "SECRET": node.secret}),
+        override_settings(
+            ALLSOURCE={**kept, "ADDRESSES": [node.address], "SECRET": node.secret, "FOR_TESTS": True}
+        ),
         ThreadPoolExecutor(len(consumers) + 1) as threads,
         ExitStack() as stack,
     ):

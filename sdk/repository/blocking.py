@@ -31,7 +31,7 @@ class BlockingRepository(Blocking):
         """`events` is an address for `open_repository`, or a repository that is not open yet. It can be
         opened once. Raises `InvalidRequest`."""
         self._target = open_repository(events) if isinstance(events, str) else events
-        self._thread = LoopThread("repository", _STALL_S)
+        self._thread: LoopThread = LoopThread("repository", _STALL_S)
 
     def __repr__(self) -> str:
         return f"<BlockingRepository of {self._target!r}>"

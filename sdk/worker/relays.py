@@ -38,7 +38,7 @@ class _InClientsLoop:
     """A relay that runs in the thread of a blocking client."""
 
     def __init__(self, client: BlockingClient, url: str) -> None:
-        self._thread = client._thread
+        self._thread = client._thread.connected()
         self._relay = Relay(client._target, url)
 
     @property

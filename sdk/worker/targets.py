@@ -104,7 +104,9 @@ def _is_job(value: object) -> bool:
 def _expand(name: str, value: Any, stack: ExitStack | AsyncExitStack) -> Iterator[Job]:
     if isinstance(value, Client | BlockingClient):  # a context manager, but of no job
         raise _no_job(name, value)
-    if _is_job(value) or isinstance(value, AbstractAsyncContextManager):
+    if isinstance(value, Job):
+        yield value
+    elif _is_job(value) or isinstance(value, AbstractAsyncContextManager):
         yield Job(name, value)
     elif isinstance(value, list | tuple) and value:
         for index, each in enumerate(value):
@@ -157,11 +159,10 @@ async def _call_factories(loaded: list[Job], stack: AsyncExitStack) -> list[Job]
 
 async def _open_client(job: Job, stack: AsyncExitStack) -> None:
     client = None if job.consumer is None else job.consumer._access.store
-    if not isinstance(client, Client) or client._dispatcher is not None:
-        return
     if isinstance(job.value, BlockingConsumer):
         blocking = job.value._client
-        stack.push_async_callback(in_own_thread, blocking.close)
-        await in_own_thread(blocking.open)
-    else:
+        if not blocking._thread.is_connected:  # not closed afterwards, because a module may share it
+            stack.push_async_callback(in_own_thread, blocking._thread.disconnect)
+            await in_own_thread(blocking.open)
+    elif isinstance(client, Client) and client._dispatcher is None:
         await stack.enter_async_context(client)

@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from inspect import signature
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
+from allsource.storage.concurrency.lazy_thread import LazyThread
 from allsource.storage.concurrency.loop_thread import LoopThread
 
 _P = ParamSpec("_P")
@@ -21,7 +22,7 @@ _R = TypeVar("_R")
 class Blocking:
     """The base of a class whose methods call those of `_target`, which lives in the loop of `_thread`."""
 
-    _thread: LoopThread
+    _thread: LoopThread | LazyThread
     _target: Any
 
 
@@ -53,7 +54,7 @@ def iterating(
 
 
 def wrapping(
-    method: Callable[Concatenate[Any, _P], _T], wrapper: Callable[[LoopThread, _T], _R]
+    method: Callable[Concatenate[Any, _P], _T], wrapper: Callable[[Any, _T], _R]
 ) -> Callable[Concatenate[Blocking, _P], _R]:
     """The form of a method that returns the result in the blocking class `wrapper`."""
     return _derived(method, wrapper, wrapper.__name__)
@@ -84,7 +85,7 @@ def constructor(init: Callable[Concatenate[_T, _P], None], doc: str) -> classmet
 
 
 def _derived(
-    method: Callable[..., Any], finish: Callable[[LoopThread, Any], Any], returns: str = ""
+    method: Callable[..., Any], finish: Callable[[LoopThread | LazyThread, Any], Any], returns: str = ""
 ) -> Callable[..., Any]:
     name = method.__name__
 

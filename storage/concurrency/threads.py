@@ -101,6 +101,7 @@ class _PooledThread:
 _idle: list[_PooledThread] = []
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_idle.clear)
+    os.register_at_fork(after_in_child=_owners.clear)  # the child's threads reuse the ids
 
 
 class _Job:

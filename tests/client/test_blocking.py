@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 import sys
 import threading
@@ -20,7 +19,6 @@ from allsource.client import (
     Context,
     Event,
     HandlerFailed,
-    InvalidRequest,
     NewEvent,
     NotFound,
     OutcomeUnknown,
@@ -94,19 +92,6 @@ def test_an_iterator_may_be_collected_in_the_clients_own_thread(fake: FakeCluste
         assert client.stream_info("s").current_version == 3
 
 
-def test_using_the_parents_client_in_a_forked_process_is_an_error(
-    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with BlockingClient(fake["n1"].address, secret=SECRET) as client:
-        parent = os.getpid()
-        with monkeypatch.context() as child:
-            child.setattr(os, "getpid", lambda: parent + 1)
-            with pytest.raises(InvalidRequest, match="before the process forked"):
-                client.append("s", NewEvent.json("T"))
-            client.close()
-        client.append("s", NewEvent.json("T"), "no_stream")
-
-
 def test_an_interrupted_consumer_finishes_its_running_handlers_and_leaves(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -154,8 +139,7 @@ def test_many_threads_share_one_client(fake: FakeCluster) -> None:
 def test_lifecycle(fake: FakeCluster) -> None:
     before = threading.active_count()
     client = BlockingClient(fake["n1"].address, secret=SECRET)
-    with pytest.raises(Unavailable, match="not open"):
-        client.cluster()
+    client.cluster()
     client.open()
     client.close()
     client.close()

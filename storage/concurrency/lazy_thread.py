@@ -1,0 +1,161 @@
+"""A `LoopThread` that starts, and connects its client, at the first call in each process.
+
+The first caller makes the attempt, and concurrent callers share its outcome, so an outage does not queue
+them. A failed attempt leaves no thread, and the next call makes a new one.
+
+As in `loop_thread`, no lock is taken: `dict.setdefault` elects the caller atomically. A fork is detected by
+the process id, because servers that fork in C run no hooks.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
+from contextvars import Context
+from copy import copy
+from typing import Any, TypeVar
+
+from allsource.storage.concurrency.loop_thread import CHECK_S, LoopThread
+from allsource.storage.concurrency.threads import Wakeup
+from allsource.storage.model.errors import AllsourceError, InvalidRequest, Unavailable
+
+_T = TypeVar("_T")
+Step = Callable[[], Coroutine[Any, Any, None]]
+
+
+class Attempt:
+    """An attempt to connect, and after its success the connection."""
+
+    def __init__(self, stall_s: float) -> None:
+        self.thread = LoopThread(stall_s=stall_s)
+        self.is_connected = self.has_ended = self.is_explicit = False
+        self.error: AllsourceError | None = None
+        self._waiters: list[Wakeup] = []
+
+    def end(self) -> None:
+        self.has_ended = True
+        while self._waiters:
+            self._waiters.pop().set()
+
+    def wait(self, timeout_s: float) -> None:
+        """The wait is bounded, because a signal handler may have interrupted the caller that connects."""
+        self._waiters.append(ended := Wakeup())
+        if not (self.has_ended or ended.wait(timeout_s)):
+            raise Unavailable("the store cannot be reached: another thread is still trying to connect")
+        if self.error is not None:
+            raise copy(self.error)  # each thread needs its own traceback
+
+
+class LazyThread:
+    """The threads of one blocking client. `connect` and `disconnect` run in the loop."""
+
+    def __init__(self, connect: Step, disconnect: Step, stall_s: float) -> None:
+        self._connect, self._disconnect, self._stall_s = connect, disconnect, stall_s
+        self._attempts: dict[int, Attempt] = {}
+        """By process id. A child keeps its parent's, whose finalizers would disturb the shared sockets."""
+        self._was_used = False
+        self.is_closed = False
+
+    def __del__(self) -> None:
+        """A program that has not opened its client is unlikely to close it."""
+        for attempt in self._attempts.values():
+            if not attempt.is_explicit:
+                attempt.thread.stop(self._disconnect)
+
+    # -- lifecycle
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether this process has connected."""
+        attempt = self._attempts.get(os.getpid())
+        return attempt is not None and attempt.is_connected
+
+    def connected(self) -> LoopThread:
+        """The thread of this process. Connects if necessary, and raises the error of that attempt."""
+        return self._connection().thread
+
+    def open(self) -> None:
+        """Connect now. Raises `InvalidRequest` the second time, and after `close`."""
+        if not self._was_used:  # programs close a new client as a precaution, and then open it
+            self.is_closed = False
+        if self.is_closed or (attempt := self._connection()).is_explicit:
+            raise InvalidRequest("a client is opened once; make a new one to open it again")
+        attempt.is_explicit = True
+
+    def disconnect(self) -> None:
+        """Stop the thread of this process. The next call connects again."""
+        if (attempt := self._attempts.get(os.getpid())) is not None:
+            self._discard(attempt)
+
+    def close(self) -> None:
+        """Disconnect, and refuse all calls in this process and in its later children."""
+        self.is_closed = True
+        for attempt in self._attempts.copy().values():  # `stop` ignores the threads of other processes
+            attempt.thread.stop(self._disconnect)
+
+    def _connection(self) -> Attempt:
+        process = os.getpid()
+        while True:
+            self._check_not_closed()
+            if (attempt := self._attempts.get(process)) is None:
+                if self._attempts.setdefault(process, attempt := Attempt(self._stall_s)) is attempt:
+                    self._make(attempt)
+            elif attempt.is_connected:
+                return attempt
+            else:
+                attempt.wait(self._stall_s + CHECK_S)
+
+    def _make(self, attempt: Attempt) -> None:
+        try:
+            self._was_used = True
+            attempt.thread.start()
+            self._check_not_closed()  # `close` could not stop the thread before its start
+            # Background tasks must not inherit the context of the request that happens to be first.
+            Context().run(attempt.thread.request, self._connect())
+            attempt.is_connected = True
+        except BaseException as error:
+            if isinstance(error, AllsourceError):  # after an interruption, a waiting caller takes over
+                attempt.error = copy(error)
+            self._discard(attempt)
+            raise
+        finally:
+            attempt.end()
+
+    def _discard(self, attempt: Attempt) -> None:
+        try:
+            attempt.thread.stop(self._disconnect)
+        finally:
+            if self._attempts.get(os.getpid()) is attempt:
+                self._attempts.pop(os.getpid(), None)
+
+    def _check_not_closed(self) -> None:
+        if self.is_closed:
+            raise Unavailable("this client is closed", reason="client_closed")
+
+    # -- the calls of `LoopThread`
+
+    def wait(self, call: Coroutine[Any, Any, _T]) -> _T:
+        """See `LoopThread.wait`."""
+        return self._thread_for(call).wait(call)
+
+    def request(self, call: Coroutine[Any, Any, _T], *, writes: bool = False) -> _T:
+        """See `LoopThread.request`."""
+        return self._thread_for(call).request(call, writes=writes)
+
+    def finish(self, call: Coroutine[Any, Any, None]) -> None:
+        """See `LoopThread.finish`. It does not connect."""
+        if (attempt := self._attempts.get(os.getpid())) is None:
+            call.close()
+        else:
+            attempt.thread.finish(call)
+
+    def each(self, items: AsyncGenerator[_T, None], at_once: int) -> Iterator[_T]:
+        """See `LoopThread.each`. The iterator belongs to the process that takes its first item."""
+        yield from self.connected().each(items, at_once)
+
+    def _thread_for(self, call: Coroutine[Any, Any, Any]) -> LoopThread:
+        try:
+            return self.connected()
+        except BaseException:
+            call.close()
+            raise
