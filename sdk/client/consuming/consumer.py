@@ -319,7 +319,7 @@ class Consumer(Generic[_H]):
             await asyncio.gather(watching, probing, *self._worker_tasks.values(), return_exceptions=True)
             self._worker_tasks.clear()
             self._held.clear()
-            self._stop.clear()
+            self._stop, self._wakeup = asyncio.Event(), asyncio.Event()  # the next loop may be another
             self._failure = None
             self._is_running = False
             await self._leave()
