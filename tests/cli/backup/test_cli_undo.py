@@ -1,0 +1,108 @@
+"""The manual's recipe that brings one deleted stream back into a running cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import subprocess
+import sys
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+import structlog
+
+from allsource.client import BINARY, NewEvent
+from allsource.config.load import load_settings
+from allsource.storage.model.times import rfc3339
+from tests.examples import fenced, page
+from tests.support.backups import Site, events_of, logs_in, restore_write_by_write
+from tests.support.trading import PARTITIONS, running
+
+pytestmark = pytest.mark.long
+
+NIGHTLY = [
+    NewEvent("Placed", b'{"total":1.10,"n":123456789012345678901}'),
+    NewEvent("Scanned", b"\xff", encoding=BINARY),
+]
+
+
+@pytest.fixture
+async def site(tmp_path, capsys, monkeypatch):
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    site = Site(tmp_path, capsys)
+    monkeypatch.delenv("ALLSOURCE_SECRET", raising=False)
+    monkeypatch.setenv("ALLSOURCE_CONFIG", str(site.old))
+    monkeypatch.chdir(tmp_path)
+    async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as site.client:
+        yield site
+
+
+async def delete_by_mistake(site):
+    """Delete two events that a backup holds, and four newer ones. Returns a time before the deletion."""
+    await site.fill(1, "order-10")
+    await site.client.append("order-1", NIGHTLY, labels=["customer:7"])
+    await site.backup()
+    for _ in range(2):
+        await site.client.append("order-1", [NewEvent.json("Paid", 1), NewEvent.json("Paid", 2)])
+    moment = rfc3339((await site.client.read_stream("order-1")).events[-1].timestamp_us)
+    await site.client.delete("order-1")
+    return moment
+
+
+async def follow_recipe(site, moment):
+    (recipe,) = [
+        one for one in fenced(page("operating/backup-and-restore"), "console") if "init side" in one
+    ]
+    recipe = recipe.replace("backups/shop", str(site.dest)).replace("2026-01-31T12:00:00Z", moment)
+    async with AsyncExitStack() as stack:
+        for line in recipe.splitlines():
+            command, _, output = line.removeprefix("$ allsource").partition(" > ")
+            words = shlex.split(command, comments=True)
+            if words[0] == "launch":
+                await stack.enter_async_context(running(load_settings(Path(words[1]))))
+                continue
+            patience = [] if words[0] in ("init", "restore") else ["--timeout", "60"]
+            program = [sys.executable, "-m", "allsource", *words, *patience]
+            done = await asyncio.to_thread(subprocess.run, program, capture_output=True, timeout=280)
+            assert done.returncode == 0, done.stderr
+            if output:
+                (site.dest.parent / output).write_bytes(done.stdout)
+            if words[0] == "init":
+                file = site.dest.parent / "side/allsource.yaml"
+                file.write_text(file.read_text().replace("partitions: 32", f"partitions: {PARTITIONS}"))
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("is_scavenged", [pytest.param(False, marks=pytest.mark.slow), True])
+async def test_one_stream_comes_back_and_the_others_do_not_change(site, is_scavenged):
+    moment = await delete_by_mistake(site)
+    await site.client.delete("order-10")
+    await site.fill(2, "order-2")
+    if is_scavenged:
+        site.scavenge()
+    others = await events_of(site.client)
+    await follow_recipe(site, moment)
+    events = (await site.client.read_stream("order-1")).events
+    assert [(e.type, e.data, e.labels) for e in events[:2]] == [
+        (e.type, e.data, ("customer:7",)) for e in NIGHTLY
+    ]
+    assert [e.data for e in events[2:]] == ([b""] * 4 if is_scavenged else [b"1", b"2"] * 2)
+    assert [one for one in await events_of(site.client) if one[2] != "order-1"] == others
+
+
+async def test_a_restore_names_only_the_lost_versions_and_can_resume_among_them(site, monkeypatch):
+    options = "--until", await delete_by_mistake(site), "--undelete"
+    site.scavenge()
+    await site.backup()
+    assert site.restore(*options)[1]["missing"] == [
+        {"stream": "order-1", "deleted": None, "erased": [[3, 6]]}
+    ]
+    directory = site.new.parent / "n1"
+    assert site.command("verify", "--data-dir", directory)[0] == 0
+    whole = logs_in(directory.rename(directory.with_name("whole")))
+    monkeypatch.setattr("allsource.cli.backup.restoring._ENTRIES_AT_ONCE", 1)
+    restore_write_by_write(
+        monkeypatch, lambda: site.command("restore", site.dest, "--into", site.new, *options)[0]
+    )
+    assert [records for _, records in logs_in(directory)] == [records for _, records in whole]
