@@ -12,6 +12,7 @@ import re
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Sequence
 from copy import deepcopy
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -22,6 +23,7 @@ from allsource.client import (
     AppendResult,
     Condition,
     ConditionFailed,
+    Event,
     EventIdConflict,
     EventsDeleted,
     HistoryChanged,
@@ -34,6 +36,7 @@ from allsource.client import (
     Timer,
     TimerFired,
 )
+from allsource.node.replica import scavenger
 from allsource.storage.model.times import as_datetime, rfc3339
 from allsource.typed import Aggregate, Typed
 from allsource.typed.commands import id_of_key
@@ -878,10 +881,62 @@ async def restore(world: World, back: int, until: int, undelete: bool) -> None:
         model.charged = 0, model.charged[1]  # the total is a mark
     running = await change_cluster(world, model, cluster)
     for stream in missing:  # scavenging may have left no trace of its version at that time
-        state, version, _ = await oracle.read(world, stream)
+        state, version, events = await oracle.read(world, stream)
+        note_placeholders(world, events, missing[stream]["erased"])
         if state == "open" and version > model.streams.get(stream, Stream()).version:
             model.streams[stream] = Stream(version)
     await restart_members(world, running)
+
+
+def note_placeholders(world: World, events: list[Event], named: list[list[int]]) -> None:
+    """An event that a restore has named as erased may have another id, type and position. The original then
+    counts as deleted, because a read model can still have its effects."""
+    model, previous = world.model, None
+    originals = {(one.stream, one.version): one for one in model.live()}
+    for event in events:
+        original = originals.get((event.stream, event.version))
+        previous = original or previous
+        if key_of(event) in model.events or not any(low <= event.version <= high for low, high in named):
+            continue
+        place = {"version": event.version, "position": event.position}
+        new = replace(previous, id=event.id, type=event.type, erased=True, deleted=False, **place)
+        new.is_effect, new.cause = False, b""
+        stored = list(model.events.values())
+        stored.insert(stored.index(previous) + 1, new)
+        model.events, previous = {one.key: one for one in stored}, new
+        if original:
+            original.deleted = True
+            model.appends = {key: keys for key, keys in model.appends.items() if original.key not in keys}
+        for group in world.groups.values():
+            group.done |= {new.key, (original or new).key}
+        world.seen["placeholder with another id"] += 1
+
+
+@step(1, stream=STREAMS, how=("delete", "truncate"), scavenges=SELDOM)
+async def undo_deletion(world: World, stream: str, how: str, scavenges: bool) -> None:
+    """Delete a stream's events between two backups, and restore to the time before. Only `scavenge` loses
+    the events that the first backup lacks."""
+    needs_nodes(world)
+    model = world.model
+    only_if(world.cluster.is_complete and not (world.wrong_clock or model.may_be_postdated))
+    only_if(model.streams.get(stream, Stream()).state != "closed" and not model.policy_of(stream))
+    await append(world, stream, 2)
+    await oracle.check(world)
+    await backup(world, full=False)
+    await append(world, stream, 3)
+    await oracle.check(world)
+    expected = [event.key for event in model.live(stream) if not event.erased][: -3 if scavenges else None]
+    world.moments.append(world.moment())
+    await (delete(world, stream, forever=False) if how == "delete" else truncate(world, stream, keep=0))
+    await (scavenge(world) if scavenges else asyncio.sleep(2 * scavenger.ROUND_S))
+    await oracle.check(world)
+    world.moments.append(world.moment())
+    await backup(world, full=False)
+    await restore(world, back=0, until=1, undelete=True)
+    if world.model is not model:  # otherwise a timer has prevented the restore
+        back = [event.key for event in world.model.live(stream) if not event.erased]
+        require(back == expected, f"{len(back)} of {len(expected)} events of {stream} are back")
+        world.seen["deletion undone"] += 1
 
 
 # -- export and import

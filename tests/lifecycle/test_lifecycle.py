@@ -36,7 +36,7 @@ EVERY_STEP = parse("""
     react(); subscribe('ordered'); migrate(True); subscribe('ordered'); subscribe('ordered');
     schedule('order-2', 'set cancel', 5, False); cancel_timer('log-1'); pass_time();
     take_seat('order-b-{hall}', 'delete'); remove_policy(0); import_overlap('log-2', False, False);
-    apply_to_new_machines()
+    apply_to_new_machines(); undo_deletion('order-4', 'delete', False)
 """)
 
 
@@ -48,6 +48,7 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
     left_out = STEPS.keys() - {"restore_dump"} - {call.name for call in outcome.calls}
     assert left_out == ({"move", "checkpoint"} if backend == "postgres" else {"move"})
     assert outcome.seen["restore that resumes"]
+    assert outcome.seen["deletion undone"]
     assert outcome.seen["write rejected by the quota"]
     assert outcome.seen["change of a timer redelivered"]
     assert outcome.seen["timer fired"] == 3
@@ -148,6 +149,17 @@ def test_the_error_of_a_discarded_event_is_removed() -> None:
     outcome = run(0, parse(f"{steps}; scavenge(); backup(False); restore(0, 0, False); migrate()"))
     assert not outcome.failure, outcome.report("scripts/lifecycle")
     assert outcome.seen["resolved error removed"]
+
+
+def test_a_stream_with_lost_events_is_handled_and_exported() -> None:
+    steps = """
+        start_member('ledger', 'orders'); undo_deletion('order-1', 'truncate', True); append('order-1', 1);
+        start_member('search', 'all'); load_states('order-1', 2); migrate()
+    """
+    outcome = run(0, parse(steps))
+    assert not outcome.failure, outcome.report("scripts/lifecycle")
+    assert outcome.seen["deletion undone"] == 1
+    assert outcome.seen["placeholder with another id"] == 2
 
 
 def test_a_row_for_a_closed_stream_is_held_and_discarded() -> None:
