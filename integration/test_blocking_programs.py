@@ -5,13 +5,16 @@ import os
 import socket
 import subprocess
 import sys
+import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from textwrap import dedent
 
 import pytest
 
 from allsource.testing.node import MemoryNode
+from tests.storage.postgres_server import PostgresServer
 
 DEADLINE_S = 120
 
@@ -111,7 +114,7 @@ def test_a_forked_child_exits_with_its_status_and_leaves_the_parent_working(envi
             append(events)
             if not os.fork():
                 try:
-                    append(events)
+                    print(append(events, "child"))
                 except AllsourceError as error:
                     print(error.code)
                 sys.exit(7)
@@ -120,7 +123,8 @@ def test_a_forked_child_exits_with_its_status_and_leaves_the_parent_working(envi
         with store() as events:
             print(append(events))
     """
-    assert output(environment, text) == ["invalid", "7", "2", "1", "2", "3"]
+    in_child = "1" if environment["STORE"] == "client" else "invalid"
+    assert output(environment, text) == [in_child, "7", "2", "1", "2", "3"]
 
 
 def test_a_child_that_leaves_an_async_with_does_not_close_for_its_parent(environment):
@@ -192,21 +196,16 @@ def test_under_gevent_closed_clients_leave_no_descriptors(environment):
     assert last - first < 10, "a few pooled threads keep theirs"
 
 
-def test_gunicorn_with_gevent_workers(environment, tmp_path):
-    application = """
-        events = store().__enter__()
-        def app(environ, start_response):
-            start_response("200 OK", [])
-            return [str(append(events)).encode()]
-    """
-    (tmp_path / "shop.py").write_text(IMPORTS + dedent(application))
+@contextmanager
+def gunicorn(application, environment, directory, *options):
+    """Yields a function that sends requests, eight at a time, and returns their JSON responses."""
+    (directory / "shop.py").write_text(IMPORTS + dedent(application))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}/"
-        command = [sys.executable, "-m", "gunicorn", "-k", "gevent", "-b", f"fd://{listener.fileno()}"]
         server = subprocess.Popen(
-            [*command, "shop:app"],
-            cwd=tmp_path,
-            env={**environment, "HOME": str(tmp_path)},
+            [sys.executable, "-m", "gunicorn", *options, "-b", f"fd://{listener.fileno()}", "shop:app"],
+            cwd=directory,
+            env={**environment, "HOME": str(directory)},
             pass_fds=[listener.fileno()],
         )
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -215,10 +214,101 @@ def test_gunicorn_with_gevent_workers(environment, tmp_path):
         with direct.open(url, timeout=DEADLINE_S) as response:
             return json.load(response)
 
-    with server:
+    with server, ThreadPoolExecutor(8) as pool:
         try:
-            with ThreadPoolExecutor(8) as pool:
-                assert sorted(pool.map(get, range(40))) == list(range(1, 41))
+            yield lambda count: list(pool.map(get, range(count)))
         finally:
             server.terminate()
     assert server.returncode == 0
+
+
+def test_gunicorn_with_gevent_workers(environment, tmp_path):
+    application = """
+        events = store().__enter__()
+        def app(environ, start_response):
+            start_response("200 OK", [])
+            return [str(append(events)).encode()]
+    """
+    with gunicorn(application, environment, tmp_path, "-k", "gevent") as send:
+        assert sorted(send(40)) == list(range(1, 41))
+
+
+@pytest.fixture(params=["node", pytest.param("database", marks=pytest.mark.postgres)])
+def stoppable(request):
+    """A program's environment, and a context manager within which its store is down."""
+    if request.param == "node":
+        node = request.getfixturevalue("node")
+        yield {**os.environ, "STORE": "client", "ADDRESS": node.address, "SECRET": node.secret}, node.away
+        return
+
+    @contextmanager
+    def stopped():
+        server.stop()
+        yield
+        server.start()
+
+    with PostgresServer() as server:
+        yield {**os.environ, "STORE": "client", "ADDRESS": server.dsn, "SECRET": ""}, stopped
+
+
+def test_a_preloaded_flask_application_starts_while_the_store_is_down(stoppable, tmp_path):
+    application = """
+        from flask import Flask, jsonify
+        from allsource import Unavailable
+
+        app = Flask(__name__)
+        client = BlockingClient(os.environ["ADDRESS"], secret=os.environ["SECRET"], timeout_s=1)
+
+        @app.get("/")
+        def book():
+            try:
+                return jsonify(client.append("visits", NewEvent.json("Booked"), timeout_s=60).last_position)
+            except Unavailable:
+                return jsonify(None)
+    """
+    environment, down = stoppable
+    options = "--preload", "--workers", "2", "--threads", "4"
+    with ExitStack() as stack:
+        with down():
+            send = stack.enter_context(gunicorn(application, environment, tmp_path, *options))
+            assert send(4) == [None] * 4
+        deadline = time.monotonic() + DEADLINE_S
+        booked = send(40)
+        while None in booked[-40:]:  # a busy machine can take longer than the timeout to connect
+            assert time.monotonic() < deadline
+            booked += send(40)
+    positions = sorted(filter(None, booked))
+    assert positions == list(range(1, len(positions) + 1))
+
+
+def test_children_connect_again_and_leave_the_connections_of_their_parent_alone(stoppable):
+    text = """
+        import gc
+        client = store()
+        group, subscription = client.group("g"), client.subscribe(stream="s")
+        append(client)
+        events = iter(subscription.__enter__())
+        next(events)
+        for _ in range(2):
+            if not os.fork():
+                print(group.parked(), append(client))
+                try:
+                    next(events)
+                except AllsourceError as error:
+                    print(error.code)
+                client.close()
+                gc.collect()
+                sys.exit()
+            os.wait()
+        print(append(client), *[next(events).version for _ in range(3)], flush=True)
+        client.close()
+        if not os.fork():
+            try:
+                append(client)
+            except AllsourceError as error:
+                print(error.details["reason"])
+            sys.exit()
+        os.wait()
+    """
+    children = ["[]", "2", "invalid", "[]", "3", "invalid"]
+    assert output(stoppable[0], text) == [*children, "4", "2", "3", "4", "client_closed"]

@@ -100,6 +100,7 @@ PAGES = {
         "[outbox](../../guides/outbox.md) and of [read models](../../guides/read-models.md). The setting "
         "`ALLSOURCE` is a dict with the arguments of [`Client`](client.md) and [`Outbox`](outbox.md) in "
         "capitals, of which `ADDRESSES` is required, and for a cluster also `SECRET`. "
+        "`FOR_TESTS` says that [tests](../../guides/django.md#test) may use that store. "
         "The management commands "
         "`allsource_worker`, `allsource_relay` and `allsource_outbox` work like these "
         "[commands](../cli.md), but take the cluster and the database (`--database ALIAS`) from the "
@@ -110,7 +111,7 @@ PAGES = {
         "testing",
         "The pytest plugin `allsource.testing` provides the fixtures. Import `MemoryNode` from "
         "`allsource.testing.node`. [Test your application](../../guides/testing.md) is the guide.",
-        "allsource_node allsource_client MemoryNode Application",
+        "allsource_node allsource_client MemoryNode Application BlockingApplication",
     ),
     "telemetry": Page(
         "tracing",
@@ -124,6 +125,7 @@ _TABLE = "claim position begin lineage set_lineage rows put_row probe_database g
 INTERNAL = {
     "Application": "__init__",
     "Batch": "passing_over",
+    "BlockingApplication": "__init__ settle advance",
     "Codec": "__init__",
     "Consumer": "__init__",
     "ConsumerGroup": "__init__",

@@ -31,7 +31,7 @@ from allsource.storage.platform import require_posix
 from allsource.testing.clock import AdjustableClock, microseconds_of
 from allsource.testing.faults import Faults
 from allsource.testing.freezing import check_clock, monotonic_clock_running
-from allsource.testing.working import TIMEOUT_MAX_S, Application, working
+from allsource.testing.working import TIMEOUT_MAX_S, Application, Working, working
 
 if TYPE_CHECKING:
     from allsource.node.daemon import RunningNode
@@ -83,7 +83,7 @@ class MemoryNode:
         return Client(self.address, secret=self.secret, **options)
 
     def blocking_client(self, **options: Any) -> BlockingClient:
-        """A client without `await`, to be opened with `with`."""
+        """A client without `await`, which connects at its first use."""
         return BlockingClient(self.address, secret=self.secret, **options)
 
     def now(self) -> datetime:
@@ -102,8 +102,9 @@ class MemoryNode:
         relay: str | None = None,
         timeout_s: float = 30.0,
         real_retries: bool = False,
-    ) -> AbstractAsyncContextManager[Application]:
-        """Run consumers during an `async with` block, which gets an `Application`.
+    ) -> Working:
+        """Run consumers during an `async with` block, which gets an `Application`, or during a plain
+        `with` block, which gets a `BlockingApplication`.
 
         `consumers` is a target of `run_worker`: a consumer, a list or a factory. Their clients must have
         this node's `address`, or else it raises `InvalidRequest`. `relay` is the URL of an outbox, whose
@@ -115,8 +116,13 @@ class MemoryNode:
         async def to_next_timer(most_us: int) -> int:
             return await self._thread.wait_async(self._advance(most_us, only_to_next=True))
 
+        def run(target: object) -> AbstractAsyncContextManager[Application]:
+            return working(
+                self.client(), to_next_timer, target, relay, timeout_s, real_retries=real_retries
+            )
+
         timeout_s = seconds("timeout_s", timeout_s, TIMEOUT_MAX_S)
-        return working(self.client(), to_next_timer, consumers, relay, timeout_s, real_retries=real_retries)
+        return Working(run, consumers)
 
     # -- faults: each `with` may stand in another one, also of its own kind
 

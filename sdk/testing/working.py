@@ -11,8 +11,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncContextDecorator,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    suppress,
+)
 from datetime import timedelta
+from typing import Any
 
 from allsource.client import Client
 from allsource.client.consuming.consumer import has_group
@@ -20,6 +28,8 @@ from allsource.client.errors import EventNotHandled, HandlerFailed, WaitTimeout
 from allsource.outbox import HeldRows, Relay
 from allsource.outbox.databases import database_of
 from allsource.outbox.schema import HELD, READY
+from allsource.storage.concurrency.forwarding import Blocking, blocking
+from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.model.errors import InvalidRequest, Rejected
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.testing.clock import microseconds_of
@@ -156,6 +166,47 @@ class Application:
     async def _has_rows(self, state: int) -> bool:
         query = f"SELECT id FROM allsource_outbox WHERE state = {state:d} LIMIT 1"
         return self._outbox is not None and bool(await self._outbox.run((query, ())))
+
+
+class BlockingApplication(Blocking):
+    """`Application` without `await`, which a plain `with` gets from `MemoryNode.working`."""
+
+    def __init__(self, thread: LoopThread, application: Application) -> None:
+        self._thread, self._target = thread, application
+
+    settle = blocking(Application.settle)
+    advance = blocking(Application.advance)
+
+
+class Working(AsyncContextDecorator):
+    """The result of `MemoryNode.working`, for `async with` or for `with`."""
+
+    def __init__(
+        self, run: Callable[[object], AbstractAsyncContextManager[Application]], target: object
+    ) -> None:
+        self._run, self._target = run, target
+
+    async def __aenter__(self) -> Application:
+        self._block = self._run(self._target)
+        return await self._block.__aenter__()
+
+    async def __aexit__(self, *raised: Any) -> bool | None:
+        return await self._block.__aexit__(*raised)
+
+    def __enter__(self) -> BlockingApplication:
+        with ExitStack() as stack:
+            # Plain factories run in the test's thread, as they run outside the loop in a worker.
+            block = self._run([] if self._target in ((), []) else load(self._target, stack))
+            thread = LoopThread("application")
+            thread.start()
+            stack.callback(thread.stop)
+            application = thread.wait(block.__aenter__())
+            stack.push(lambda *raised: thread.wait(block.__aexit__(*raised)))
+            self._stack = stack.pop_all()
+        return BlockingApplication(thread, application)
+
+    def __exit__(self, *raised: Any) -> bool | None:
+        return self._stack.__exit__(*raised)
 
 
 @asynccontextmanager
