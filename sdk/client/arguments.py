@@ -50,8 +50,9 @@ from allsource.storage.model.stream_names.groups import check_group, stream_of_g
 SECRET_CHARACTERS_MAX = 1024
 NAME_CHARACTERS_MAX = 255
 """The handshake's limit."""
-DatabaseUse = Literal["application", "command", "reading", "export"]
-"""Only an application's client fires timers and applies retention. An export's reads as of one moment."""
+DatabaseUse = Literal["application", "command", "reading", "follow", "export"]
+"""Only an application's client fires timers and applies retention. An export's reads as of one moment.
+"follow" is like "reading", but fails once the store has moved."""
 
 
 # -- a client

@@ -44,8 +44,9 @@ class DatabaseDispatcher(Dispatcher):
     def __init__(self, inflight: InflightLimit, clock: HybridClock, url: str, use: DatabaseUse) -> None:
         super().__init__(inflight, clock, lambda _: None)
         store = (RepeatableReadStore if use == "export" else Store)(
-            url, maintains=use == "application", only_reads=use in ("reading", "export")
+            url, maintains=use == "application", only_reads=use in ("reading", "follow", "export")
         )
+        store.expects_events = use in ("application", "follow")
         self.map.learn_cluster(store.partition_count, {})
         self._service = Service(store)
         self._thread = None if current_owner() else LoopThread()

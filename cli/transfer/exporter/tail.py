@@ -133,7 +133,10 @@ class Tail:
         self._follow = follow
 
     async def run(self, target: Target, begin: Begin) -> None:
-        async with target.connect() as client, _while_read():
+        client = target.connect()
+        if self._follow:
+            client._database_use = "follow"
+        async with client, _while_read():
             if self._selection.stream and not self._follow:
                 await client.stream_info(self._selection.stream)  # `NotFound` rather than nothing
             now = await EndPositions.of(client, self._selection)

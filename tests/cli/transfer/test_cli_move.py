@@ -14,7 +14,16 @@ from types import SimpleNamespace
 import psycopg
 import pytest
 
-from allsource import HandlerFailed, Mark, NewEvent, Park, RetentionPolicy, SqliteTable, Timer
+from allsource import (
+    BlockingClient,
+    HandlerFailed,
+    Mark,
+    NewEvent,
+    Park,
+    RetentionPolicy,
+    SqliteTable,
+    Timer,
+)
 from allsource.cli.app import run
 from allsource.cli.transfer.exporter import export
 from allsource.cli.transfer.importer.storing import Storing
@@ -233,6 +242,7 @@ def test_each_refusal_leaves_the_database_usable(source, start, model, postgres_
         thread.submit(collect, source, "audit", meanwhile=ended.wait)
         until(lambda: (state := source.db.group("audit").state()).members and not state.lag)
         refused("running member")
+        assert "before the move: group 'audit'" in move(source, cluster, "--dry-run")
     source.db.group("audit").delete()
     model.follow(source)
     source.add("s-0", 13)
@@ -240,6 +250,7 @@ def test_each_refusal_leaves_the_database_usable(source, start, model, postgres_
     model.poison = 13
     model.follow(source)
     refused("1 parked event")
+    refused("1 parked event", "--dry-run")
     source.db.group("model").discard("s-0")
 
     own = SimpleNamespace(claim=model.table.claim, begin=model.table.begin)
@@ -322,6 +333,56 @@ def test_the_guard_holds_until_the_move_is_abandoned(source, start):
     assert "1 mark dropped" in move(source, third, "--marks", "drop")
     assert third.data("s-0") == {1: 0, 2: 8}
     assert run([*abandon, "--force"]) == 1
+
+
+def test_a_move_is_abandoned_and_begun_again_during_a_dump(source, start, own_url, postgres_server):
+    with psycopg.connect(postgres_server.dsn) as dump:
+        dump.execute(f'LOCK "{parse_target(own_url).schema}".partitions IN ACCESS SHARE MODE')
+        interrupted(source, start(), moving._Moving, "_copy_marks")
+        assert run(["move", own_url, "--abandon"]) == 0
+        source.add("s-0", 8)
+        move(source, second := start())
+    with pytest.raises(Rejected, match=second.node.address):
+        source.add("s-0", 9)
+
+
+def test_subscribers_and_health_checks_fail_once_the_move_is_complete(source, start, own_url):
+    cluster = start()
+    with ThreadPoolExecutor(1) as thread, BlockingClient(own_url, timeout_s=60) as client:
+
+        def follow():
+            with client.subscribe(start="end") as events:
+                next(iter(events))
+
+        waiting = thread.submit(follow)
+        interrupted(source, cluster, moving, "copy_timers")
+        client.cluster()
+        assert not waiting.done()
+        move(source, cluster)
+        for call in (partial(waiting.result, DEADLINE_S), client.cluster):
+            with pytest.raises(Rejected, match=cluster.node.address):
+                call()
+    for words, expected in (("status", 0), ("status --check", 1), ("tail --follow", 1)):
+        status, printed = source.run(*words.split())
+        assert (status, cluster.node.address in printed) == (expected, True), printed
+    assert source.run("tail")[0] == 0
+    source.export()
+
+
+def test_a_dry_run_writes_nothing_and_finds_what_the_cluster_would_refuse(source, start, own_url):
+    cluster = start()
+    versions = " UNION ALL ".join(
+        f"SELECT xmin, xmax FROM {each}" for each in ("meta", "partitions", "marks")
+    )
+    every_row = f"SELECT array_agg(row::text) FROM ({versions}) AS row"
+    before = sql(own_url, every_row)
+    assert "copying 8 events" in move(source, cluster, "--dry-run")
+    assert (sql(own_url, every_row), cluster.db.list_streams()) == (before, [])
+    move(source, cluster, "--dry-run", "--abandon", status=2)
+
+    sql(own_url, "UPDATE events SET timestamp = timestamp + interval '1 day'")
+    assert "in the future" in move(source, cluster, "--dry-run", status=1)
+    assert "nothing was moved" in move(source, cluster, status=1)
 
 
 def test_an_older_copy_of_a_table_is_refused_until_it_is_rebuilt(source, start, model):
