@@ -55,7 +55,7 @@ def rules() -> list[int]:
 
 
 def test_every_rule_has_its_own_number() -> None:
-    assert sorted(rules()) == list(range(1, 48))
+    assert sorted(rules()) == list(range(1, 49))
 
 
 def test_every_rule_that_is_cited_exists() -> None:

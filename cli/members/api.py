@@ -135,6 +135,8 @@ class ClusterApi:
                     raise OutdatedPlan(error.message) from None
                 elif error.status == HTTPStatus.SERVICE_UNAVAILABLE:  # another node may succeed
                     rejection = error
+                elif error.status == HTTPStatus.NOT_FOUND:  # another node may run a later release
+                    rejection = rejection or error
                 else:
                     raise
         raise rejection or click.ClickException(self._no_response())

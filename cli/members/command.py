@@ -77,7 +77,7 @@ _MOVES_SHOWN = 12
 
 @click.group()
 def cluster() -> None:
-    """Found a cluster, and add, remove, replace and cordon its members."""
+    """Found a cluster, and add, remove and replace its members."""
 
 
 cluster.add_command(found)

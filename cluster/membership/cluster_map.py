@@ -76,8 +76,8 @@ class ClusterMap:
     """The ids of data directories that may never rejoin, each with the version that removed it."""
     copy_offset: int = 0
     """Added to `version` to number new replicas. A restore and a forced recovery raise it (rule 41)."""
-    cordoned: tuple[str, ...] = ()
-    """The members that lead only where no other replica can (rule 48)."""
+    cordoned: tuple[str, ...] = field(default_factory=tuple)
+    """The members that lead only where no other replica can."""
 
     @property
     def new_generation(self) -> int:
