@@ -1159,6 +1159,25 @@ async def restart_node(world: World) -> None:
     await start_nodes(world, *world.cluster.members.keys() - world.cluster.running)
 
 
+@step(1, which=range(3))
+async def toggle_cordon(world: World, which: int) -> None:
+    """Cordon a node, or uncordon the one that is cordoned."""
+    needs_nodes(world)
+    only_if(world.cluster.is_complete)
+    nodes = (await world.client.cluster())["nodes"]
+    node = next((node for node in nodes if node["cordoned"]), nodes[which % len(nodes)])
+    verb = "uncordon" if node["cordoned"] else "cordon"
+    await world.run("cluster", verb, node["id"], *world.cluster.target, connects=False)
+
+    async def has_taken_effect() -> None:
+        view = await world.client.cluster()
+        cordoned = {each["id"] for each in view["nodes"] if each["cordoned"]}
+        expect(cordoned == ({node["id"]} if verb == "cordon" else set()), f"after `{verb}`: {cordoned}")
+        expect(cordoned.isdisjoint(part["owner"] for part in view["partitions"]), "a cordoned node leads")
+
+    await world.eventually(has_taken_effect)
+
+
 @step(2, which=range(4))
 async def move_partitions(world: World, which: int) -> None:
     """Add a fourth node, on a new machine or as a second process, or remove one of four."""

@@ -29,7 +29,8 @@ EVERY_STEP = parse("""
     import_undelete(); import_csv(); rebuild_table('ledger'); relay_outbox(True);
     break_clock(0, -86400); kill_node(1); append_batch(); subscribe('ordered');
     scavenge(); fix_clock(); restart_node();
-    move_partitions(0); purge_backups(False); set_policy('log-', 'count', False); append('order-4', 2);
+    toggle_cordon(1); move_partitions(0); toggle_cordon(1);
+    purge_backups(False); set_policy('log-', 'count', False); append('order-4', 2);
     backup(False); restore(0, 1, True); replace_filter('search', 'orders'); reset_group('search', 'start');
     relay_outbox(False); stop_member('search', True); subscribe('ordered');
     resume_policies(); delete_group('search'); move_partitions(1); migrate(); subscribe('orders');
