@@ -91,6 +91,7 @@ async def move(world: World) -> None:
     await steps.wait_until_members_have_left(world)
     await world.client.close()
     await world.enter(world.new_cluster())
+    await world.run("move", database.target[1], "--dry-run")
     await world.run("move", database.target[1])
     await database.remove()
 
