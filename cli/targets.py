@@ -22,7 +22,7 @@ import click
 
 from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE, find_config, require_config
 from allsource.cli.config_file import DEFAULT_CONFIG as DEFAULT_CONFIG
-from allsource.cli.database_rules import CREATE_A_STORE
+from allsource.cli.database_rules import CREATE_A_STORE, only_reads
 from allsource.cli.loop import run_loop
 from allsource.cli.web import PLAIN, Web, web_of
 from allsource.client import Client, tls_context
@@ -98,7 +98,9 @@ class Target:
     def connect(self) -> Client:
         """A client that fires no timers; use it as an async context manager."""
         if self.database:
-            return without_maintenance(Client(self.database, timeout_s=self.timeout_s))
+            return without_maintenance(
+                Client(self.database, timeout_s=self.timeout_s), only_reads=only_reads()
+            )
         return Client(
             self.addresses,
             secret=self.secret,

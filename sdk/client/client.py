@@ -389,9 +389,9 @@ def uses_database(client: Client) -> bool:
     return bool(client._database)
 
 
-def without_maintenance(client: Client) -> Client:
+def without_maintenance(client: Client, *, only_reads: bool = False) -> Client:
     """Make a client that is not open yet leave a database's timers and retention to the application."""
-    client._database_use = "command"
+    client._database_use = "reading" if only_reads else "command"
     return client
 
 

@@ -201,6 +201,10 @@ class PostgresEventStreamRepository(EventStreamRepository):
         if self._ignored_path:
             _log.warning(_SHARED_STORE, self._ignored_path, self.target.description, SCHEMA)
         await self._pool.open(open_schema)
+        if self._may_lag:
+            _log.warning(
+                "%s is on a standby, so reads can be stale and writes fail", self.target.description
+            )
         self._may_lag |= self._pool.histories.is_replica
         self._scavenger.open(is_needed=is_needed)
         self._firing.open(is_needed=may_fire)  # another process may set timers at any time

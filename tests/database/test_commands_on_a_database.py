@@ -212,10 +212,11 @@ def test_the_check_fails_if_the_database_accepts_no_writes(on_database, url):
         async with store_at(url) as store:
             await store._pool.transaction(partial(replace_move, old=None, new=Move("1", "f", "shop", None)))
 
+    on_database("append a 1 --type T")
+    assert "read-only" in on_database("status --check", 1, "&default_transaction_read_only=on")
     asyncio.run(begin_move())
     assert "is taking it to shop" in on_database("status")
     assert "accepts no writes" in on_database("status --check", 1)
-    assert "read-only" in on_database("status --check", 1, "&default_transaction_read_only=on")
 
 
 @pytest.mark.postgres

@@ -230,6 +230,7 @@ class Export:
         self._deletions = 0
         """The same for deletion lines."""
         self._deletion_cursor: DeletionCursor = {}
+        self.mentions_kept_ids = True
 
     async def run(self, target: Target, path: Path) -> None:
         async with for_export(target.connect()) as client:
@@ -433,7 +434,8 @@ class Export:
         cursor, size, ends = events.cursor, 0, time.monotonic() + SECTION_S
         barriers = dict(self._barriers)
         ids = DeletedIds(client, header.partitions, self._selection)
-        await ids.advise(self._selection.sources(header.partitions) if header.has_whole_streams else ())
+        advises = self.mentions_kept_ids and header.has_whole_streams
+        await ids.advise(self._selection.sources(header.partitions) if advises else ())
 
         def write(text: bytes, *, is_last: bool = False) -> None:
             nonlocal size, ends, is_open

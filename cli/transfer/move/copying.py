@@ -25,16 +25,25 @@ from allsource.storage.model.reads.subscriptions import Selection
 async def exported(database: Client) -> AsyncIterator[BufferedReader]:
     """An export of the whole store."""
     with TemporaryFile() as file:
-        await Export(Selection(), "beginning", {}).write_to(database, file)
+        export = Export(Selection(), "beginning", {})
+        export.mentions_kept_ids = False  # `copy_events` keeps them
+        await export.write_to(database, file)
         file.seek(0)
         with open(file.fileno(), "rb", closefd=False) as reader:  # noqa: ASYNC230
             yield reader
 
 
-async def copy_events(file: BufferedReader, target: Target, *, has_same_partitions: bool) -> None:
+async def copy_events(
+    file: BufferedReader, target: Target, *, has_same_partitions: bool, keeps_ids: bool = False
+) -> None:
     """Import the events and deletions, with their times."""
     command = Import(
-        again=False, behind=False, skip_timers=True, keep_times=True, sort=not has_same_partitions
+        again=False,
+        behind=False,
+        skip_timers=True,
+        keep_times=True,
+        sort=not has_same_partitions,
+        keep_ids=keeps_ids or None,
     )
     try:
         with closing(command):

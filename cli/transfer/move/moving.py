@@ -32,6 +32,7 @@ from allsource.client import Client
 from allsource.client.client import limits_of
 from allsource.database.store import Store
 from allsource.storage.model.appends.append import MARKS_MAX
+from allsource.storage.model.partition import KEPT_IDS_MARK
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.times import as_microseconds, rfc3339
@@ -192,7 +193,9 @@ class _Moving:
         for group in groups:
             await group.create_paused(as_microseconds(oldest))
         is_same = cluster.partitions == self.store.partition_count
-        await copy_events(file, self.target, has_same_partitions=is_same)
+        kept = await self.store.marks([(each, KEPT_IDS_MARK) for each in range(self.store.partition_count)])
+        keeps_ids = any(mark.position for mark in kept)
+        await copy_events(file, self.target, has_same_partitions=is_same, keeps_ids=keeps_ids)
         if newest is None:
             return (0,) * cluster.partitions
         later = partial(first_of, cluster.client._feed, start=newest + timedelta(microseconds=1))

@@ -190,6 +190,17 @@ def test_everything_arrives_and_groups_continue(source, start, model, partitions
     assert cluster.verify() == []
 
 
+def test_a_move_keeps_the_ids_that_an_import_has_kept(source, start):
+    source.write([{"stream": "rows", "type": "T", "data": 1, "id": "00000000-0000-0000-0000-000000000001"}])
+    source.load()
+    source.db.delete("rows")
+    cluster = start()
+    assert "--keep-ids" not in move(source, cluster)
+    assert cluster.load("--skip-deleted").startswith("0 events imported")
+    cluster.file.unlink()
+    assert "--keep-ids" in cluster.export()
+
+
 def test_a_repeat_finishes_a_move_that_ends_at_each_step(source, start, model):
     cluster, stop_after = start(PARTITIONS), partial(interrupted, source)
     source.db.append("s-0", [], timers=[timer("overdue", -1, 8), timer("later", 1, 99)])
