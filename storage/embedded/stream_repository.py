@@ -954,6 +954,7 @@ class EventStreamRepository(ABC):
             self._history_of,
             self._lineage_of,
             self._refresh_history,
+            self._check_not_moved,
             self._may_lag,
         )
         return RepositoryFeed(sources, self._appends, self._poll_every_s)
@@ -985,6 +986,9 @@ class EventStreamRepository(ABC):
 
     def _history_of(self, source: EventSource) -> int:
         return current_history(self._lineage(source))
+
+    async def _check_not_moved(self) -> None:
+        return
 
     async def _refresh_history(self) -> None:
         return

@@ -77,6 +77,7 @@ from allsource.storage.postgres.migrate import (
     allow_labels,
     prepare,
 )
+from allsource.storage.postgres.moving import MAY_HAVE_MOVED, check_not_moved
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.scavenging import MAY_SCAVENGE, Scavenging
 from allsource.storage.postgres.searching import LAST_NUMBER, LAST_POSITION, search
@@ -375,6 +376,10 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     def _history_of(self, source: EventSource) -> int:
         return self._history
+
+    async def _check_not_moved(self) -> None:
+        if (await self._pool.fetch(f"SELECT {MAY_HAVE_MOVED}"))[0][0]:
+            await check_not_moved(self._pool.fetch, self.target.description)
 
     async def _refresh_history(self) -> None:
         await self._pool.fetch("SELECT")

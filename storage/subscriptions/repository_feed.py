@@ -60,6 +60,8 @@ class Sources(NamedTuple):
     """The forks of a source, by its own numbers."""
     refresh: Callable[[], Awaitable[None]]
     """Brings `history` and `lineage` up to date without a read."""
+    check_not_moved: Callable[[], Awaitable[None]]
+    """Raises `Rejected` if the store has moved to a cluster, so that no event will follow."""
     may_lag: bool = False
     """Whether the repository reads a copy that may lack acknowledged appends."""
 
@@ -98,6 +100,8 @@ class RepositoryFeed:
         if newest + 1 < first and self._sources.may_lag:
             raise Unavailable(f"this standby has {source} up to event {newest}, and not yet {first - 1}")
         if newest < first:  # the subscriber must learn if the source ends before `first`
+            if waits:
+                await self._sources.check_not_moved()
             return Span(first, first, newest, [])
         events = await self._sources.read(source, first, limit, False)
         await self._check_history(source, history)

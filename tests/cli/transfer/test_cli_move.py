@@ -357,7 +357,7 @@ def test_a_move_is_abandoned_and_begun_again_during_a_dump(source, start, own_ur
         source.add("s-0", 9)
 
 
-def test_subscribers_and_health_checks_fail_once_the_move_is_complete(source, start, own_url):
+def test_subscribers_and_health_checks_fail_once_the_move_is_complete(source, start, own_url, monkeypatch):
     cluster = start()
     with ThreadPoolExecutor(1) as thread, BlockingClient(own_url, timeout_s=60) as client:
 
@@ -378,6 +378,14 @@ def test_subscribers_and_health_checks_fail_once_the_move_is_complete(source, st
         assert (status, cluster.node.address in printed) == (expected, True), printed
     assert source.run("tail")[0] == 0
     source.export()
+
+    async def through_a_repository():
+        async with open_repository(own_url) as store, store.subscribe(start="end") as events:
+            await asyncio.wait_for(anext(aiter(events)), DEADLINE_S)
+
+    monkeypatch.setattr("allsource.storage.subscriptions.repository_feed.WAIT_S", 0)
+    with pytest.raises(Rejected, match=cluster.node.address):
+        asyncio.run(through_a_repository())
 
 
 def test_a_dry_run_writes_nothing_and_finds_what_the_cluster_would_refuse(source, start, own_url):
