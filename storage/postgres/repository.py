@@ -38,14 +38,26 @@ from allsource.storage.embedded.append_order import PartitionTurns
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, ScavengeResult
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
-from allsource.storage.model.appends.append import AppendRequest, policies_set_by, policy_request
+from allsource.storage.model.appends.append import (
+    AppendRequest,
+    deletion_in,
+    policies_set_by,
+    policy_request,
+)
 from allsource.storage.model.appends.append_fields import options_in
 from allsource.storage.model.appends.stored_ids import IdsPage, LookupIds
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.chunks import CheckedEvents, unpack_chunks
 from allsource.storage.model.deletion.retention import RESUMED, SUSPENDED, Policies
-from allsource.storage.model.errors import CheckpointsUnsupported, NotFound, Overloaded, StreamDeleted
+from allsource.storage.model.errors import (
+    CheckpointsUnsupported,
+    NotFound,
+    Overloaded,
+    StreamDeleted,
+    WrongExpectedVersion,
+)
 from allsource.storage.model.events import Event
+from allsource.storage.model.expected import NEVER_MET, show_expected
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import (
@@ -246,6 +258,11 @@ class PostgresEventStreamRepository(EventStreamRepository):
     async def _append(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
+        if (command := deletion_in(request)) is not None and command.expected == NEVER_MET:
+            # A dry run tests a cluster's grants that way. A lock would need a session that may write.
+            rows = await self._pool.fetch(f"SELECT current_version, {IS_LIVE} {_STREAM}", command.stream)
+            version = next((version for version, is_live in rows if is_live), 0)
+            raise WrongExpectedVersion(command.stream, show_expected(NEVER_MET), version)
         try:
             async with asyncio.timeout(self._turn_timeout_s) as waiting, self._turns.take(partition):
                 waiting.reschedule(None)
