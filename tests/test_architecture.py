@@ -72,6 +72,7 @@ MAY_IMPORT = {
     "allsource.django": (
         *("allsource.django", "allsource.client", "allsource.storage.model"),
         *("allsource.outbox", "allsource.worker", "allsource.cli.app"),  # its commands run these
+        *("allsource.storage.concurrency", "allsource.config.connection_string"),  # for test databases
     ),
     "allsource.eventsourcing": ("allsource.eventsourcing", "allsource.client", "allsource.storage"),
     "allsource.client": (
