@@ -9,7 +9,7 @@ cached only for partitions that are being read, and an old entry is cached the s
 it.
 
 Invariant: only *committed* entries are cached (`offer`, `at`). They never change, so neither truncation nor
-a change of leader invalidates the cache.
+a change of leader invalidates the cache. Only a forced recovery replaces them, with the whole replica.
 """
 
 from __future__ import annotations
@@ -49,6 +49,10 @@ class RecentEntries:
             self._to_keep[entry.partition] = left - 1
             if _size_of(entry) <= self._entry_bytes_max:
                 self._recent.put((entry.partition, entry.index), entry)
+
+    def clear(self) -> None:
+        """Forget all entries."""
+        self._recent.clear()
 
     def get(self, partition: int, index: int) -> Entry | None:
         """The cached entry, or None."""

@@ -148,6 +148,14 @@ class LogReader:
         """Whether the log may lack what a read as of an earlier commit index would need."""
         return self._log.has_deletions
 
+    def forget(self, partition: int) -> None:
+        """Empty the caches, because the partition's replica is gone. After a forced recovery, its successor
+        can have other entries at the same indexes (RULES.md rule 30)."""
+        self._entries.clear()
+        self.last_positions.pop(partition, None)
+        self.deletions = DeletionViews(self._log)
+        self._rereads = Rereads()
+
     def committed(self, partition: int, first: int, last: int) -> Sequence[Entry]:
         """The committed entries with log indexes `first` to `last`, inclusive. Raises `Corrupt`."""
         return self._entries.at(partition, range(first, last + 1))

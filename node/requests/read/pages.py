@@ -81,6 +81,10 @@ class Pages(LogReader):
         self._window_start_us = window_start_us
         self._timers_ahead = RecordsAhead()
 
+    def forget(self, partition: int) -> None:
+        super().forget(partition)
+        self._timers_ahead.release(partition)
+
     def answer(
         self, request: LogRead, partition: int, bound: int, so_far: Continuation | None = None
     ) -> Found:

@@ -193,6 +193,7 @@ class Reads:
 
     def damaged(self, partition: int) -> None:
         """Route the partition's waiting reads elsewhere, because this replica will not catch up."""
+        self._pages.forget(partition)
         self.long_polls.damaged(partition)
         waiting = self._waiting.pop(partition, [])
         self._waiting_count -= len(waiting)

@@ -1,0 +1,66 @@
+"""A forced recovery on a second node replaces committed entries of a node that keeps running."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from allsource.cli.app import run
+from allsource.cli.control.cluster import write_config
+from allsource.client import NewEvent
+from allsource.config.load import load_settings
+from tests.support.nodes import Nodes, _quiet
+from tests.waiting import until
+
+__all__ = ["_quiet"]
+
+pytestmark = pytest.mark.long
+
+STREAM = "/v1/streams/s/events"
+
+
+async def test_a_node_serves_nothing_of_the_replica_that_it_has_replaced(tmp_path):
+    config = write_config(
+        tmp_path,
+        ["n1", "n2", "n3"],
+        cluster_name="twice",
+        secret="a-secret-of-this-test",
+        partitions=1,
+        suspicion_timeout="4s",
+    )
+    nodes = Nodes(load_settings(config))
+
+    async def recover(node_id):
+        command = ["unsafe-recover", str(config), "--id", node_id, "--partitions", "0", "--yes"]
+        assert await asyncio.to_thread(run, command) == 0
+        await nodes.start(node_id)
+
+    try:
+        await nodes.start()
+        await nodes.ready()
+        for node_id in nodes.running:
+            await nodes.shows(node_id, lambda view: view["map_version"] == 1)
+        await nodes.stop("n1")
+        async with nodes.client("n2") as client:
+            for number in range(8):
+                await client.append("s", NewEvent.json("T", number))
+        await nodes.stop()
+
+        await recover("n1")
+        await nodes.start("n2", "n3")
+        await nodes.ready("n1")
+        member = nodes.running["n1"].parts.participation.member
+        member.pages.committed(0, 1, member.core.groups[0].commit)  # fills the cache, as readers do
+        await nodes.stop("n2", "n3")
+        await recover("n2")
+        await nodes.start("n3")
+
+        storage = nodes.running["n1"].parts.storage
+        await until(lambda: (head := storage.head(0, "s")) and head.version == 8)
+        await nodes.shows("n1", lambda view: view["partitions"][0]["owner"] == "n1")
+        _, page = await nodes.http("n1", STREAM)
+        assert [event["data"] for event in page["events"]] == list(range(8))
+        assert nodes.running["n1"].parts.participation.member.damage.found == {}
+    finally:
+        await nodes.stop()
