@@ -1,0 +1,193 @@
+"""Reading commands and calls leave a database as it is, and so do idle clients on a logical replica."""
+
+import asyncio
+import shlex
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+
+import asyncpg
+import pytest
+
+from allsource import Client, NewEvent, PostgresTable, RetentionPolicy, Timer, Unavailable
+from allsource.cli.app import run
+from allsource.cli.database_rules import ONLY_READ
+from allsource.client.client import without_maintenance
+from allsource.client.reads import ClientReads
+from allsource.database.store import Store
+from allsource.outbox.schema import CREATE
+from tests.storage.postgres_server import DEADLINE_S, PostgresServer
+
+pytestmark = pytest.mark.postgres
+
+STREAM = "order-{t}"
+COMMANDS = [
+    *("status", "streams", "timers", "tail", "export -", "find --label ada", "retention list"),
+    *(f"read {STREAM}", f"why {STREAM} 1", f"groups stream {STREAM}", "groups list"),
+    *(f"groups {verb} model" for verb in ("show", "parked", "discarded", "wait")),
+    *(f"{line} --dry-run" for line in ("scavenge", "erase --label ada", "retention set a --max-count 1")),
+    *(f"{line} --dry-run" for line in ("delete --prefix order-", f"truncate {STREAM} --before 2")),
+    *(f"groups {line} --dry-run" for line in ("reset model --to start", "delete model")),
+]
+CALLS = {
+    **dict.fromkeys(["read_stream", "stream_info", "stream", "timers"], (STREAM,)),
+    **dict.fromkeys(["scan", "scan_pages", "scan_timers", "list_streams"], ()),
+    **dict.fromkeys(["retention", "is_retention_suspended", "cluster"], ()),
+    **dict.fromkeys(["read_partition", "partition_stats"], (0,)),
+    "read_tag": ("t",),
+    "find": (["ada"],),
+    "read_mark": (0, "m"),
+    "lookup": (STREAM, [bytes(range(16))]),
+}
+
+
+async def until(server, condition, database="postgres"):
+    async with asyncio.timeout(DEADLINE_S):
+        while server.psql(f"\\c {database}\nSELECT {condition}").strip() != "t":  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+@asynccontextmanager
+async def read_model(client, url):
+    async with asyncpg.create_pool(url, min_size=0, max_size=2) as pool:
+        table = await PostgresTable(pool).open()
+
+        @client.consumer("model", prefix="order-", table=table)
+        async def model(event, context):
+            async with pool.acquire() as connection, connection.transaction():
+                await table.advance(connection, context)
+                await connection.execute("INSERT INTO handled VALUES ($1)", event.version)
+
+        running = asyncio.create_task(model.run())
+        try:
+            yield
+        finally:
+            model.stop()
+            await running
+
+
+@pytest.fixture
+async def server():
+    """Its store has a read model, an expired event and an overdue timer."""
+    with PostgresServer(wal_level="logical", autovacuum="off", wal_retrieve_retry_interval="100") as server:
+        server.psql("CREATE TABLE handled (version integer PRIMARY KEY)")
+        async with command_client(server.dsn) as client, read_model(client, server.dsn):
+            await client.append(STREAM, [NewEvent.json("Placed") for _ in range(2)], labels=["ada"])
+            timer = Timer("reminder", datetime(2020, 1, 1, tzinfo=UTC), NewEvent.json("Reminded"))
+            await client.append("cart-1", [], timers=[timer])
+            await client.set_retention([RetentionPolicy("order-", max_count=1)])
+            await until(server, "count(*) = 2 FROM handled")
+        yield server
+
+
+def command_client(url):
+    return without_maintenance(Client(url, timeout_s=DEADLINE_S))
+
+
+def next_transaction(server):
+    """Every write takes a transaction id, even one that is rolled back."""
+    return server.psql("SELECT pg_snapshot_xmax(pg_current_snapshot())")
+
+
+async def call_everything(client):
+    for name, arguments in CALLS.items():
+        result = getattr(client, name)(*arguments)
+        _ = [each async for each in result] if hasattr(result, "__aiter__") else await result
+    await client.group("model").state()
+    await client.erase_by_label(["ada"], dry_run=True)
+    async with client.subscribe(stream=STREAM) as subscription:
+        await anext(aiter(subscription))
+
+
+def test_the_lists_are_complete():
+    assert all(any(line.startswith(name) for line in COMMANDS) for name in ONLY_READ)
+    assert {name for name in vars(ClientReads) if name[0] != "_"} <= {*CALLS, "subscribe"}
+
+
+def test_no_reading_command_or_call_writes_even_after_a_restore(server, capsys):
+    server.psql(
+        f"{server.dump('allsource')}\nCREATE ROLE reader LOGIN IN ROLE pg_read_all_data;"
+        " ALTER ROLE reader SET default_transaction_read_only = on"
+    )
+    server.psql(";".join(CREATE["postgresql"]))
+    reader, before = server.dsn.replace("postgres@", "reader@"), next_transaction(server)
+    for url in (server.dsn, reader):
+        assert run(["outbox", "list", url]) == 0
+        for line in COMMANDS:
+            status = run([*shlex.split(line), "--node", url, "--timeout", "60"])
+            printed = "".join(capsys.readouterr())
+            assert (status, next_transaction(server)) == (0, before), f"{line}: {printed}"
+            assert "suspended" in printed or line not in ("status", "retention list")
+
+    async def call(client):
+        async with client:
+            opened = next_transaction(server)
+            await call_everything(client)
+            assert await client.is_retention_suspended()
+        assert next_transaction(server) == opened
+
+    asyncio.run(call(Client(reader, timeout_s=DEADLINE_S)))
+    asyncio.run(call(command_client(server.dsn)))
+
+
+async def test_a_client_reads_a_physical_standby(server):
+    with server.standby() as standby:
+        async with Client(standby.dsn, timeout_s=DEADLINE_S) as client:
+            await call_everything(client)
+        async with Store(standby.dsn, maintains=False, only_reads=True) as store:
+            assert "standby" in await store.why_read_only()
+
+
+@pytest.mark.parametrize("disables", [True, False])
+async def test_an_upgrade_by_logical_replication_keeps_read_models_and_cursors(server, disables):
+    green = server.dsn.replace("/postgres?", "/green?")
+    server.psql(f"CREATE DATABASE green;\n\\c green\n{server._run('pg_dump', '--schema-only', server.dsn)}")
+    server.psql(
+        "CREATE PUBLICATION blue FOR ALL TABLES;"
+        " SELECT pg_create_logical_replication_slot('up', 'pgoutput');"
+        f"\n\\c green\nCREATE SUBSCRIPTION up CONNECTION '{server.dsn}' PUBLICATION blue"
+        " WITH (create_slot = false)"
+    )
+    await until(server, "bool_and(srsubstate IN ('r', 's')) FROM pg_subscription_rel", "green")
+    async with Client(green, timeout_s=DEADLINE_S) as client:
+        await call_everything(client)
+        async with Store(green, maintains=False) as store:
+            assert await store.why_read_only() == "it is a logical replica"
+            with pytest.raises(Unavailable):
+                await store.move_marks(0, [("claim", 1, 1)])
+        for table in ("meta", "events", "timers"):
+            rows = f"SELECT t::text FROM allsource.{table} t ORDER BY 1"
+            assert server.psql(f"\\c green\n{rows}") == server.psql(rows)
+
+        async with command_client(server.dsn) as blue, read_model(blue, server.dsn):
+            await blue.append(STREAM, NewEvent.json("Paid"))
+            async with blue.subscribe(stream=STREAM) as subscription:
+                await anext(event async for event in subscription if event.type == "Paid")
+            await until(server, "count(*) = 3 FROM handled")
+        server.psql("INSERT INTO handled VALUES (0)")  # the last commit
+        await until(server, "count(*) = 4 FROM handled", "green")
+
+        has_fired = "count(*) = 1 FROM allsource.events WHERE event_type = 'Reminded'"
+        if disables:
+            server.psql("\\c green\nALTER SUBSCRIPTION up DISABLE")
+            await until(server, has_fired, "green")
+        await client.append(STREAM, NewEvent.json("Shipped"))
+        async with (
+            read_model(client, green),
+            client.subscribe(stream=STREAM, after=subscription.cursor) as rest,
+        ):
+            assert (await anext(aiter(rest))).type == "Shipped"
+            await until(server, "count(*) = 5 FROM handled", "green")
+        await until(server, has_fired, "green")
+
+
+async def test_a_crash_that_loses_nothing_logs_one_line(server, caplog):
+    caplog.set_level("INFO")
+    async with command_client(server.dsn) as client, read_model(client, server.dsn):
+        await client.append(STREAM, NewEvent.json("Paid"))
+        await until(server, "count(*) = 3 FROM handled")
+        await asyncio.to_thread(server.restart)
+        await client.append(STREAM, NewEvent.json("Shipped"))
+        await until(server, "count(*) = 4 FROM handled")
+    words = "restore", "history", "force", "cluster"
+    (line,) = [message for message in caplog.messages if any(word in message for word in words)]
+    assert "crash" in line
