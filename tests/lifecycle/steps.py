@@ -38,7 +38,7 @@ from allsource.client import (
 )
 from allsource.node.replica import scavenger
 from allsource.storage.model.times import as_datetime, rfc3339
-from allsource.typed import Aggregate, Typed
+from allsource.typed import Aggregate, Decision, Typed
 from allsource.typed.commands import id_of_key
 from tests.lifecycle import batches, oracle, outbox, quotas, scheduler, snapshots, timers
 from tests.lifecycle.applications import (
@@ -229,7 +229,8 @@ async def retry_append(world: World, which: int, altered: bool) -> None:
 
 @step(3, stream=STREAMS[:2], key=("first", "second"))
 async def command(world: World, stream: str, key: str) -> None:
-    """Run a command with a key, in a context. It acts once, for as long as its event is stored."""
+    """Run a command with a key, in a context. It acts once, for as long as its event is stored. It
+    clears a timer that has ended, which must not prevent that."""
     only_if(world.model.streams.get(stream, Stream()).state != "closed")
     earlier = [event for event in world.model.live(stream) if event.id == id_of_key(stream, key)]
     only_if(earlier or not any(event.erased for event in world.model.live(stream)))
@@ -238,8 +239,10 @@ async def command(world: World, stream: str, key: str) -> None:
     labels = (world.random.randbytes(16).hex(),)
     events = Typed(world.client, binary_types())
     aggregate = Aggregate(events, Stream, lambda state, _: state, every=0, on_deleted="skip")
+    has_ended = stream in world.model.ended and stream not in world.model.timers
+    decision = Decision(event, clear_timers=[timers.NAME] if has_ended else [])
     with context(labels=labels):
-        result = await aggregate.update(stream, lambda _: event, key=key)
+        result = await aggregate.update(stream, lambda _: decision, key=key)
     if earlier:
         is_repeated = result.duplicate and result.streams[0].first_version == earlier[0].version
         require(is_repeated, f"the command of {earlier[0]} is repeated with the result {result}")

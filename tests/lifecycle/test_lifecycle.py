@@ -72,6 +72,7 @@ def test_a_run_begins_on_a_database_and_moves_to_a_cluster() -> None:
         stop_member('ledger', False); append('order-eu-2', 3); set_policy('order-eu-', 'count', False);
         pass_time(); erase_by_label(0, False); delete('log-2', False); load_states('log-1', 2); export();
         scavenge(); move(); append_everywhere(); remove_policy(0); command('order-1', 'first');
+        command('order-2', 'second');
         pass_time(); subscribe('orders')
     """)
     outcome = run(0, steps, backend="database")
