@@ -7,6 +7,7 @@ classes, dataclasses and NamedTuples use msgspec. Any other class needs its own 
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from typing import Any, Generic, Protocol, TypeVar, get_origin
 
 import msgspec
@@ -29,11 +30,11 @@ class Codec(Protocol[T]):
         """The encoding of the data that `encode` returns: `allsource.JSON` or `allsource.BINARY`."""
         ...
 
-    def encode(self, value: T, /) -> bytes:
+    def encode(self, value: T) -> bytes:
         """Encode a value. Raises `ValueError` or `TypeError` if that is impossible."""
         ...
 
-    def decode(self, data: bytes, /) -> T:
+    def decode(self, data: bytes) -> T:
         """Decode data. Raises `ValueError` or `TypeError` if it is invalid."""
         ...
 
@@ -47,8 +48,8 @@ class _Msgspec(Generic[T]):
         for field in getattr(cls, "__attrs_attrs__", ()):
             if field.name.startswith("_"):
                 raise TypeError(f"msgspec leaves out private fields of attrs classes, as {field.name}")
-        self.encode = msgspec.json.Encoder(enc_hook=_from_frozen).encode
-        self.decode = msgspec.json.Decoder(cls, dec_hook=_to_frozen).decode
+        self.encode: Callable[..., bytes] = msgspec.json.Encoder(enc_hook=_from_frozen).encode
+        self.decode: Callable[..., T] = msgspec.json.Decoder(cls, dec_hook=_to_frozen).decode
 
 
 def _is_frozen_date(cls: Any) -> bool:
