@@ -281,7 +281,7 @@ class _OfLargeEvents(_OfEvents):
             return None
         columns = [(items_in(values), items_in(backs), field)]
         if are_dicts:
-            held, held_back = map(type(value).values, values), map(type(back).values, backs)
+            held, held_back = (map(type(column[0]).values, column) for column in (values, backs))
             columns.append((items_in(held), items_in(held_back), field))
         return columns
 
