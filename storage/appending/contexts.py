@@ -37,7 +37,7 @@ def context(
 
     It also covers the tasks that the block starts, but a thread only through `contextvars.copy_context`.
     An inner block adds to an outer one, or ignores it with `inherit=False`. An event's own keys take
-    precedence. Metadata that is no JSON object stays as it is.
+    precedence. Metadata that is not a JSON object stays as it is.
 
     As a decorator, it covers each call of a function or an `async def`.
 
