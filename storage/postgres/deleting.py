@@ -256,7 +256,7 @@ async def forget(connection: Any, until_us: int, now_us: int) -> int:
 
 
 async def forget_append(
-    connection: Any, partition: int, position: int, until_us: int, reused: Sequence[UUID]
+    connection: Any, partition: int, position: int, until_us: int, reused: Sequence[UUID] = ()
 ) -> bool:
     """Forget the append at this position if all its events were deleted until `until_us`. One that keeps
     its ids loses only the `reused` ones. Returns whether anything was forgotten."""
