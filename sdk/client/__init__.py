@@ -9,7 +9,8 @@ asgi                   `ContextMiddleware`, which gives each web request its own
 errors                 the client's own errors
 arguments              validates a call's arguments and builds its request, or a TLS context
 calls                  decides what one attempt's error means for the whole call (pure)
-dispatch               sends and retries calls until their deadline
+call_tracking          starts and completes calls, on a cluster and on a database
+dispatch               sends calls to nodes, and retries them until their deadline
 inflight               bounds the calls in flight
 paging, unpacking      reads of several pages, and their results, decompressed within bounds
 feed                   the long polls behind subscriptions

@@ -7,8 +7,8 @@ from collections.abc import Awaitable
 from typing import TypeVar
 
 from allsource.client import arguments, paging
+from allsource.client.call_tracking import CallTracker
 from allsource.client.calls import Call
-from allsource.client.dispatch import Dispatcher
 from allsource.client.errors import ClientClosed
 from allsource.client.inflight import InflightLimit
 from allsource.client.older_nodes import OlderNodes
@@ -31,7 +31,7 @@ class ClientBase:
     _inflight: InflightLimit
     _clock: HybridClock
     _older_nodes: OlderNodes
-    _dispatcher: Dispatcher | None
+    _dispatcher: CallTracker | None
 
     async def _fetch(
         self, request: ReadRequest | DescribeCluster, kind: type[_T], timeout_s: float | None = None
@@ -44,7 +44,7 @@ class ClientBase:
     def _start_at_once(self, request: ReadRequest | DescribeCluster, wait_s: float) -> Call | None:
         """Send a read, unless it has to wait for the in-flight limit."""
         dispatcher = self._open_dispatcher()
-        partition, local = arguments.route_of(request, dispatcher.map.partitions)
+        partition, local = arguments.route_of(request, dispatcher.partitions)
         if not self._inflight.try_enter(_READ_BYTES):
             return None
         return dispatcher.start(request, partition, wait_s, _READ_BYTES, local=local)
@@ -54,7 +54,7 @@ class ClientBase:
         if (call := self._start_at_once(request, wait_s)) is not None:
             return call
         dispatcher = self._open_dispatcher()
-        partition, local = arguments.route_of(request, dispatcher.map.partitions)
+        partition, local = arguments.route_of(request, dispatcher.partitions)
         wait_s = await self._wait_for_capacity(_READ_BYTES, wait_s)
         return dispatcher.start(request, partition, wait_s, _READ_BYTES, local=local)
 
@@ -77,9 +77,9 @@ class ClientBase:
         return max(0.0, deadline - loop.time())
 
     def _partition_count(self) -> int:
-        return self._open_dispatcher().map.partitions
+        return self._open_dispatcher().partitions
 
-    def _open_dispatcher(self) -> Dispatcher:
+    def _open_dispatcher(self) -> CallTracker:
         if self._dispatcher is None:
             raise ClientClosed("this client is not open: use `async with`, or `await client.open()`")
         self._dispatcher.check_usable()

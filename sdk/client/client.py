@@ -403,13 +403,12 @@ def for_export(client: Client) -> Client:
 
 async def limits_of(client: Client) -> WireLimits:
     """The limits that a connected node announced in its handshake. A database has the default ones."""
-    if client._database:
-        return WireLimits()
-    while True:
-        for connection in client._open_dispatcher().routes.open.values():
+    while isinstance(dispatcher := client._open_dispatcher(), Dispatcher):
+        for connection in dispatcher.routes.open.values():
             if connection.welcome is not None:
                 return connection.welcome.limits
         await client.cluster()  # waits for a connection, or raises `Unavailable`
+    return WireLimits()
 
 
 compat.install(__name__)

@@ -1,7 +1,7 @@
 """Sends calls to the nodes that can serve them, and retries until the deadline.
 
 Everything runs in callbacks of one event loop. A call costs a future and two dictionary entries, but no
-task or timer. One shared timer (`_sweep`) expires late calls, resends waiting ones, and refreshes the
+task or timer. One shared timer (`_tick`) expires late calls, resends waiting ones, and refreshes the
 leaders (`monitor`).
 """
 
@@ -13,25 +13,24 @@ import random
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from allsource.client.call_tracking import CallTracker
 from allsource.client.calls import ANSWER_OF, Call, RetryAction, asked_to_wait_s, error_at_deadline, judge
 from allsource.client.cluster_map import Address, LeaderCache, Routes, members_in
 from allsource.client.connection import AlreadyConnected, NodeConnection
-from allsource.client.errors import ClientClosed, ConnectionRefused
+from allsource.client.errors import ConnectionRefused
 from allsource.client.inflight import InflightLimit
 from allsource.client.monitor import ClusterMonitor
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Welcome
-from allsource.cluster.protocol.requests import ClusterView, PageRead, Request, Result
+from allsource.cluster.protocol.requests import ClusterView, Request, Result
 from allsource.storage.kernels.twins import UNREADABLE
 from allsource.storage.model.appends.append_results import unknown_because
 from allsource.storage.model.clock import GIVEN_UP, HybridClock, newest_timestamp
-from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotOwner, UpgradeRequired
+from allsource.storage.model.errors import AllsourceError, NotOwner, UpgradeRequired
 from allsource.storage.model.reads.pages import PackedStreamPage, StreamPage
 
-SWEEP_S = 0.02
-"""The accuracy of deadlines and retry delays."""
 WATCHED_S = 0.25
-"""The same for long polls, of which there may be ten thousand."""
+"""The accuracy of deadlines for long polls, of which there may be ten thousand."""
 
 _PARTITIONS_MAX = 65_536
 _HINTS_MAX = 3
@@ -40,7 +39,7 @@ _CLOSED = "this client was closed"
 _log = logging.getLogger("allsource.clock")
 
 
-class Dispatcher:
+class Dispatcher(CallTracker):
     """Routes and retries calls. `on_members` receives the members' addresses whenever a node reports them.
     `shut_out` returns the reason if every node rejects this client permanently, and `unreachable` says
     why each address is not connected. `clock` learns from every response before its caller does."""
@@ -53,45 +52,23 @@ class Dispatcher:
         shut_out: Callable[[], AllsourceError | None] = lambda: None,
         unreachable: Callable[[], str] = str,
     ) -> None:
+        super().__init__(inflight, clock)
         self.map = LeaderCache()
         self.routes = Routes(self.map)
-        self.inflight = inflight
-        self._clock = clock
         self.connected = asyncio.Event()
         """Set while at least one node is connected."""
         self._on_members = on_members
         self._shut_out = shut_out
         self._unreachable = unreachable
         self._monitor = ClusterMonitor(self.routes, self)
-        self._loop = asyncio.get_running_loop()
         self._waiting: list[Call] = []
-        self._ids = 0
-        self._timer: asyncio.TimerHandle | None = None
         self._last_poll_replica: dict[int, NodeConnection] = {}
         """The replica that served each partition's last long poll. It gets the next one too, because
         another replica may be cut off and would wait before it reports that."""
         self._watched_at = 0.0
         """When the long polls were last checked."""
-        self._closed = False
-        self._refusal: ConnectionRefused | None = None
 
     # -- calls
-
-    @property
-    def is_closed(self) -> bool:
-        """Whether the client was closed."""
-        return self._closed
-
-    def check_usable(self) -> None:
-        """Raise if the client is closed or refuses calls, or if the caller runs in another event loop."""
-        if self._closed:
-            raise ClientClosed("this client is closed")
-        if self._refusal is not None:
-            raise ConnectionRefused(self._refusal.message, **self._refusal.details)
-        if self._loop is not asyncio.get_running_loop():
-            raise InvalidRequest(
-                "this client was opened in another event loop; open one in each loop, or use BlockingClient"
-            )
 
     def refuse_calls(self, refusal: ConnectionRefused | None) -> None:
         """Fail new calls, and those that wait for a node, with this error. None accepts calls again."""
@@ -102,30 +79,6 @@ class Dispatcher:
                 call.last_error = refusal
                 self._settle(call, error_at_deadline(call))
 
-    def start(
-        self, request: Request, partition: int, timeout_s: float, size: int, *, local: bool = False
-    ) -> Call:
-        """Send a call that the in-flight limit has admitted. Its `future` gets the result or an
-        `AllsourceError`."""
-        self._monitor.is_used = True
-        call = self._new_call(request, partition, timeout_s, size, local)
-        if self._closed:
-            self._settle(call, ClientClosed("this client is closed"))
-        else:
-            self._send(call)
-        return call
-
-    def watch(self, request: PageRead, partition: int, timeout_s: float) -> Call:
-        """Send a subscription's read, which does not count against the in-flight limit."""
-        self.inflight.watching += 1
-        call = self._new_call(request, partition, timeout_s, 0, request.local)
-        call.waits = True
-        if self._closed:
-            self._settle(call, ClientClosed("this client is closed"))
-        else:
-            self._send(call)
-        return call
-
     def call_node(self, connection: NodeConnection, request: Request, timeout_s: float) -> Call:
         """Send an internal request to exactly this node, bypassing the in-flight limit."""
         self.inflight.calls += 1
@@ -134,15 +87,9 @@ class Dispatcher:
         connection.send(call)
         return call
 
-    def _new_call(self, request: Request, partition: int, timeout_s: float, size: int, local: bool) -> Call:
-        self._ids += 1
-        loop = self._loop
-        if self._timer is None and not self._closed:
-            self._timer = loop.call_later(SWEEP_S, self._sweep)
-        deadline = loop.time() + timeout_s
-        return Call(self._ids, request, partition, local, size, deadline, loop.create_future())
-
     def _send(self, call: Call) -> None:
+        if not call.waits:
+            self._monitor.is_used = True
         if not call.local:
             connection = self.routes.leader(call.partition) or self.routes.replica(call.partition)
         elif call.waits and not call.attempts:
@@ -180,19 +127,6 @@ class Dispatcher:
         call.retry_at = self._loop.time() + max(at_least_s, call.backoff_s(random.random()))
         self._waiting.append(call)
 
-    def _settle(self, call: Call, outcome: Result | AllsourceError) -> None:
-        if call.waits:
-            self.inflight.watching -= 1
-        else:
-            self.inflight.leave(call.size)
-        future = call.future
-        if future.done():  # the caller was cancelled
-            return
-        if isinstance(outcome, AllsourceError):
-            future.set_exception(outcome)
-        else:
-            future.set_result(outcome)
-
     # -- what connections tell (see `connection.ConnectionObserver`)
 
     def established(self, connection: NodeConnection, welcome: Welcome) -> None:
@@ -202,6 +136,7 @@ class Dispatcher:
             connection.drop(AlreadyConnected(welcome.node_id))
             return
         self.map.learn_cluster(welcome.partition_count, welcome.addresses)
+        self.partitions = self.map.partitions
         self.routes.open[welcome.node_id] = connection
         self.routes.relink()
         self.connected.set()
@@ -366,17 +301,10 @@ class Dispatcher:
 
     # -- time
 
-    def _sweep(self) -> None:
-        now = self._loop.time()
-        self._timer = None
-        try:
-            self.inflight.expire(now)
-            self._end_late_calls(now)
-            self._retry_due_calls(now)
-            self._monitor.tick(now)
-        finally:  # after a failed sweep, calls must still end at their deadlines
-            if (self.inflight.calls or self.inflight.watching) and not self._closed and self._timer is None:
-                self._timer = self._loop.call_later(SWEEP_S, self._sweep)
+    def _tick(self, now: float) -> None:
+        self._end_late_calls(now)
+        self._retry_due_calls(now)
+        self._monitor.tick(now)
 
     def _end_late_calls(self, now: float) -> None:
         looks_at_all = now - self._watched_at >= WATCHED_S
@@ -406,19 +334,12 @@ class Dispatcher:
 
     def close(self) -> None:
         """Fail every call: with `OutcomeUnknown` if it may have committed, otherwise with a rejection."""
-        self._closed = True
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        self.inflight.expire(float("inf"))
+        super().close()
         for connection in list(self.routes.open.values()):
             self.take_over(connection, connection.calls())
         waiting, self._waiting = self._waiting, []
         for call in waiting:
             self._settle(call, error_at_deadline(call, _CLOSED))
-
-    async def wait_closed(self) -> None:
-        """After `close`, release what the dispatcher owns. The dialler owns the connections to nodes."""
 
 
 def _over(calls: Iterable[Call], now: float) -> list[Call]:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from allsource.client.call_tracking import CallTracker
 from allsource.client.calls import Call
-from allsource.client.dispatch import Dispatcher
 from allsource.client.unpacking import events_of
 from allsource.cluster.protocol.requests import PageRead
 from allsource.cluster.protocol.subscriptions import (
@@ -39,7 +39,7 @@ class ClientFeed(ClusterFeed):
 
     def __init__(
         self,
-        dispatcher: Callable[[], Dispatcher],
+        dispatcher: Callable[[], CallTracker],
         send: Callable[[PageRead], Awaitable[Call]],
         prefix: Prefix = "",
     ) -> None:
@@ -53,7 +53,7 @@ class ClientFeed(ClusterFeed):
 
     @property
     def partition_count(self) -> int:
-        return self._dispatcher().map.partitions
+        return self._dispatcher().partitions
 
     @property
     def is_closed(self) -> bool:

@@ -301,7 +301,7 @@ class ClientReads(ClientBase):
     ) -> AsyncGenerator[paging.FetchedPage, None]:
         chosen = queries.partition_numbers(partitions)
         return paging.scan(
-            lambda: range(self._open_dispatcher().map.partitions) if chosen is None else chosen,
+            lambda: range(self._open_dispatcher().partitions) if chosen is None else chosen,
             first,
             self._send,
         )
@@ -322,7 +322,7 @@ class ClientReads(ClientBase):
         `consistency` is as in `read_stream`.
         """
         size, local, send = queries.limit_of(limit), queries.is_local(consistency), self._sender(timeout_s)
-        count = self._open_dispatcher().map.partitions
+        count = self._open_dispatcher().partitions
         queries.streams_read(partition, prefix, after, size, count)
         partitions = partitions_of(prefix, count) if partition is None else [partition]
         return await paging.list_streams(send, ListStreams(0, prefix, after, size, local), partitions)
@@ -338,7 +338,7 @@ class ClientReads(ClientBase):
         """Return the stream's pending timers, the earliest first. The stream need not have events.
         `consistency` and `token` are as in `read_stream`."""
         read = queries.stream_info_read(stream, consistency, token)
-        partition = partition_of(stream, self._open_dispatcher().map.partitions)
+        partition = partition_of(stream, self._open_dispatcher().partitions)
         request = ReadTimers(partition, stream, local=read.local, token=read.token)
         return (await self._fetch(request, TimersPage, timeout_s)).timers()
 
@@ -364,7 +364,7 @@ class ClientReads(ClientBase):
     ) -> PartitionStats:
         """Return statistics of a partition and its streams. The node scans them page by page."""
         request, send = ReadStats(partition, local=queries.is_local(consistency)), self._sender(timeout_s)
-        queries.checked_partition(partition, self._open_dispatcher().map.partitions)
+        queries.checked_partition(partition, self._open_dispatcher().partitions)
         return await paging.partition_stats(send, request)
 
     def subscribe(

@@ -7,7 +7,7 @@ from datetime import datetime
 from functools import partial
 
 from allsource.client import arguments, paging
-from allsource.client.dispatch import Dispatcher
+from allsource.client.call_tracking import CallTracker
 from allsource.client.older_nodes import Calls
 from allsource.client.reads import ClientReads
 from allsource.cluster.protocol.requests import (
@@ -113,7 +113,7 @@ class ClientWrites(ClientReads):
             request = queries.with_comparison(request, compare)
         del events  # already packed; the garbage collector need not scan them while the call waits
         dispatcher = self._open_dispatcher()
-        partition = partition_of(stream, dispatcher.map.partitions)
+        partition = partition_of(stream, dispatcher.partitions)
         return await self._append(dispatcher, request, partition, wait_s, given)
 
     async def append_many(
@@ -142,7 +142,7 @@ class ClientWrites(ClientReads):
         )
         request = queries.with_comparison(queries.with_timestamp(request, timestamp), compare)
         dispatcher = self._open_dispatcher()
-        partition = partition_of_append(request, dispatcher.map.partitions)
+        partition = partition_of_append(request, dispatcher.partitions)
         return await self._append(dispatcher, request, partition, wait_s, given)
 
     def observe(self, event: Event | AppendResult) -> None:
@@ -182,7 +182,7 @@ class ClientWrites(ClientReads):
         """
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
         dispatcher = self._open_dispatcher()
-        request = queries.marks_alone(partition, marks, dispatcher.map.partitions)
+        request = queries.marks_alone(partition, marks, dispatcher.partitions)
         return await self._append(dispatcher, request, partition, wait_s)
 
     async def truncate(
@@ -291,18 +291,18 @@ class ClientWrites(ClientReads):
         return stored[0] if stored else StoredPolicies(version=page.current_version)
 
     async def _remove(self, command: deletions.Deletion, timeout_s: float | None) -> AppendResult:
-        request = deletion_request(command, new_event_id(), self._open_dispatcher().map.partitions)
+        request = deletion_request(command, new_event_id(), self._open_dispatcher().partitions)
         return await self._append_reserved(request, timeout_s)
 
     async def _append_reserved(self, request: AppendRequest, timeout_s: float | None) -> AppendResult:
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
         dispatcher = self._open_dispatcher()
-        partition = partition_of_append(request, dispatcher.map.partitions)
+        partition = partition_of_append(request, dispatcher.partitions)
         return await self._append(dispatcher, request, partition, wait_s, as_is=True)
 
     def _append(
         self,
-        dispatcher: Dispatcher,
+        dispatcher: CallTracker,
         request: AppendRequest,
         partition: int,
         wait_s: float,
@@ -344,7 +344,7 @@ class ClientWrites(ClientReads):
 
     async def _append_after_waiting(
         self,
-        dispatcher: Dispatcher,
+        dispatcher: CallTracker,
         request: AppendRequest,
         partition: int,
         wait_s: float,

@@ -13,8 +13,8 @@ from contextvars import Context
 from typing import Any, TypeVar
 
 from allsource.client.arguments import DatabaseUse
+from allsource.client.call_tracking import CallTracker
 from allsource.client.calls import Call, error_at_deadline
-from allsource.client.dispatch import Dispatcher
 from allsource.client.inflight import InflightLimit
 from allsource.database.repeatable_read import RepeatableReadStore
 from allsource.database.service import Outcome, Service
@@ -38,16 +38,16 @@ def check_address(url: str) -> None:
         raise InvalidRequest(error.message) from None
 
 
-class DatabaseDispatcher(Dispatcher):
+class DatabaseDispatcher(CallTracker):
     """A dispatcher that sends every call to one service. The service enforces the deadlines."""
 
     def __init__(self, inflight: InflightLimit, clock: HybridClock, url: str, use: DatabaseUse) -> None:
-        super().__init__(inflight, clock, lambda _: None)
+        super().__init__(inflight, clock)
         store = (RepeatableReadStore if use == "export" else Store)(
             url, maintains=use == "application", only_reads=use in ("reading", "follow", "export")
         )
         store.expects_events = use in ("application", "follow")
-        self.map.learn_cluster(store.partition_count, {})
+        self.partitions = store.partition_count
         self._service = Service(store)
         self._thread = None if current_owner() else LoopThread()
         self._tasks: dict[asyncio.Task[Outcome], Call] = {}

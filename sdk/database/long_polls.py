@@ -21,6 +21,7 @@ from allsource.storage.model.errors import AllsourceError, Rejected
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.reads.pages import PageRead, ReadPartition
 from allsource.storage.postgres.moving import MAY_HAVE_MOVED
+from allsource.storage.reading.filters import Filter
 
 PASSED_OVER_S = 1.0
 """A long poll returns this long after an event that its filter excludes, so that its cursor advances."""
@@ -63,8 +64,9 @@ class _Waiter:
             return True
         if not isinstance(read, ReadPartition):
             return read[0] in (stream, tag)
-        has_type = (not read.types or event_type in read.types) and event_type not in read.not_types
-        return has_type and stream.startswith(read.prefixes or read.prefix)
+        return Filter(read.types, read.not_types, read.prefixes or read.prefix).wants_any(
+            stream, (event_type,)
+        )
 
 
 class LongPolls:

@@ -29,14 +29,12 @@ from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
 from allsource.storage.model.errors import (
     AllsourceError,
-    HistoryChanged,
     Rejected,
     StorageFault,
     Unavailable,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event, new_event_id
-from allsource.storage.model.history import lineage_details
 from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.reads.finding import Found, Search
@@ -48,6 +46,7 @@ from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
 from allsource.storage.postgres.scavenging import HAS_POLICIES
 from allsource.storage.postgres.timers import late_ms
+from allsource.storage.subscriptions.repository_feed import require_history
 
 POOL_SIZE = 4
 """The default of the parameter `pool_size`."""
@@ -188,10 +187,8 @@ class Store(PostgresEventStreamRepository):
 
     async def check_history(self, read: PageRead) -> None:
         """Raise `HistoryChanged` if the read names another history than that."""
-        if read.history not in (None, self._history):
-            source = self.source_of(read)
-            details = lineage_details(await self._lineage_of(source))
-            raise HistoryChanged(f"{source} continues in another history", **details)
+        if read.history is not None:
+            await require_history(self.source_of(read), read.history, self._history, self._lineage_of)
 
     async def check_not_moved(self) -> None:
         """Raise `Rejected` if the store has moved to a cluster, and `expects_events`."""

@@ -34,12 +34,14 @@ class Filter:
 
     def wants(self, part: Part) -> bool:
         """Whether this part may contain a matching event."""
-        if self.matches_all:
-            return True
+        return self.matches_all or self.wants_any(part.stream, part.types)
+
+    def wants_any(self, stream: str, types: tuple[str, ...]) -> bool:
+        """Whether events of this stream with these types may include a matching one."""
         return (
-            part.stream.startswith(self._prefix)
-            and (not self._types or not self._types.isdisjoint(part.types))
-            and (not self._not_types or not self._not_types.issuperset(part.types))
+            stream.startswith(self._prefix)
+            and (not self._types or not self._types.isdisjoint(types))
+            and (not self._not_types or not self._not_types.issuperset(types))
         )
 
     def wants_notice(self, entry: Entry, located: LocatedPart) -> bool:

@@ -66,6 +66,15 @@ class Sources(NamedTuple):
     """Whether the repository reads a copy that may lack acknowledged appends."""
 
 
+async def require_history(
+    source: EventSource, wanted: int, current: int, lineage: Callable[[EventSource], Awaitable[Lineage]]
+) -> None:
+    """Raise `HistoryChanged`, with the source's forks, unless a reader's history is the current one."""
+    if wanted != current:
+        details = lineage_details(await lineage(source))
+        raise HistoryChanged(f"{source} continues in another history", **details)
+
+
 class RepositoryFeed:
     """The spans of a repository (`subscription.Feed`)."""
 
@@ -124,9 +133,7 @@ class RepositoryFeed:
         return await self._sources.lineage(source)
 
     async def _check_history(self, source: EventSource, history: int) -> None:
-        if history != self._sources.history(source):
-            details = lineage_details(await self._sources.lineage(source))
-            raise HistoryChanged(f"{source} continues in another history", **details)
+        await require_history(source, history, self._sources.history(source), self._sources.lineage)
 
     async def deletion_records(
         self, partition: int, version: int, limit: int, history: int
