@@ -20,20 +20,26 @@ nav:
       - Start on one database: guides/one-database.md
       - Typed events: guides/typed-events.md
       - Run commands: guides/commands.md
+      - Unique values and personal data: guides/customers.md
       - Read models: guides/read-models.md
       - Workers: operating/workers.md
       - Test your application: guides/testing.md
+      - Go to production: operating/production.md
+  - Run a cluster:
+      - Tutorial: tutorial.md
+      - Drills: operating/drills.md
       - Deploy: operating/deploy.md
+      - Monitoring: operating/monitoring.md
+      - Backup and restore: operating/backup-and-restore.md
       - Move to a cluster: operating/move-to-a-cluster.md
   - Background:
       - Platforms: platforms.md
-      - Tutorial: tutorial.md
       - The demo: demo.md
       - Guarantees: guarantees.md
       - Limits: limits.md
       - Performance: performance.md
   - Guides:
-      - Build an application: guides/applications.md
+      - Several entities: guides/applications.md
       - Append events: guides/appending.md
       - Append and scan in bulk: guides/bulk.md
       - Read events: guides/reading.md
@@ -76,10 +82,7 @@ nav:
       - Large machines: operating/large-machines.md
       - Tuning: operating/tuning.md
       - Web console: operating/console.md
-      - Monitoring: operating/monitoring.md
-      - Drills: operating/drills.md
       - Membership: operating/membership.md
-      - Backup and restore: operating/backup-and-restore.md
       - After a restore: operating/after-a-restore.md
       - Checkpoints: operating/checkpoints.md
       - Backups in S3: operating/s3.md
@@ -118,6 +121,7 @@ nav:
       - The export format: reference/export-format.md
       - Backup and restore: reference/restore.md
       - PostgreSQL: reference/postgresql.md
+      - Nodes on PostgreSQL: reference/postgresql-nodes.md
       - Web console: reference/console.md
       - Releases 0.1 to 0.3: reference/early-releases.md
       - Benchmarks: reference/benchmarks.md

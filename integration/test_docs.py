@@ -67,7 +67,7 @@ RUN_IN_ORDER = (
 )
 """The pages whose `sh` blocks run here, one after the other, against one cluster."""
 
-RUN_ELSEWHERE = ("audit", "deploy", "tls", "users", "secure-running-cluster", "workers")
+RUN_ELSEWHERE = ("audit", "deploy", "production", "tls", "users", "secure-running-cluster", "workers")
 """The pages whose `sh` blocks have tests of their own, most of them under `tests/node`."""
 
 RUN_IN_PART = ("containers", "kubernetes", "systemd")

@@ -1,4 +1,4 @@
-"""Runs the README, the tutorial and the backend examples of the embedded guide as they are written."""
+"""Runs the README, the tutorial and the examples of a node's backends as they are written."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.command_line import ALLSOURCE, launched
 
 TEXT = README.read_text()
 ROOT = README.parent
-BACKENDS = fenced(page("guides/embedded"), "yaml")
+BACKENDS = fenced(page("reference/postgresql-nodes"), "yaml")
 
 
 def block(language: str, holding: str, text: str = TEXT) -> str:
@@ -58,8 +58,8 @@ async def test_the_quick_start(clusters: Clusters, tmp_path: Path) -> None:
         placed, read = await responses(block("sh", "curl -s", text), tmp_path)
         assert (placed["stream"], placed["first_version"]) == ("order-1", 1)
         assert [event["data"] for event in read["events"]] == [{"total": 42}]
-        (tmp_path / "bank.py").write_text(block("python", "Client(", text))
-        said = await shell(f"{sys.executable} bank.py", tmp_path)
+        (tmp_path / "shop.py").write_text(block("python", "Client(", text))
+        said = await shell(f"{sys.executable} shop.py", tmp_path)
         assert [said] == fenced(TEXT, "text")
 
 
@@ -168,5 +168,5 @@ def test_each_block_is_run_by_a_test() -> None:
         "pip install /path/to/checkout",  # this block and the next: test_init.py
         """allsource append order-1 '{"total": 42}' --type OrderPlaced""",
         ".venv/bin/allsource drill kill-node --rounds 5",
-        "import asyncio",
+        "from allsource import BlockingClient, NewEvent",
     ]

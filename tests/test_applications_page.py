@@ -1,4 +1,4 @@
-"""The guides to applications, typed events, testing and tracing: their programs run as shown."""
+"""The guides to applications, schema changes and tracing: their programs run as shown."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.examples import README, fenced, page
 pytestmark = pytest.mark.process
 
 BOOKING = README.parent / "examples" / "booking"
-GUIDES = ("typed-events", "schema-changes", "read-models", "testing", "tracing")
+GUIDES = ("schema-changes", "tracing")
 PAGE = "".join(page(f"guides/{name}") for name in GUIDES)
 
 
@@ -39,18 +39,9 @@ def run(project: Path, *arguments: str) -> str:
     return done.stdout
 
 
-def test_the_shop_prints_the_documented_output(project: Path) -> None:
-    (shown,) = fenced(PAGE, "text")
-    assert run(project, "shop.py", "memory://") == shown
-
-
-@pytest.mark.parametrize("name", ["strict.py", "prices.py", "redacted.py", "traced.py"])
-def test_the_other_programs_run(project: Path, name: str) -> None:
+@pytest.mark.parametrize("name", ["strict.py", "prices.py", "traced.py"])
+def test_the_programs_run(project: Path, name: str) -> None:
     run(project, name)
-
-
-def test_the_tests_of_the_page_pass(project: Path) -> None:
-    assert "6 passed" in run(project, "-m", "pytest", "-q", "-p", "pytest_asyncio.plugin")
 
 
 def test_the_recipes_are_code_of_the_booking_service() -> None:

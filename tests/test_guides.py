@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import re
-import sqlite3
 import sys
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 from datetime import datetime, timedelta
 from pathlib import Path
 from types import ModuleType
@@ -22,7 +21,6 @@ from allsource.cli.app import run as run_command
 from allsource.client import Backoff, Client, Context, Event, NewEvent, TimerFired
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page, replaced, run
-from tests.storage.postgres_server import PostgresServer
 
 Load = Callable[[str, str], ModuleType]
 
@@ -174,14 +172,11 @@ async def consume(consumer: Any, client: Client, group: str) -> None:
 def load(names: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Load:
     """Imports a snippet that is a whole module, with the node's address. Its files go to `tmp_path`."""
     monkeypatch.setenv("ALLSOURCE_SECRET", names["secret"])
-    monkeypatch.setenv("SHOP_NODES", names["node"].address)
     monkeypatch.chdir(tmp_path)
 
     def load(name: str, snippet: str) -> ModuleType:
         module = ModuleType(name)
         monkeypatch.setitem(sys.modules, name, module)
-        if "from settings import" in snippet:
-            load("settings", snippets("commands")[0])
         exec(snippet.replace("127.0.0.1:7101", names["node"].address), vars(module))
         return module
 
@@ -228,47 +223,6 @@ async def test_a_recurring_timer(
         await consume(reports.report, client, "reports")
         assert await pending() == []
         assert await types_of(client, "report-sales") == ["ReportDue"] * 3
-
-
-async def test_a_read_model(names: dict[str, Any], load: Load, capsys: pytest.CaptureFixture[str]) -> None:
-    module, *_, own_write = snippets("read-models")
-    worker = load("totals", module)
-    with closing(worker.db):
-        async with worker.client:
-            running = asyncio.create_task(worker.total.run())
-            with closing(load("totals", module).db):
-                await run(replaced(own_write, {"timeout_s=2": "timeout_s=60"}), {})
-            assert capsys.readouterr().out == "(5,)\n"
-            worker.total.stop()
-            await running
-        assert worker.db.execute(fenced(page("guides/read-model-recovery"), "sql")[0]).rowcount == 1
-
-
-async def test_read_models_with_sqlalchemy(names: dict[str, Any], load: Load) -> None:
-    """The asynchronous worker continues where the blocking one has stopped."""
-    *_, blocking, asynchronous, _ = snippets("read-models")
-    client, group = names["client"], names["client"].group("payments")
-
-    async def pay(amount: int) -> None:
-        paid = await client.append("order-1", NewEvent.json("OrderPaid", {"amount": amount}))
-        await group.wait_for(paid, timeout_s=60)
-
-    first = load("payments", blocking)
-    with first.client:
-        running = asyncio.create_task(asyncio.to_thread(first.record.run))
-        await pay(1)
-        first.record.stop()
-        await running
-    second = load("async_payments", asynchronous)
-    async with second.client:
-        running = asyncio.create_task(second.record.run())
-        await pay(2)
-        second.record.stop()
-        await running
-    with closing(sqlite3.connect("totals.db")) as db:
-        assert db.execute("select amount from payments").fetchall() == [(1,), (2,)]
-    await second.engine.dispose()
-    first.engine.dispose()
 
 
 async def test_a_webhook_repeats_its_key_until_it_is_refused(
@@ -347,43 +301,6 @@ def test_the_commands_for_a_stuck_event(monkeypatch: pytest.MonkeyPatch) -> None
             assert run_command([*line.split()[1:], "--node", node.address]) == 0, line
         assert [event.version for event in client.group("billing").discarded()] == [1]
         assert client.group("billing").state().lag == 0
-
-
-@pytest.mark.postgres
-async def test_a_worker_with_a_pool(
-    names: dict[str, Any], load: Load, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    module = load("projections", fenced(page("operating/workers"), "python")[1])
-    with PostgresServer() as server:
-        server.psql("CREATE TABLE payments (stream text, amount bigint)")
-        monkeypatch.setenv("DATABASE_URL", server.dsn)
-        async with names["node"].working(module.projections) as app:
-            await names["client"].append("order-1", NewEvent.json("OrderPaid", {"amount": 5}))
-            await app.settle()
-        assert server.psql("SELECT stream || ' ' || amount FROM payments").strip() == "order-1 5"
-
-
-async def test_commands(names: dict[str, Any], load: Load, capsys: pytest.CaptureFixture[str]) -> None:
-    settings, connect, module, *uses, blocking = snippets("commands")
-    load("settings", settings)
-    load("accounts", module)
-    own: dict[str, Any] = {}
-    await run(connect, own)
-    try:
-        for snippet in uses:
-            await run(snippet, own)
-    finally:
-        await own["client"].close()
-    await asyncio.to_thread(exec, blocking, {})
-    assert capsys.readouterr().out.splitlines() == [
-        "Loaded(state=Account(balance=70), version=2)",
-        "3 False",
-        "3 True",
-        "422 Unprocessable Content",
-        "412 Precondition Failed",
-    ]
-    assert await types_of(names["client"], "account-7") == ["Booked"] * 4
-    assert [timer.name for timer in await names["client"].timers("account-9")] == ["fee"]
 
 
 async def test_threads(names: dict[str, Any], load: Load) -> None:

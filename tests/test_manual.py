@@ -76,7 +76,7 @@ def test_the_pages_for_a_first_service_stay_within_their_word_budget() -> None:
     """When this fails, move a section that few readers need to a lookup page."""
     first = page("README").split("\n## ")[1]
     words = {name: len(page(name).split()) for name in re.findall(r"\]\(([\w/-]+)\.md\)", first)}
-    assert {"guides/commands", "guides/read-models", "operating/deploy"} <= words.keys()
+    assert {"guides/commands", "guides/read-models", "operating/production"} <= words.keys()
     assert sum(words.values()) <= 8000, words
 
 

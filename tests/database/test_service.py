@@ -44,7 +44,6 @@ from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.searching import PAGE_BYTES
 from allsource.storage.postgres.target import parse_target
 from tests.client.consuming.members import running
-from tests.examples import fenced, page, run
 from tests.outbox.shop import Shop, types_of
 from tests.storage.postgres_proxies import pgbouncer
 from tests.storage.postgres_server import LossyProxy
@@ -185,9 +184,8 @@ async def test_an_instrumented_driver_starts_no_trace_for_a_statement(client, mo
     assert are_recorded == {False}
 
 
-async def test_the_guide_stores_an_event_that_a_repository_shares(own_url, client, monkeypatch):
-    monkeypatch.setenv("DATABASE_URL", own_url)
-    await run(fenced(page("guides/one-database"), "python")[0], {})
+async def test_a_repository_shares_the_events_of_a_client(own_url, client):
+    await client.append("order-1", NewEvent.json("OrderPlaced"), "no_stream")
     async with open_repository(own_url) as repository:
         await repository.append("order-1", NewEvent.json("OrderPaid"), 1)
     assert await types_of(client, "order-1") == ["OrderPlaced", "OrderPaid"]

@@ -21,7 +21,6 @@ from allsource.client import Backoff, BlockingClient, Client, InvalidRequest, Ne
 from allsource.testing.node import MemoryNode
 from allsource.worker import run_worker
 from allsource.worker.health import health_address
-from tests.examples import fenced, page, replaced
 from tests.waiting import DEADLINE_S
 
 
@@ -221,13 +220,16 @@ def started(directory, source, *arguments, secret=""):
 
 
 @pytest.mark.process
-def test_the_example_of_the_manual_finishes_its_event_after_sigterm(node, port, tmp_path):
-    settings = fenced(page("guides/commands"), "python")[0]
-    (tmp_path / "settings.py").write_text(
-        replaced(settings, {'os.environ["SHOP_NODES"]': repr(node.address)})
-    )
-    source = "import os\n" + fenced(page("operating/workers"), "python")[0]
-    source += "    await __import__('asyncio').to_thread(os.read, os.open('gate', os.O_RDWR), 1)\n"
+def test_a_worker_finishes_its_event_after_sigterm(node, port, tmp_path):
+    source = dedent(f"""
+        import asyncio, os
+        from allsource import Client
+        client = Client({node.address!r}, secret=os.environ["ALLSOURCE_SECRET"])
+        @client.consumer("billing", prefix="order-", types=["OrderPaid"], poison="park")
+        async def bill(event, context):
+            print("billing", event.stream, flush=True)
+            await asyncio.to_thread(os.read, os.open("gate", os.O_RDWR), 1)
+    """)
     os.mkfifo(tmp_path / "gate")
     arguments = ("shop:bill", "--health", str(port), "--log-format", "json", "--stop-timeout", "5m")
     with started(tmp_path, source, *arguments, secret=node.secret) as process:
