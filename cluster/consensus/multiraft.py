@@ -968,11 +968,9 @@ class MultiRaft(Environment):
         """Whether the voters of a hosted partition differ from the map."""
         return self._moves.is_moving(self.groups[partition])
 
-    def peer_ahead(self, version: int) -> str | None:
-        """A healthy peer that uses a newer cluster map than this version; None if none is known."""
-        return next(
-            (peer for peer in self._moves.ahead_of(version) if self.registry.is_healthy(peer)), None
-        )
+    def peers_ahead(self, version: int) -> list[str]:
+        """The healthy peers that use a newer cluster map than this version."""
+        return [peer for peer in self._moves.ahead_of(version) if self.registry.is_healthy(peer)]
 
     def is_settled(self) -> bool:
         """Whether every partition, including the map's own, matches the map, as far as the leaders have

@@ -10,17 +10,18 @@ A map never erases a replica. A replica that the map reassigns keeps voting unti
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
 from typing import Protocol
 
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.consensus.validation import SURPLUS
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM, ClusterMap
-from allsource.cluster.protocol.requests import ReadStream, StreamPage
+from allsource.cluster.protocol.requests import PassOn, ReadStream, StreamPage
 from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
 from allsource.storage.interface import Storage
-from allsource.storage.model.errors import Corrupt, NotFound, Unavailable
+from allsource.storage.model.errors import Corrupt, NotFound, NotOwner, Unavailable
 from allsource.storage.model.log import PartitionState
 from allsource.storage.reading.reader import LogReader
 
@@ -59,15 +60,15 @@ class Reconciler:
         damage: DamagedPartitions,
         log: FilteringBoundLogger,
         *,
-        ahead: Callable[[int], str | None],
-        ask: Callable[[str, ReadStream, Callable[[object], None]], None],
+        ahead: Callable[[int], Sequence[str]],
+        ask: Callable[[str, ReadStream | PassOn, Callable[[object], None]], None],
         remember: Callable[[ClusterMap], None],
         left: Callable[[str], None],
     ) -> None:
         """`present` is the map in use, and `damage` lists the corrupt local replicas.
 
-        `ahead` returns a peer with a map newer than the given version, if there is one, and `ask` sends
-        that peer a read. `remember` stores a newer map and applies it to the links. `left` is called with
+        `ahead` returns the peers with a map newer than the given version, and `ask` sends one
+        of them a read. `remember` stores a newer map and applies it to the links. `left` is called with
         the reason when this node is no longer a member.
         """
         self.map = present
@@ -106,10 +107,17 @@ class Reconciler:
     def _catch_up(self) -> None:
         """Fetch a newer map from a peer if replication does not deliver it. After a long absence, a node
         may not know the control partition's current leader, and rejects its connections."""
-        peer = self._ahead(self.map.version)
-        self._checks_behind = self._checks_behind + 1 if peer is not None else 0
-        if peer is not None and self._checks_behind % POLLS_BEHIND == 0:
-            self._ask(peer, NEWEST._replace(local=True), self._on_map_read)
+        peers = self._ahead(self.map.version)
+        self._checks_behind = self._checks_behind + 1 if peers else 0
+        if peers and self._checks_behind % POLLS_BEHIND == 0:
+            peer = peers[self._checks_behind // POLLS_BEHIND % len(peers)]
+            self._ask(peer, NEWEST._replace(local=True), partial(self._on_local_read, peer))
+
+    def _on_local_read(self, peer: str, answer: object) -> None:
+        if isinstance(answer, NotOwner):  # the peer is not a voter, but it can relay a read to the leader
+            self._ask(peer, PassOn(NEWEST), self._on_map_read)
+        else:
+            self._on_map_read(answer)
 
     def _on_map_read(self, answer: object) -> None:
         if isinstance(answer, StreamPage):

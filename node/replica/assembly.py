@@ -259,7 +259,7 @@ def _build_reconciler(
         pages,
         damage,
         context.log,
-        ahead=driver.replica.core.peer_ahead,
+        ahead=driver.replica.core.peers_ahead,
         ask=lambda peer, question, reply: context.network.request(peer, question, MAP_TIMEOUT_MS, reply),
         remember=context.map_store.remember,
         left=context.map_store.left,

@@ -7,10 +7,10 @@ from typing import Any
 import structlog
 
 from allsource.cluster.membership.cluster_map import MAP_TYPE, ClusterMap
-from allsource.cluster.protocol.requests import ChunkSlice, ReadStream, StreamPage
+from allsource.cluster.protocol.requests import ChunkSlice, PassOn, ReadStream, StreamPage
 from allsource.node.reconcile.reconciler import Reconciler
 from allsource.storage.model.chunks import pack_events
-from allsource.storage.model.errors import Corrupt, DiskFull, NotFound, Unavailable
+from allsource.storage.model.errors import Corrupt, DiskFull, NotFound, NotOwner, Unavailable
 from allsource.storage.model.events import NewEvent
 from tests.node.maps import founded_by
 
@@ -28,6 +28,8 @@ class Case:
         self.is_full = False
         self.refusal: Unavailable = DiskFull("no room")
         """What a write raises while `is_full`."""
+        self.peers, self.refusing = ["n2"], set()
+        self.peers_vote = True
         self.reconciler = Reconciler(
             "n1",
             self.founding,
@@ -38,17 +40,22 @@ class Case:
             self,
             structlog.wrap_logger(None, processors=[lambda *_: ""]),
             ahead=lambda version: (
-                "n2" if self.newest is not None and self.newest.version > version else None
+                self.peers if self.newest is not None and self.newest.version > version else []
             ),
             ask=self.ask,
             remember=self.remember,
             left=lambda reason: self.told.append("left"),
         )
 
-    def ask(self, peer: str, question: ReadStream, reply: Any) -> None:
+    def ask(self, peer: str, question: ReadStream | PassOn, reply: Any) -> None:
         self.told.append(("ask", peer))
+        if peer in self.refusing:
+            return
+        if isinstance(question, PassOn):
+            reply(self.read_stream(question.request, 8, 1))
+            return
         assert question.local, "whoever leads may not be known"
-        reply(self.read_stream(question, 8, 1))
+        reply(self.read_stream(question, 8, 1) if self.peers_vote else NotOwner("not a voter"))
 
     def remember(self, newest: ClusterMap) -> None:
         if self.is_full:

@@ -174,6 +174,18 @@ def test_a_node_that_missed_too_much_asks_a_peer_for_the_map() -> None:
     assert [one for one in case.told if one[0] == "ask"] == [("ask", "n2")]
 
 
+def test_one_peer_that_responds_is_enough_even_if_it_does_not_vote() -> None:
+    peers = ["n2", "n3", "n4"]
+    for serving in peers:
+        case = Case()
+        case.peers, case.refusing = peers, set(peers) - {serving}
+        case.peers_vote = False
+        case.newest = with_replicas(case.founding, 0, "n1", "n2", "n3")
+        for _ in range(len(peers) * POLLS_BEHIND):
+            case.reconciler.poll()
+        assert case.reconciler.map == case.newest
+
+
 def test_a_non_voter_recreates_its_corrupt_replica_of_the_map() -> None:
     case = Case()
     follows = with_replicas(case.founding, 8, "n2", "n3", "n4")
