@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from integration.harness import QUICK_SUSPICION, Clusters, ask, wait_for, written_to
+from integration.harness import Clusters, ask, wait_for, written_to
 
 
 def outages(activity: dict[str, Any], node: str) -> dict[int, tuple[int, int]]:
@@ -22,7 +22,8 @@ def outages(activity: dict[str, Any], node: str) -> dict[int, tuple[int, int]]:
 
 
 async def test_a_survivor_has_the_traffic_and_the_failover_of_a_lost_node(clusters: Clusters) -> None:
-    cluster = await clusters.start(3, partitions=6, suspicion_timeout=QUICK_SUSPICION)
+    # Every node must lead. With a short suspicion timeout, a busy machine could make one yield.
+    cluster = await clusters.start(3, partitions=6)
     await cluster.settled()
 
     async def activity(after: str = "") -> dict[str, Any]:

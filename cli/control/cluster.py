@@ -250,8 +250,7 @@ class ClusterProcess:
         if answer is None or answer[0] != 200:
             return None
         status = ClusterStatus.read(answer[1])
-        # The preferred leaders also change within a version, when a node pauses repeatedly.
-        if status.map_version > self._map_version or status.map_version == self._map_version > 0:
+        if status.map_version > self._map_version:
             self._map_version = status.map_version
             self._replicas = tuple(part.wanted for part in status.partitions)
         return status
@@ -307,6 +306,9 @@ class ClusterProcess:
                 raise ClusterFault(conflict)
             owners = {status.owners() if status is not None else () for status in statuses}
             preferred = [group[0] for group in self.replicas()]
+            for status in statuses:  # a pausing node changes the preferred leaders without a new map
+                if status is not None and status.map_version == self._map_version > 0:
+                    preferred = [part.wanted[0] for part in status.partitions]
             return len(owners) == 1 and all(map(self._is_placed, owners.pop(), preferred))
 
         return taken + await self.until(
