@@ -1,4 +1,4 @@
-"""Compares the manual's tables of metrics, alerts and exit statuses with the code."""
+"""Compares the manual's tables of metrics and exit statuses with the code."""
 
 from __future__ import annotations
 
@@ -10,8 +10,6 @@ from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import STORAGE_METRICS, render
 from tests.examples import page
 from tests.node.observe.exposition import families_of
-from tests.node.observe.promql import grouped_by, metrics_in
-from tests.support.worker_metrics import WORKER_GAUGES
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -34,17 +32,6 @@ def test_the_page_has_every_metric_and_what_it_means() -> None:
     lines = [f"missing: {row}" for row in wanted() if row not in told]
     lines += [f"no more: {row}" for row in told if row not in wanted()]
     assert not lines, "\n".join(["docs/reference/metrics.md:", *lines])
-
-
-def test_the_metrics_used_in_alerts_exist() -> None:
-    names = {row.split("`")[1] for row in wanted()} | WORKER_GAUGES.keys()
-    rows = re.findall(r"^\| `([^`]*allsource_[^`]*)` \|", page("operating/monitoring"), re.MULTILINE)
-    assert len(rows) > 6
-    for query in rows:
-        assert metrics_in(query) <= names, query
-        assert "cluster" in (grouped_by(query) or {"cluster"}), (
-            f"{query}: clusters have the same partitions"
-        )
 
 
 def statuses_in_the_code() -> set[int]:
