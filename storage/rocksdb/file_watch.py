@@ -89,9 +89,7 @@ class FileWatch:
         try:
             if any(path.suffix != ".log" for path in lost + self.needed(self.changed())):
                 return False
-            batch = self._database.batch()
-            batch.delete(b"")  # an unused key, because RocksDB keeps its log file while that is empty
-            self._database.write(batch)
+            self._database.db.delete(b"")  # an unused key: RocksDB keeps its log file while that is empty
             for family in (self._database.db, *self._database.families.values()):
                 family.flush(wait=True)
         except Exception:  # rocksdict raises plain exceptions
