@@ -121,7 +121,7 @@ def test_the_cron_job_and_the_service_monitor_reach_a_secured_node(network: Netw
     env = {one["name"]: one.get("value", f"the-value-of-{one['name']}") for one in main["env"]}
     etc = network.directory / "etc"
     (etc / "config").mkdir(parents=True)
-    config = etc / "config/allsource.yaml"
+    config = etc / "config" / "allsource.yaml"
     config.write_text(objects["ConfigMap", "allsource"]["data"]["allsource.yaml"])
     command, outside = [sys.executable, "-m", "allsource"], os.environ | env
     run(*command, "certs", "init", config, "--name", "allsource.shop.svc", env=outside)
