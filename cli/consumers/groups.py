@@ -102,7 +102,7 @@ def list_(target: Target, as_json: bool, check: bool, max_age_s: float | None) -
     if max_age_s is not None and not check:
         raise click.UsageError("--max-age needs --check")
     reads = PartitionReads(allow_partial=True)
-    states = run_loop(_states(target, reads, inf if check else COUNTING_S))  # an estimate has no age
+    states = run_loop(_states(target, reads, check=check))
     if not as_json:
         echo_groups(states)
     errors = {partition: error.message for partition, error in reads.errors.items()}
@@ -173,9 +173,14 @@ def _lag_of(progress: GroupState | GroupPartition) -> str:
     return f"{'' if progress.lag_is_exact else '~'}{progress.lag:,}"
 
 
-async def _states(target: Target, reads: PartitionReads, counting_s: float) -> list[GroupState]:
-    async with target.connect() as client:
-        return await states_of_groups(client, counting_s, reads)
+async def _states(target: Target, reads: PartitionReads, *, check: bool) -> list[GroupState]:
+    client = target.connect()
+    if check:
+        client._database_use = "follow"
+    async with client:
+        if check and target.database:
+            await client.cluster()  # fails after a move, which leaves every group up to date for good
+        return await states_of_groups(client, inf if check else COUNTING_S, reads)  # an estimate has no age
 
 
 async def states_of_groups(

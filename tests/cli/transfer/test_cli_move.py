@@ -373,10 +373,11 @@ def test_subscribers_and_health_checks_fail_once_the_move_is_complete(source, st
         for call in (partial(waiting.result, DEADLINE_S), client.cluster):
             with pytest.raises(Rejected, match=cluster.node.address):
                 call()
-    for words, expected in (("status", 0), ("status --check", 1), ("tail --follow", 1)):
+    statuses = {"status": 0, "status --check": 1, "groups list --check": 1, "tail --follow": 1}
+    for words, expected in statuses.items():
         status, printed = source.run(*words.split())
         assert (status, cluster.node.address in printed) == (expected, True), printed
-    assert source.run("tail")[0] == 0
+    assert source.run("tail")[0] == source.run("groups", "list")[0] == 0
     source.export()
 
     async def through_a_repository():
