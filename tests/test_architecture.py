@@ -101,6 +101,7 @@ MAY_IMPORT = {
     ),
     "allsource.outbox": (
         "allsource.outbox",
+        "allsource.config.connection_string",
         "allsource.client",
         "allsource.cluster.protocol",
         "allsource.storage",

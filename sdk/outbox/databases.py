@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from allsource.client.read_models.search_path import hidden_copies
+from allsource.config.connection_string import unwrapped
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, StorageFault, Unavailable
 from allsource.storage.postgres.driver import dial, quoted, untraced
 from allsource.storage.postgres.failures import connection_errors, explain, is_lost
@@ -72,6 +73,7 @@ class Database(Protocol):
 
 def database_of(url: str, *, only_reads: bool = False) -> Database:
     """The database with this URL, which may name a driver as SQLAlchemy's do. Raises `InvalidRequest`."""
+    url = unwrapped(url)
     match = _URL.fullmatch(url) if isinstance(url, str) else None
     if match and match[1] != "sqlite":
         try:

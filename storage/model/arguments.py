@@ -8,6 +8,7 @@ name, the allowed values and the actual value.
 from __future__ import annotations
 
 import math
+import re
 import reprlib
 from inspect import iscoroutinefunction
 
@@ -19,6 +20,9 @@ NUMBER_MAX = 2**63 - 1
 
 _SHOWN = reprlib.Repr()
 _SHOWN.maxstring = _SHOWN.maxother = 60
+_SEARCHED = reprlib.Repr()
+_SEARCHED.maxstring = _SEARCHED.maxother = 2000
+_PASSWORD = re.compile(r"://[^/:]*:.*@|password\s*=")
 
 
 def whole_number(name: str, value: object, low: int = 1, high: int = NUMBER_MAX) -> int:
@@ -69,4 +73,6 @@ def describe_value(value: object) -> str:
         return f"a number of {math.ceil(value.bit_length() * math.log10(2))} digits"
     if value is None or type(value) in (int, float):
         return repr(value)
+    if _PASSWORD.search(_SEARCHED.repr(value)):
+        return f"a value with a password (a {type(value).__name__})"
     return f"{_SHOWN.repr(value)} (a {type(value).__name__})"

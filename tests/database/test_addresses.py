@@ -4,9 +4,10 @@ import pytest
 from pydantic import PostgresDsn
 from sqlalchemy import make_url
 
-from allsource import Client, ConnectionRefused, InvalidRequest
+from allsource import Client, ConnectionRefused, InvalidRequest, PsycopgTable, SqlAlchemyTable
 from allsource.client.arguments import database_of
 from allsource.database.store import Store
+from allsource.outbox import databases
 from allsource.storage.postgres.target import ignored_search_path
 from allsource.storage.repository import open_repository
 from tests.storage.postgres_server import PostgresServer
@@ -20,14 +21,16 @@ def test_a_url_object_is_an_address(kind):
     assert (
         database_of(kind(URL)) == database_of([kind(URL)]) == open_repository(kind(URL)).target.dsn == URL
     )
+    assert databases.database_of(kind(URL)).location == databases.database_of(URL).location
 
 
-@pytest.mark.parametrize("opener", [Client, open_repository])
+@pytest.mark.parametrize("opener", [Client, open_repository, PsycopgTable, SqlAlchemyTable])
 @pytest.mark.parametrize(
     "address",
     [
         URL.encode(),
         [URL.encode()],
+        "a-scheme-that-messages-cut-short+driver://a-long-user-name:hunter2@db",
         "jdbc:postgresql://db?password=hunter2",
         make_url("mysql://a:hunter2@db"),
     ],
