@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shlex
 import subprocess
 import sys
@@ -38,33 +39,43 @@ async def site(tmp_path, capsys, monkeypatch):
         yield site
 
 
-async def delete_by_mistake(site):
-    """Delete two events that a backup holds, and four newer ones. Returns a time before the deletion."""
+async def fill_around_backup(site):
+    """Append two events that a backup holds, and four newer ones. Returns the time of the last."""
     await site.fill(1, "order-10")
     await site.client.append("order-1", NIGHTLY, labels=["customer:7"])
     await site.backup()
     for _ in range(2):
         await site.client.append("order-1", [NewEvent.json("Paid", 1), NewEvent.json("Paid", 2)])
-    moment = rfc3339((await site.client.read_stream("order-1")).events[-1].timestamp_us)
+    return rfc3339((await site.client.read_stream("order-1")).events[-1].timestamp_us)
+
+
+async def delete_by_mistake(site):
+    moment = await fill_around_backup(site)
     await site.client.delete("order-1")
     return moment
 
 
-async def follow_recipe(site, moment):
-    (recipe,) = [
-        one for one in fenced(page("operating/backup-and-restore"), "console") if "init side" in one
+async def follow_recipe(site, moment, *, is_deleted=True):
+    recipe, imports = [
+        one for one in fenced(page("operating/backup-and-restore"), "console") if "order-1.jsonl" in one
     ]
+    recipe += imports.splitlines()[2] if is_deleted else imports
+    exported = {**os.environ, "ALLSOURCE_SECRET": load_settings(site.old).client_secret}
     recipe = recipe.replace("backups/shop", str(site.dest)).replace("2026-01-31T12:00:00Z", moment)
     async with AsyncExitStack() as stack:
         for line in recipe.splitlines():
-            command, _, output = line.removeprefix("$ allsource").partition(" > ")
+            variables, _, arguments = line.removeprefix("$ ").partition("allsource ")
+            env = exported | dict(each.split("=") for each in variables.split())
+            command, _, output = arguments.partition(" > ")
             words = shlex.split(command, comments=True)
             if words[0] == "launch":
                 await stack.enter_async_context(running(load_settings(Path(words[1]))))
                 continue
             patience = [] if words[0] in ("init", "restore") else ["--timeout", "60"]
             program = [sys.executable, "-m", "allsource", *words, *patience]
-            done = await asyncio.to_thread(subprocess.run, program, capture_output=True, timeout=280)
+            done = await asyncio.to_thread(
+                subprocess.run, program, env=env, capture_output=True, timeout=280
+            )
             assert done.returncode == 0, done.stderr
             if output:
                 (site.dest.parent / output).write_bytes(done.stdout)
@@ -89,6 +100,17 @@ async def test_one_stream_comes_back_and_the_others_do_not_change(site, is_scave
     ]
     assert [e.data for e in events[2:]] == ([b""] * 4 if is_scavenged else [b"1", b"2"] * 2)
     assert [one for one in await events_of(site.client) if one[2] != "order-1"] == others
+
+
+@pytest.mark.process
+@pytest.mark.slow
+async def test_a_truncated_stream_comes_back_in_its_order(site):
+    moment = await fill_around_backup(site)
+    await site.client.truncate("order-1", before=4)
+    await site.client.append("order-1", [NewEvent.json("Paid", 3)])
+    await follow_recipe(site, moment, is_deleted=False)
+    events = (await site.client.read_stream("order-1")).events
+    assert [e.data for e in events] == [*(e.data for e in NIGHTLY), b"1", b"2", b"1", b"2", b"3"]
 
 
 async def test_a_restore_names_only_the_lost_versions_and_can_resume_among_them(site, monkeypatch):
