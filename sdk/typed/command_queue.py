@@ -4,7 +4,7 @@ Of several commands that have loaded the same state, only one can append. The ot
 again, and most of a large burst would use up their attempts. So each attempt waits for the one before it.
 
 Commands with a query often cannot conflict, and only their decisions show that. So the queue is a fair
-readers-writer lock: their first attempts share it, and an attempt after a conflict holds it alone.
+readers-writer lock: their attempts share it, and hold it alone only after repeated conflicts.
 
 The queue only saves work: the expected version keeps commands correct. It is therefore given up whenever
 waiting does not help, and the commands then compete. That is so if an attempt takes `HELD_MAX_S`, as when

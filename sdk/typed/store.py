@@ -258,7 +258,8 @@ class Typed(Generic[V]):
             except UpgradeRequired:  # in a rolling upgrade, the leader may now run release 0.4
                 return await self.append(stream, **vars(decision), fail_if=condition._replace(history=None))
 
-        return await update(self.base, self._runner, stream, load, decide, store, attempts, is_shared=True)
+        matches = items or (Match(),)  # both select every event
+        return await update(self.base, self._runner, stream, load, decide, store, attempts, query=matches)
 
     def _timers(self, timers: Any) -> Any:
         """The timers with events in the place of values. The store rejects an invalid argument."""

@@ -21,6 +21,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import NewEvent
+from allsource.storage.model.labels import Match
 from allsource.storage.model.timer_rules.timed_append import TIMERS_UNCHANGED
 from allsource.storage.model.timers import Timer
 from allsource.typed import command_queue
@@ -75,21 +76,26 @@ async def update(
     append: Callable[[Decision[V], G], Awaitable[AppendResult]],
     attempts: int,
     *,
-    is_shared: bool = False,
+    query: Sequence[Match] = (),
 ) -> AppendResult | None:
     """`load` returns the state, and the expectation under which `append` stores a decision on that state.
     If it returns a result instead, the command was run before.
 
     Only a conflict of that append is retried. After `OutcomeUnknown`, a second decision could act twice.
 
-    With `is_shared`, the first attempt runs beside those of other such commands. If it did, its conflict
-    does not count, because one of them may be the cause.
+    A command with a `query` runs beside other such commands. If it did, its conflict does not count,
+    because one of them may be the cause. After the first such conflict, it waits for the repeated commands
+    that have one of its matches, and after the second for all commands on the stream.
     """
     whole_number("attempts", attempts)
-    conflicts = 0
+    key, conflicts, uncounted = (runner.store_id, stream), 0, 0
     while True:
-        queue = await command_queue.enter((runner.store_id, stream), runner.new_waiter, is_shared=is_shared)
+        queues: list[command_queue.CommandQueue] = []
+        is_shared = bool(query) and uncounted < 2
         try:
+            for match in sorted(set(query)) if uncounted == 1 else ():  # one order prevents deadlocks
+                queues.append(await command_queue.enter((key, match), runner.new_waiter, is_shared=False))
+            queues.append(await command_queue.enter(key, runner.new_waiter, is_shared=is_shared))
             if isinstance(loaded := await load(), AppendResult):
                 return loaded
             state, expectation = loaded
@@ -98,17 +104,19 @@ async def update(
             try:
                 return await _store(base, stream, append, decision, expectation)
             except (WrongExpectedVersion, ConditionFailed):
-                was_shared, is_shared = is_shared, False
-                if was_shared and queue.has_overlap:
+                if is_shared and queues[-1].has_overlap:
+                    uncounted += 1
                     continue
                 conflicts += 1
                 if conflicts == attempts:
                     raise
         except (Unavailable, OutcomeUnknown):
-            queue.give_up()
+            for queue in queues:
+                queue.give_up()
             raise
         finally:
-            queue.leave()
+            for queue in reversed(queues):
+                queue.leave()
         await runner.sleep(backoff_s(conflicts - 1, _FIRST_WAIT_S, _LONGEST_WAIT_S, random.random()))
 
 

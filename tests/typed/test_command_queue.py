@@ -62,6 +62,33 @@ async def test_updates_that_do_not_conflict_decide_side_by_side(base):
         await asyncio.gather(*map(register, "abcdefghij"))
 
 
+async def test_a_conflict_delays_only_the_updates_that_share_a_match(base):
+    orders, courses, students = Typed(base, order_types()), "abc", 3
+    all_decide, all_courses_decide = asyncio.Barrier(len(courses) * students), asyncio.Barrier(len(courses))
+
+    def enrol(course, student):
+        async def decide(taken):
+            await (all_courses_decide if taken else all_decide).wait()
+            return Decision(OrderPaid(len(taken)), labels=[course, student])
+
+        return orders.update("{t}s", [Match([student]), Match([course])], decide, attempts=1)
+
+    async with asyncio.timeout(DEADLINE_S / 2):
+        await asyncio.gather(*[enrol(each, f"{each}{n}") for each in courses for n in range(students)])
+    assert [value.amount for value, _ in await orders.read_stream("{t}s")] == [0, 0, 0, 1, 1, 1, 2, 2, 2]
+
+
+async def test_updates_that_conflict_without_a_common_match_cause_each_other_no_failure(base):
+    orders, names = Typed(base, order_types()), list("abcdef")
+
+    async def decide(taken):
+        await asyncio.sleep(0)
+        return Decision(OrderPaid(len(taken)), labels=names)
+
+    await asyncio.gather(*[orders.update("{t}s", Match([name]), decide, attempts=1) for name in names])
+    assert [value.amount for value, _ in await orders.read_stream("{t}s")] == list(range(len(names)))
+
+
 async def test_updates_whose_queries_overlap_cause_each_other_no_failure(base):
     orders = Typed(base, order_types())
 
