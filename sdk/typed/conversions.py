@@ -7,6 +7,7 @@ proposal, and `states` compares the result with the original before it stores th
 
 from __future__ import annotations
 
+import sys
 from collections import Counter, OrderedDict, defaultdict
 from copy import copy
 from datetime import datetime
@@ -74,7 +75,7 @@ def _steps(value: Any, back: Any) -> list[tuple[str, str]]:
     if cls is defaultdict and value.default_factory in _BUILT_IN.values():
         return [("defaultdict", value.default_factory.__name__)]
     if isinstance(value, Enum):
-        return [("enum", repr(cls))]
+        return [("enum", f"{cls.__module__}:{cls.__qualname__}:{cls!r}")]
     return [("class", cls.__name__)] if cls in _BUILT_IN.values() else []
 
 
@@ -87,7 +88,7 @@ def _after_step(back: Any, kind: str, argument: str, field: Field) -> Any:
         case "zone":
             return back.astimezone(ZoneInfo(argument))
         case "enum":
-            return declared_types(field)[argument](back)
+            return _enum_named(argument, field)(back)
         case "alias":
             vars(back)["__orig_class__"] = declared_types(field)[argument]
         case "unparametrized":
@@ -97,6 +98,19 @@ def _after_step(back: Any, kind: str, argument: str, field: Field) -> Any:
         case _:
             raise ValueError(f"the conversion {kind!r} is unknown")
     return back
+
+
+def _enum_named(argument: str, field: Field) -> type[Enum]:
+    """A field of type `str` need not mention its enum. A stored name never causes an import."""
+    module, qualified_name, printed = argument.split(":", 2)
+    found: Any = declared_types(field).get(printed)
+    if found is None:
+        found = sys.modules[module]
+        for name in qualified_name.split("."):
+            found = vars(found)[name]
+    if isinstance(found, type) and issubclass(found, Enum):
+        return found
+    raise ValueError(f"{qualified_name} is not an enum")
 
 
 def _parts(value: Any) -> list[Any]:

@@ -112,6 +112,7 @@ ORDINARY = {
     "counter": holding(dict[str, int], Counter("aab")),
     "zone": holding(datetime, datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))),
     "enum": holding(str, Status.PAID, Status.NEW),
+    "undeclared enum": holding(str, Status.PAID, ""),
     "generic": (Box[int], Box[int](1)),
     "generic field": holding(list[Box[float]], [Box[float](1)]),
     "generic model": (Crate[int], Crate(item=1)),
