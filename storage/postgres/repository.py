@@ -53,6 +53,7 @@ from allsource.storage.model.errors import (
     CheckpointsUnsupported,
     NotFound,
     Overloaded,
+    StorageFault,
     StreamDeleted,
     WrongExpectedVersion,
 )
@@ -72,13 +73,14 @@ from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.reads.finding import Found, Search
 from allsource.storage.model.reads.pages import PageRead, ReadStream, ReadTag
 from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 from allsource.storage.model.timer_state.timer_records import listed
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres import timers
 from allsource.storage.postgres.appending import Appending, LongSearch, LostRace
 from allsource.storage.postgres.deleting import IS_LIVE, STREAM_STATES, state_in
-from allsource.storage.postgres.driver import NO_CHECKPOINTS, SILENCE_S
+from allsource.storage.postgres.driver import IS_WRITABLE, NO_CHECKPOINTS, SILENCE_S
 from allsource.storage.postgres.failures import connection_errors, explain, is_transient
 from allsource.storage.postgres.lookups import last_until, prefix_end
 from allsource.storage.postgres.migrate import (
@@ -197,6 +199,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         """The earliest due time at the start of this round of firing. An idle round asks for no more."""
         self._has_label_tables = False
         """Whether the schema is known to have them. Another process may add them at any time."""
+        self._opened_read_only = False
 
     async def __aenter__(self) -> Self:
         """Make or update the schema, then connect."""
@@ -209,6 +212,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
             may_fire = await connection.fetchval(f"SELECT {timers.MAY_FIRE}")
             self._has_label_tables = await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}")
             self._may_lag = await connection.fetchval("SELECT pg_is_in_recovery()")
+            self._opened_read_only = not await connection.fetchval(f"SELECT {IS_WRITABLE}")
             self._server_clock.set(as_microseconds(await connection.fetchval(_NOW)))
 
         if self._ignored_path:
@@ -278,8 +282,8 @@ class PostgresEventStreamRepository(EventStreamRepository):
     async def _append_in_turn(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        if self._pool.histories.is_replica and _is_applications(request):
-            await self._pool.switch_over()
+        if self._opened_read_only or self._pool.histories.is_replica:
+            await self._admit_on_replica(request)
         await self._verify_clock()
         appending = Appending(
             partition, request, checked, self._clock_us, self._scavenger.window_start_us()
@@ -311,6 +315,15 @@ class PostgresEventStreamRepository(EventStreamRepository):
                 if request.timers:
                     self._firing.wake()
                 return appended
+
+    async def _admit_on_replica(self, request: AppendRequest) -> None:
+        """The application's append is a logical replica's switchover. A snapshot is refused instead,
+        because loading a state appends one. After `Unavailable`, that load would wait for retries."""
+        is_snapshot = len(request.parts) == 1 and is_snapshot_stream(request.parts[0].stream)
+        if is_snapshot and not await self._pool.fetch(f"SELECT WHERE {IS_WRITABLE}"):
+            raise StorageFault(f"{self.target.description} is a replica or read-only; nothing was written")
+        if self._pool.histories.is_replica and _is_applications(request):
+            await self._pool.switch_over()
 
     async def _transact(self, work: Callable[[Any], Awaitable[T]]) -> T:
         """Run an append in a transaction, with retries. The module docstring lists the outcomes."""

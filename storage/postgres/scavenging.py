@@ -36,7 +36,7 @@ from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres import deleting, group_positions, purging
 from allsource.storage.postgres.appending import Appending
 from allsource.storage.postgres.deleting import STREAM_STATES, state_in
-from allsource.storage.postgres.driver import Fetch
+from allsource.storage.postgres.driver import IS_WRITABLE, Fetch
 from allsource.storage.postgres.failures import connection_errors, explain
 from allsource.storage.postgres.lookups import last_until, prefix_end
 from allsource.storage.postgres.migrate import allow_deletions
@@ -58,9 +58,10 @@ HAS_POLICIES = f"""
     ORDER BY stream_id LIMIT 1
 """
 _EVENTS_IF_NEEDED = f"""
-    SELECT sum(last_position)::bigint FROM partitions WHERE {deleting.HAS_DELETIONS} OR ({HAS_POLICIES})
+    SELECT sum(last_position)::bigint FROM partitions
+    WHERE {IS_WRITABLE} AND ({deleting.HAS_DELETIONS} OR ({HAS_POLICIES}))
 """
-"""How many events were ever stored; NULL if the store never had a deletion or a policy."""
+"""How many events were ever stored; NULL if the store is read-only, or never had a deletion or a policy."""
 _TAKE_TURN = """
     INSERT INTO meta AS m VALUES ($2, convert_to(now()::text, 'UTF8'))
     ON CONFLICT (name) DO UPDATE SET value = excluded.value
@@ -122,7 +123,7 @@ class Scavenging:
         """Whether this process makes the background run of this interval. Any process can store the first
         policy or deletion, so each keeps asking."""
         ((events,),) = await self._pool.fetch(_EVENTS_IF_NEEDED)
-        if events is None or self._pool.histories.is_replica:
+        if events is None:
             return False
         self._idle_intervals = self._idle_intervals + 1 if events == self._events else 0
         self._events = events

@@ -1,9 +1,12 @@
 """Reading commands and calls leave a database as it is, and so do idle clients on a logical replica."""
 
 import asyncio
+import re
 import shlex
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from datetime import UTC, datetime
+from pathlib import Path
 
 import asyncpg
 import pytest
@@ -14,7 +17,9 @@ from allsource.cli.database_rules import ONLY_READ
 from allsource.client.client import without_maintenance
 from allsource.client.reads import ClientReads
 from allsource.database.store import Store
+from allsource.outbox import Outbox
 from allsource.outbox.schema import CREATE
+from allsource.typed import Aggregate, EventTypes, Typed
 from tests.storage.postgres_server import DEADLINE_S, PostgresServer
 
 pytestmark = pytest.mark.postgres
@@ -38,6 +43,19 @@ CALLS = {
     "read_mark": (0, "m"),
     "lookup": (STREAM, [bytes(range(16))]),
 }
+MANUAL = Path(__file__).parents[2] / "docs/operating/postgresql-outages.md"
+types = EventTypes()
+
+
+@types.register("Placed")
+@dataclass
+class Placed:
+    pass
+
+
+@dataclass
+class Order:
+    events: int = 0
 
 
 async def until(server, condition, database="postgres"):
@@ -71,7 +89,7 @@ async def server():
     with PostgresServer(wal_level="logical", autovacuum="off", wal_retrieve_retry_interval="100") as server:
         server.psql("CREATE TABLE handled (version integer PRIMARY KEY)")
         async with command_client(server.dsn) as client, read_model(client, server.dsn):
-            await client.append(STREAM, [NewEvent.json("Placed") for _ in range(2)], labels=["ada"])
+            await client.append(STREAM, [types.to_event(Placed()) for _ in range(2)], labels=["ada"])
             timer = Timer("reminder", datetime(2020, 1, 1, tzinfo=UTC), NewEvent.json("Reminded"))
             await client.append("cart-1", [], timers=[timer])
             await client.set_retention([RetentionPolicy("order-", max_count=1)])
@@ -96,6 +114,18 @@ async def call_everything(client):
     await client.erase_by_label(["ada"], dry_run=True)
     async with client.subscribe(stream=STREAM) as subscription:
         await anext(aiter(subscription))
+
+
+async def load_with_a_snapshot_due(client):
+    orders = Aggregate(Typed(client, types), Order, lambda order, _: Order(order.events + 1), every=1)
+    async with asyncio.timeout(DEADLINE_S / 2):  # retries would last until the client's deadline
+        assert (await orders.load(STREAM)).state == Order(events=2)
+
+
+async def add_to_outbox(url, stream):
+    async with asyncpg.create_pool(url, min_size=0) as pool, pool.acquire() as connection:
+        await Outbox().create_async(connection)
+        await Outbox().append_async(connection, stream, NewEvent.json("Noted"))
 
 
 def test_the_lists_are_complete():
@@ -129,10 +159,12 @@ def test_no_reading_command_or_call_writes_even_after_a_restore(server, capsys):
     asyncio.run(call(command_client(server.dsn)))
 
 
-async def test_a_client_reads_a_physical_standby(server):
+async def test_a_client_reads_a_physical_standby(server, caplog):
     with server.standby() as standby:
         async with Client(standby.dsn, timeout_s=DEADLINE_S) as client:
             await call_everything(client)
+            await load_with_a_snapshot_due(client)
+        assert "scavenging failed" not in caplog.text
         async with Store(standby.dsn, maintains=False, only_reads=True) as store:
             assert "standby" in await store.why_read_only()
 
@@ -140,6 +172,7 @@ async def test_a_client_reads_a_physical_standby(server):
 @pytest.mark.parametrize("disables", [True, False])
 async def test_an_upgrade_by_logical_replication_keeps_read_models_and_cursors(server, disables):
     green = server.dsn.replace("/postgres?", "/green?")
+    await add_to_outbox(server.dsn, "earlier")
     server.psql(f"CREATE DATABASE green;\n\\c green\n{server._run('pg_dump', '--schema-only', server.dsn)}")
     server.psql(
         "CREATE PUBLICATION blue FOR ALL TABLES;"
@@ -150,6 +183,7 @@ async def test_an_upgrade_by_logical_replication_keeps_read_models_and_cursors(s
     await until(server, "bool_and(srsubstate IN ('r', 's')) FROM pg_subscription_rel", "green")
     async with Client(green, timeout_s=DEADLINE_S) as client:
         await call_everything(client)
+        await load_with_a_snapshot_due(client)
         async with Store(green, maintains=False) as store:
             assert await store.why_read_only() == "it is a logical replica"
             with pytest.raises(Unavailable):
@@ -178,6 +212,12 @@ async def test_an_upgrade_by_logical_replication_keeps_read_models_and_cursors(s
             assert (await anext(aiter(rest))).type == "Shipped"
             await until(server, "count(*) = 5 FROM handled", "green")
         await until(server, has_fired, "green")
+
+    (advance_sequence,) = re.findall(r"`(SELECT setval.*)`", MANUAL.read_text())
+    server.psql(f"\\c green\n{advance_sequence}")
+    await add_to_outbox(green, "later")
+    waiting = server.psql("\\c green\nSELECT stream FROM allsource_outbox ORDER BY id")
+    assert waiting.split() == ["earlier", "later"]
 
 
 async def test_a_crash_that_loses_nothing_logs_one_line(server, caplog):
