@@ -49,8 +49,7 @@ class PauseWatch:
 
 
 def pause_warnings(core: MultiRaft) -> Iterator[ClusterWarning]:
-    """A warning during a series of pauses. It does not fail `status --check`, because it outlasts its
-    cause, which may have been a drill."""
+    """A warning during a series of pauses. It fails `status --check` once a pause has caused a failover."""
     if core.pauses.are_repeated:
         series = sorted(core.pauses.series.items())
         counts = " and ".join(pluralize(count, _NOUNS[cause]) for cause, count in series)
@@ -59,6 +58,7 @@ def pause_warnings(core: MultiRaft) -> Iterator[ClusterWarning]:
             kind="pauses",
             message=f"{core.node_id} has recently had {counts} that exceeded suspicion_timeout",
             advice=" ".join([_YIELDS, *advice] if _yields(core) else advice),
+            fails_check=core.pauses.should_yield,
         )
 
 

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 import structlog
+from click import ClickException
 from structlog.testing import LogCapture
 
 from allsource.cli.admin import AdminError
@@ -85,7 +86,9 @@ async def test_a_pausing_node_is_named_and_holds_up_no_command():
             return progress([ClusterStatus.read(view.describe()) for view in cluster.views.values()])
 
         await until(lambda: seen().is_done and not seen().newest.owned_by("n3"))
-        check_health(seen())
+        with pytest.raises(ClickException, match="n3") as failed:
+            check_health(seen())
+        assert failed.value.exit_code == 3
         status = seen().newest
         assert node_rows(status)[2][1] == "up, pauses repeatedly"
         assert ["n3 has recently had 3 pauses" in warning.message for warning in status.warnings] == [True]
