@@ -8,13 +8,14 @@ handler's own load causes one in every call, and those beyond `FREE_REFUSALS` co
 from __future__ import annotations
 
 import asyncio
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 
 from allsource.client.consuming.database_errors import may_be_overload, store_outage_in
 from allsource.client.consuming.store import Access
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import AllsourceError
-from allsource.storage.model.stream_names.groups import probe_mark
+from allsource.storage.model.errors import AccessDenied, AllsourceError, NotFound
+from allsource.storage.model.stream_names.groups import parked_stream, probe_mark
 
 FREE_REFUSALS = 3
 """Each repetition can store the handler's events again, so there are few."""
@@ -24,7 +25,7 @@ class Overload:
     """The probes and the refused calls of one member."""
 
     def __init__(self, group: str) -> None:
-        self._mark = probe_mark(group)
+        self._group, self._mark = group, probe_mark(group)
         self._calling, self._probing = asyncio.Lock(), asyncio.Lock()
         self._probes = 0
         self._error: AllsourceError | None = None
@@ -46,7 +47,10 @@ class Overload:
             return self._error
 
     async def _write(self, access: Access, partition: int) -> AllsourceError | None:
+        links = parked_stream(self._group, partition, access.feed.partition_count)
         try:
+            with suppress(NotFound, AccessDenied):  # a rate limit refuses reads, but admits every mark
+                await access.store.read_stream(links, from_version=NUMBER_MAX, limit=1)
             mark = await access.store.read_mark(partition, self._mark)
             await access.store.move_marks(partition, [Mark(self._mark, mark.position + 1, mark.generation)])
         except AllsourceError as error:  # `MarkRefused` means that another member has written

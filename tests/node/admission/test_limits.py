@@ -16,6 +16,7 @@ import pytest
 import structlog
 
 from allsource.client import AccessDenied, Client, NewEvent, Unavailable
+from allsource.client.consuming.overload import Overload
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     ChunkSlice,
@@ -230,6 +231,17 @@ async def test_a_request_that_cannot_wait_is_told_which_limit_it_hit(node: Limit
         with pytest.raises(Overloaded) as caught:
             await client.read_stream("s", timeout_s=0.3)
         assert caught.value.details["limit"] == "events_per_s"
+
+
+async def test_a_consumers_probe_fails_while_another_client_has_used_up_the_rate(node: Limited) -> None:
+    """Otherwise the handler's refusals would count as attempts, although its load is not the cause."""
+    await node.goes_by(events_per_s=1)
+    async with node.client(timeout_s=60) as importer, node.client(timeout_s=60) as worker:
+        access = worker.group("g")._access
+        assert await Overload("g").probe(access) is None
+        await importer.append("s", events(60))
+        worker._timeout_s = 0.5
+        assert await Overload("g").probe(access) is not None
 
 
 async def test_requests_beyond_the_in_flight_limit_wait(node: Limited) -> None:
