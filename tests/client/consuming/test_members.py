@@ -441,6 +441,7 @@ async def test_a_claim_reads_only_the_currently_parked_events(
     for event in events:
         await parking.park(event, "not today", 1)
     for event in events[:6]:
+        await parking.replay_begins(event)
         await parking.replayed("s", event.position)
     left = await client.group("g").parked()
     await claimed()
