@@ -27,7 +27,7 @@ _LEFT_OUT = (
     " and export into a new file"
 )
 _KEPT = (
-    "allsource: this cluster keeps the ids of imported events. If later imports into the new cluster may"
+    "allsource: this store keeps the ids of imported events. If later imports into the new store may"
     " repeat these events, import this file with --keep-ids"
 )
 

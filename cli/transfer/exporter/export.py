@@ -340,7 +340,7 @@ class Export:
         """Raise `InvalidRequest` unless this run continues the export in the file."""
         foundings = {founding_digest(existing_header.export), founding_digest(header.export)} - {""}
         if existing_header.cluster_id != header.cluster_id or len(foundings) > 1:
-            raise InvalidRequest(f"{path} has events of another cluster; name another file")
+            raise InvalidRequest(f"{path} has events of another store; name another file")
         if existing_header.events != msgspec.json.decode(msgspec.json.encode(self._what)):
             raise InvalidRequest(
                 f"{path} was exported with {_options(existing_header.events)}, but this command has"

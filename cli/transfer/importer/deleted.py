@@ -37,7 +37,7 @@ from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 IDS_MAX = 1_000_000
 """About how many ids of stored events are cached. An evicted stream is read again."""
 _DELETED_ID = (
-    "the cluster has deleted an event with this id, and still knows the id. If the event is to stay"
+    "the store has deleted an event with this id, and still knows the id. If the event is to stay"
     " deleted, remove its line, and pass --partial for an export. Pass --undelete to store it with a new"
     " id, which also brings back every other deleted event of the input"
 )
@@ -450,6 +450,6 @@ def _may_be_erased(stream: str) -> StreamMismatch:
 
 def _would_reopen(stream: str) -> StreamMismatch:
     return StreamMismatch(
-        f"stream {stream!r} is deleted in the cluster, and this event would reopen it without the earlier"
+        f"stream {stream!r} is deleted in the store, and this event would reopen it without the earlier"
         " events of the input; pass --undelete to bring those back, or --skip-deleted to go on without them"
     )

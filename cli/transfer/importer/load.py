@@ -51,9 +51,7 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
     is_flag=True,
     help="Like --undelete, also for events that an erasure may cover.",
 )
-@click.option(
-    "--skip-deleted", is_flag=True, help="Accept that the cluster has deleted events of the file."
-)
+@click.option("--skip-deleted", is_flag=True, help="Accept that the store has deleted events of the file.")
 @click.option(
     "--assume-deleted",
     metavar="STREAM",
@@ -100,7 +98,7 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
 @click.option(
     "--keep-ids/--forget-ids",
     default=None,
-    help="Whether the cluster keeps the events' ids after it has deleted them, so that no later import"
+    help="Whether the store keeps the events' ids after it has deleted them, so that no later import"
     " stores them again. By default it does, except for derived ids and an export of whole streams.",
 )
 @click.option("--encoding", metavar="NAME", callback=_text_encoding, help="The encoding, if not Unicode.")
@@ -129,10 +127,10 @@ def load(
     grown, run it again. A file is checked before the first write. An export is stored in the order of its
     original times, so that causes stay before their effects.
 
-    The export's pending timers are set last, and those that are overdue then fire. The cluster that made
+    The export's pending timers are set last, and those that are overdue then fire. The store that made
     the export keeps its own.
 
-    Events that the cluster has deleted stay deleted, and the import exits with status 1 unless you pass
+    Events that the store has deleted stay deleted, and the import exits with status 1 unless you pass
     --skip-deleted. --undelete appends them to the ends of their streams, and prints their new versions. It
     also spares the events that the file itself deletes, unless it deletes them forever.
 

@@ -39,7 +39,7 @@ class ImportReport:
         if known := self.passed + sum(storing.known for storing in storings):
             words.append(f"{pluralize(known, 'was', 'were')} there already")
         if deleted := sum(storing.deleted.skipped for storing in storings):
-            words.append(f"{deleted:,} skipped because the cluster has deleted {_them(deleted)}")
+            words.append(f"{deleted:,} skipped because the store has deleted {_them(deleted)}")
         if self._reader.repeated:
             words.append(f"{self._reader.repeated:,} were repeated in the input")
         if streams := len({stream for storing in storings for stream in storing.removed_from}):
@@ -50,7 +50,7 @@ class ImportReport:
             (sum(timers.skipped for timers in self.timers), "skipped in streams that are deleted forever"),
             (
                 sum(timers.outdated for timers in self.timers),
-                "skipped because the cluster has a later state",
+                "skipped because the store has a later state",
             ),
             (self.skipped_timers, "skipped"),
             (sum(timers.ended for timers in self.timers), "ended"),
@@ -80,14 +80,14 @@ class ImportReport:
         self._warn_of_overlap()
         if edited := [place for each in self._storings for place in each.edited | each.deleted.edited]:
             warn(
-                f"{min(edited)}: the cluster has this event's id with other content, and keeps that"
+                f"{min(edited)}: the store has this event's id with other content, and keeps that"
                 f" ({pluralize(len(edited), 'such event')}). To store an edited event, give it a new id"
             )
         if places := [place for storing in self._storings for place in storing.other_schema]:
             warn(
-                f"{min(places)}: the cluster has this event with another schema version or none, and keeps"
+                f"{min(places)}: the store has this event with another schema version or none, and keeps"
                 f" that ({pluralize(len(places), 'such event')}). A stored event cannot change: to correct"
-                " the versions, import into another cluster"
+                " the versions, import into another store"
             )
 
     def _warn_of_overlap(self) -> None:
@@ -109,7 +109,7 @@ class ImportReport:
     def _warn_of_ids(self) -> None:
         if count := sum(storing.not_kept for storing in self._storings):
             warn(
-                f"an id occurs twice in a partition, so the cluster cannot keep the ids of"
+                f"an id occurs twice in a partition, so the store cannot keep the ids of"
                 f" {pluralize(count, 'event')}. After their deletion, another import may store them again"
             )
         if any(each.keep_ids and (self.passed or each.known or not each.new) for each in self._storings):
@@ -127,7 +127,7 @@ class ImportReport:
         if self._undelete:
             remedy = "A stream that is deleted forever takes no events: pass"
         return (
-            f"the cluster has deleted events of the input, in stream {streams[0]!r}{others}. {remedy}"
+            f"the store has deleted events of the input, in stream {streams[0]!r}{others}. {remedy}"
             " --skip-deleted to accept that"
         )
 

@@ -87,7 +87,7 @@ _GENERATED_MIN = 8
 _NEW_ID = "Give this line a new id, and repeat the import"
 _REUSED_ID = (
     f"{_NEW_ID}. Or, if the source has deleted the other event and"
-    " forgotten its id, export into a new file, and import that into a cluster without this stream"
+    " forgotten its id, export into a new file, and import that into a store without this stream"
 )
 _EARLIER_VERSION = (
     "an earlier version of the stream has this id. If an import with --partial has stored this event,"
@@ -669,7 +669,7 @@ class Storing:
                 return existing
             if not self._behind:
                 mismatch = StreamMismatch(
-                    f"stream {events[0].stream!r} has other events in the cluster than in the file, at"
+                    f"stream {events[0].stream!r} has other events in the store than in the file, at"
                     f" version {events[0].version} or before; pass --behind to append the file's events"
                     " after them, or --partial if you removed lines from the export"
                 )

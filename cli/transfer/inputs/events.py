@@ -62,7 +62,7 @@ _NOT_STORED = {
     "timestamp": "events get the time of the import without --keep-times",
     "partition": "the stream's name determines the partition",
     "tag": "a tag is the {part} of the stream's name",
-    "tag_number": "the cluster numbers the events of a tag",
+    "tag_number": "the store numbers the events of a tag",
 }
 """Keys of an exported event that another program may use for its own data."""
 _LABELS_AS_DATA = (
@@ -70,9 +70,7 @@ _LABELS_AS_DATA = (
     " fields stream, type and timestamp, and pass --keep-times in place of --stream, --type and --time"
 )
 _ID_NOT_STORED = "'id' is no UUID, so only its hash is stored. To keep it, copy it into 'metadata'"
-_NOT_AGAIN = (
-    "Do that only for other events or another cluster: this one could store the edited events twice"
-)
+_NOT_AGAIN = "Do that only for other events or another store: this one could store the edited events twice"
 
 
 class Derivation(NamedTuple):

@@ -84,16 +84,16 @@ _MAY_BE_EDITED = (
 _OTHER_READING = (
     "stream {stream!r} has this event from an import with another --stream, --stream-name, --type, --time,"
     " --date, --time-format, --encoding or --schema-version, so these options would store it twice. Repeat"
-    " the earlier options, with --new-times if the cluster cannot take the times. If they cannot read the"
+    " the earlier options, with --new-times if the store cannot take the times. If they cannot read the"
     " new events, import only those, from a file of their own. To replace the imported events, delete their"
-    " streams first, and add --new-times --undelete. The original times need another cluster"
+    " streams first, and add --new-times --undelete. The original times need another store"
 )
 _OTHER_NAME = (
     "stream {earlier!r} may have this event, because another --encoding reads the name {stream!r} that way."
     " If these are other events that only look the same, give each a new UUID in a field 'id', and repeat"
     " the import. If you have imported this input before, repeat the earlier --encoding. Only if that was"
     " wrong, delete the streams that it has misread, such as {earlier!r}, and add --new-times --undelete."
-    " The original times need another cluster"
+    " The original times need another store"
 )
 _SIMILAR_NAME = (
     "{place}: stream {earlier!r} may have an equal event, and another --encoding reads the name {stream!r}"

@@ -71,7 +71,7 @@ _MAY_REMAIN = (
     " the events with the source, and truncate or erase the copies"
 )
 _OTHER_EVENTS = (
-    "the input deletes events of stream {!r}, which has other events in the cluster; nothing was removed"
+    "the input deletes events of stream {!r}, which has other events in the store; nothing was removed"
     " from it. Pass --behind to keep them"
 )
 _NOT_RECORDED = (

@@ -93,7 +93,7 @@ _CANCELLATIONS_DENIED = (
     " may not read all streams with the export's prefix. After an import, start those groups at the end"
 )
 _UNKNOWN_ORIGIN = (
-    "allsource: the cluster keeps {} that the export lacks, such as {!r} of stream {!r}. If an older"
+    "allsource: the store keeps {} that the export lacks, such as {!r} of stream {!r}. If an older"
     " export of this source has set such a timer, its original may have ended. Look it up in the source,"
     " and cancel it if so; or continue that export, and import it"
 )
@@ -514,7 +514,7 @@ class InputTimers:
             if any(not is_same or each.all_partitions for each in own)
         ]
         for streams, why in (
-            (missing, "the event that it handled last is not in the cluster, or cannot be read"),
+            (missing, "the event that it handled last is not in the store, or cannot be read"),
             (by_time if is_unordered else [], "--unordered has not kept the order between partitions"),
         ):
             if streams:

@@ -410,7 +410,7 @@ def test_an_older_export_revives_no_timer_after_a_newer_one(start, count):
         source.write(lines)
         said = target.load()
         assert pending(target) == pending(source)
-        assert (f"{4 * count:,} timers skipped because the cluster has a later state" in said) == (
+        assert (f"{4 * count:,} timers skipped because the store has a later state" in said) == (
             lines is older
         )
     assert target.verify() == []
@@ -625,7 +625,7 @@ def test_an_older_export_sets_no_timer_whose_event_a_later_one_has_brought(start
     source.write(as_of_release_0_4(newer) if is_old else newer)
     target.load(*([] if is_old else ["--skip-timers"]))
     source.write(as_of_release_0_4(older) if is_old else older)
-    assert "2 timers skipped because the cluster has a later state" in target.load()
+    assert "2 timers skipped because the store has a later state" in target.load()
     assert (pending(target), target.state("a")) == (pending(source), source.state("a"))
 
 

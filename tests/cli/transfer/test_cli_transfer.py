@@ -191,7 +191,7 @@ async def test_an_export_resumes_only_with_its_original_options(
     assert await exported(target, file, type=("T1",)) == 5
     with pytest.raises(InvalidRequest, match=r"--type T1, but this command has no options"):
         await exported(target, file)
-    with pytest.raises(InvalidRequest, match="another cluster"):
+    with pytest.raises(InvalidRequest, match="another store"):
         await exported(other, file, type=("T1",))
     for _ in range(2):
         await imported(other, file)
@@ -230,5 +230,5 @@ async def test_an_export_does_not_resume_in_a_cluster_that_was_founded_again(
     await exported(target, file)
     export_id = json.loads(file.read_text().partition("\n")[0])["export"]
     file.write_text(file.read_text().replace(export_id, new_export_id("another founding")))
-    with pytest.raises(InvalidRequest, match="another cluster"):
+    with pytest.raises(InvalidRequest, match="another store"):
         await exported(target, file)

@@ -233,7 +233,7 @@ def test_deletions_find_events_that_were_stored_at_other_versions(source, target
     assert target.data("s") == {2: 3, 3: None}
     assert target.data("merged") == {1: "own", 2: None, 3: 3, 4: None}
     assert target.load() == (
-        "0 events imported, 5 were there already, 1 skipped because the cluster has deleted it"
+        "0 events imported, 5 were there already, 1 skipped because the store has deleted it"
     )
 
 
@@ -353,7 +353,7 @@ def test_a_mirror_with_its_own_retention_keeps_importing(source, start):
     target.db.truncate("s", 3)
     source.add("s", 3)
     source.export()
-    assert target.load() == "1 event imported, 2 skipped because the cluster has deleted them"
+    assert target.load() == "1 event imported, 2 skipped because the store has deleted them"
     assert target.data("s") == {3: 3}
 
 
