@@ -22,7 +22,7 @@ _SHOWN = reprlib.Repr()
 _SHOWN.maxstring = _SHOWN.maxother = 60
 _SEARCHED = reprlib.Repr()
 _SEARCHED.maxstring = _SEARCHED.maxother = 2000
-_PASSWORD = re.compile(r"://[^/:]*:.*@|password\s*=")
+_PASSWORD = re.compile(r"://[^/:]*:.*@|password(\s*=|':)", re.IGNORECASE)
 
 
 def whole_number(name: str, value: object, low: int = 1, high: int = NUMBER_MAX) -> int:

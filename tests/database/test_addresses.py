@@ -30,6 +30,7 @@ def test_a_url_object_is_an_address(kind):
     [
         URL.encode(),
         [URL.encode()],
+        {"HOST": "db", "PASSWORD": "hunter2"},
         "a-scheme-that-messages-cut-short+driver://a-long-user-name:hunter2@db",
         "jdbc:postgresql://db?password=hunter2",
         make_url("mysql://a:hunter2@db"),
