@@ -76,7 +76,7 @@ async def _rebuild(
     loaded: list[Job], clear: Any, group: str | None, *, skip_deleted: bool, dry_run: bool
 ) -> None:
     async with AsyncExitStack() as stack:
-        job = _chosen(await start(loaded, stack, _leave_timers), group)
+        job = _chosen(await start(loaded, stack, partial(_leave_timers, only_reads=dry_run)), group)
         assert job.consumer is not None
         checked_table(job.consumer._options, clear)
         is_strict = job.consumer._options.on_deleted == "raise"
@@ -98,10 +98,10 @@ async def _rebuild(
         say(f"group {job.name} is rebuilt")
 
 
-def _leave_timers(job: Job) -> None:
+def _leave_timers(job: Job, *, only_reads: bool) -> None:
     """Keep a client that this command opens from firing a database's timers."""
     if job.consumer is not None and isinstance(client := job.consumer._access.store, Client):
-        without_maintenance(client)
+        without_maintenance(client, only_reads=only_reads)
 
 
 async def _check_deleted(given: Any, consumer: Consumer[Any], *, skip_deleted: bool) -> None:

@@ -35,6 +35,7 @@ from allsource.storage.model.errors import (
     MarkRefused,
     NotFound,
     OutcomeUnknown,
+    StorageFault,
     TooLarge,
     Unavailable,
     UpgradeRequired,
@@ -123,6 +124,23 @@ class LabelErasure:
         return sum(self.streams.values())
 
 
+class _Removals:
+    """Counts the commands that may have changed the store."""
+
+    def __init__(self, remove: Remove) -> None:
+        self._remove = remove
+        self.possible_changes = 0
+
+    async def send(self, command: Deletion) -> None:
+        self.possible_changes += 1
+        try:
+            await self._remove(command)
+        except StorageFault as error:
+            if error.code == StorageFault.code:  # a database checks its privileges only at a write
+                self.possible_changes -= 1
+            raise
+
+
 async def erase_by_label(
     first: FindEvents,
     partition_count: int,
@@ -153,14 +171,15 @@ async def erase_by_label(
         return LabelErasure(planned, is_restricted, pending.total())
     erased: Counter[str] = Counter()
     refusals: list[AllsourceError] = []
+    removals = _Removals(remove)
 
     async def cancel_timers(stream: str) -> None:
-        await remove(timer_erasure(stream, first.labels))
+        await removals.send(timer_erasure(stream, first.labels))
 
     async def erase_stream(stream: str) -> None:
         try:
             for command in erasures(stream, await _ranges_of(versions[stream])):
-                await remove(command)
+                await removals.send(command)
                 erased[stream] += sum(high - low + 1 for low, high in command.versions)
         except (TooLarge, UpgradeRequired) as error:  # a repeated call would never reach the others
             refusals.append(type(error)(f"stream {stream!r}: {error.message}", **error.details))
@@ -173,6 +192,8 @@ async def erase_by_label(
         if refusals:
             raise refusals[0]
     except AllsourceError as error:
+        if not removals.possible_changes:
+            raise
         raise _incomplete(sum(erased.values()), sum(planned.values()), error) from error
     if append is not None:
         await record_erasure(append)

@@ -3,15 +3,17 @@
 import asyncio
 import re
 import shlex
+import sys
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 
 import asyncpg
 import pytest
 
-from allsource import Client, NewEvent, PostgresTable, RetentionPolicy, Timer, Unavailable
+from allsource import Client, NewEvent, PostgresTable, RetentionPolicy, StorageFault, Timer, Unavailable
 from allsource.cli.app import run
 from allsource.cli.database_rules import ONLY_READ
 from allsource.client.client import without_maintenance
@@ -157,6 +159,30 @@ def test_no_reading_command_or_call_writes_even_after_a_restore(server, capsys):
 
     asyncio.run(call(Client(reader, timeout_s=DEADLINE_S)))
     asyncio.run(call(command_client(server.dsn)))
+
+
+def test_the_dry_run_of_a_rebuild_writes_nothing_after_a_restore(server, monkeypatch):
+    async def unused(*_):
+        raise AssertionError
+
+    async def model():
+        async with asyncpg.create_pool(server.dsn, min_size=0) as pool:
+            client = Client(server.dsn, timeout_s=DEADLINE_S)
+            yield client.consumer("model", prefix="order-", table=PostgresTable(pool))(unused)
+
+    monkeypatch.setitem(sys.modules, "dry_shop", SimpleNamespace(model=model, clear=unused))
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    server.psql(server.dump("allsource"))
+    before = next_transaction(server)
+    assert run(["rebuild", "dry_shop:model", "--clear", "dry_shop:clear", "--dry-run"]) == 0
+    assert next_transaction(server) == before
+
+
+async def test_an_erasure_without_the_privilege_fails_definitely(server):
+    server.psql("CREATE ROLE reader LOGIN IN ROLE pg_read_all_data")
+    async with Client(server.dsn.replace("postgres@", "reader@"), timeout_s=DEADLINE_S) as client:
+        with pytest.raises(StorageFault, match="permission denied"):
+            await client.erase_by_label(["ada"])
 
 
 async def test_a_client_reads_a_physical_standby(server, caplog):
