@@ -10,6 +10,7 @@ errors                 the client's own errors
 arguments              validates a call's arguments and builds its request, or a TLS context
 calls                  decides what one attempt's error means for the whole call (pure)
 call_tracking          starts and completes calls, on a cluster and on a database
+outcomes               records which clients have had requests accepted or refused
 dispatch               sends calls to nodes, and retries them until their deadline
 inflight               bounds the calls in flight
 paging, unpacking      reads of several pages, and their results, decompressed within bounds

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
+from functools import partial
 
 from allsource.client.calls import Call
 from allsource.client.errors import ClientClosed, ConnectionRefused
 from allsource.client.inflight import InflightLimit
+from allsource.client.outcomes import RECORDING
 from allsource.cluster.protocol.requests import PageRead, Request, Result
 from allsource.storage.model.clock import HybridClock
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
@@ -53,6 +55,8 @@ class CallTracker(ABC):
         """Send a call that the in-flight limit has admitted. Its `future` gets the result or an
         `AllsourceError`."""
         call = self._new_call(request, partition, timeout_s, size, local)
+        if (outcomes := RECORDING.get()) is not None:
+            call.future.add_done_callback(partial(outcomes.add, self, writes=call.writes))
         if self._closed:
             self._settle(call, ClientClosed("this client is closed"))
         else:

@@ -377,7 +377,8 @@ class Attempts:
                         return _Discarded()
                     if crashes is not None:
                         await self._record(crashes + 1)
-                    error = await self._call(events, context)
+                    with allowance.recording():
+                        error = await self._call(events, context)
                     if crashes is not None:  # before another call can crash the process
                         await self._record(0 if error is None else crashes)
                 finally:
@@ -407,6 +408,7 @@ class Attempts:
             self._given_up,
             events=events,
             probe_store=self._probe_store,
+            is_blocked=self._shared.overload.is_blocked,
         )
         if self._position.release_if_doubtful():
             raise RetryAbandoned

@@ -31,7 +31,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from enum import Enum, auto
 from math import inf
 from random import SystemRandom
@@ -51,6 +51,7 @@ from allsource.client.consuming.overload import FREE_REFUSALS
 from allsource.client.consuming.retry import RetryAbandoned, pause, unless_given_up
 from allsource.client.consuming.retry_reports import Report
 from allsource.client.errors import Park, RetryAfter
+from allsource.client.outcomes import Outcomes
 from allsource.storage.model.arguments import is_async
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
@@ -109,7 +110,14 @@ class Allowance:
         """How often it was repeated for a cause that has no bound."""
         self.refusals = 0
         """How often in a row it may have overloaded the store."""
+        self.outcomes: Outcomes | None = None
+        """Those of the requests in its last repetition after a refusal."""
         self.renew()
+
+    def recording(self) -> AbstractContextManager[None]:
+        """Surrounds a call. A first refusal never counts, so ordinary calls avoid the cost."""
+        self.outcomes = Outcomes() if self.refusals else None
+        return self.outcomes.recording() if self.outcomes else nullcontext()
 
     def renew(self) -> None:
         """Start again, because an outage has left new dead connections."""
@@ -363,6 +371,7 @@ async def wait_out(
     *,
     events: Sequence[Event],
     probe_store: Callable[[], Awaitable[AllsourceError | None]] | None,
+    is_blocked: Callable[[Outcomes], bool],
 ) -> Outage | None:
     """Decide whether a handler's failure is an attempt, and return None if it is. Otherwise wait until the
     call is to be repeated. Without `probe_store`, the store's errors count. Raises `RetryAbandoned`."""
@@ -391,6 +400,8 @@ async def wait_out(
         await wait(refusal)
     if given_up.is_set():
         raise RetryAbandoned
+    if allowance.outcomes and is_blocked(allowance.outcomes):
+        return Outage.STORE
     allowance.refusals += 1
     return Outage.STORE if allowance.refusals <= FREE_REFUSALS else None
 

@@ -4,6 +4,8 @@ outages of a read model's database, for each kind of table."""
 import asyncio
 import sqlite3
 from contextlib import closing, suppress
+from copy import copy
+from functools import partial
 
 import asyncpg
 import psycopg
@@ -13,6 +15,7 @@ from allsource.client import Backoff, HandlerFailed, NewEvent, Park, PartitionLo
 from allsource.client.consuming import consumer, outages, retry_reports, shared_state
 from allsource.client.consuming.database_errors import store_outage_in
 from allsource.client.consuming.overload import FREE_REFUSALS, Overload
+from allsource.client.dispatch import Dispatcher
 from allsource.client.errors import ClientClosed, WaitTimeout
 from allsource.cluster.consumer_groups import coordinator
 from allsource.storage.model import errors
@@ -375,10 +378,12 @@ async def test_a_second_cancellation_reaches_a_handler_that_hangs_in_its_cleanup
 
 # 7. A handler that overloads the store succeeds, or uses up its attempts.
 
+RATE_LIMIT = errors.Overloaded("rate", limit="events_per_s")
+NO_RESPONSE = OutcomeUnknown("no response")
 OVERLOADS = [
-    errors.Overloaded("rate", limit="events_per_s"),
+    RATE_LIMIT,
     errors.QueueFull("now"),
-    OutcomeUnknown("no response"),
+    NO_RESPONSE,
     Unavailable("a read had no response", reason="no_response"),
 ]
 
@@ -464,3 +469,56 @@ async def test_the_probe_notices_a_lock_that_blocks_appends(node, client, table)
             assert await Overload("g").probe(access) is not None
         finally:
             await locker.close()
+
+
+def refuse_appends(monkeypatch, stream, error):
+    """Nodes answer each append to the stream with this error."""
+    send = Dispatcher._send
+
+    def send_or_refuse(dispatcher, call):
+        if call.writes and any(part.stream == stream for part in call.request.parts):
+            dispatcher._settle(call, copy(error))
+        else:
+            send(dispatcher, call)
+
+    monkeypatch.setattr(Dispatcher, "_send", send_or_refuse)
+
+
+@on_a_node
+@pytest.mark.parametrize(
+    ("writer", "error", "first_step", "counts"),
+    [
+        ("own", RATE_LIMIT, None, False),
+        ("own", RATE_LIMIT, "read", True),
+        ("own", NO_RESPONSE, None, True),
+        ("other", RATE_LIMIT, "own append", False),
+        ("other", RATE_LIMIT, "append", True),
+        ("other", NO_RESPONSE, "read", False),
+        ("other", NO_RESPONSE, "append", True),
+        ("blocking", NO_RESPONSE, None, False),
+    ],
+    ids=str,
+)
+async def test_a_refusal_counts_only_if_its_client_has_had_a_success(
+    node, client, monkeypatch, writer, error, first_step, counts
+):
+    refuse_appends(monkeypatch, "refused", error)
+    calls = []
+
+    @client.consumer("g", prefix="s", retry=ONCE, poison="park")
+    async def handle(event, context):
+        calls.append(event)
+        if len(calls) > 2 * FREE_REFUSALS:
+            return
+        store = client if writer == "own" else other
+        if first_step == "read":
+            await store.read_stream("s")
+        elif first_step:
+            await (client if first_step == "own append" else store).append("out", NewEvent.json("T"))
+        append = partial(asyncio.to_thread, blocking.append) if writer == "blocking" else store.append
+        await append("refused", NewEvent.json("T"))
+
+    with closing(node.blocking_client(timeout_s=60)) as blocking:
+        async with node.client(timeout_s=60) as other, running(handle):
+            await (until_parked(client, 1) if counts else caught_up(client))
+    assert len(calls) == (FREE_REFUSALS if counts else 2 * FREE_REFUSALS) + 1

@@ -1,0 +1,53 @@
+"""Records which clients have had requests accepted or refused within a context.
+
+A handler can use any client, with another user or another store, and an error does not name its client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Literal
+
+from allsource.storage.model.errors import OutcomeUnknown, Unavailable
+
+_RATES = ("events_per_s", "bytes_per_s")
+_Kind = Literal["read", "write", "rate"]
+"""A lock can block only writes, while a rate limit refuses reads and writes alike."""
+
+RECORDING: ContextVar[Outcomes | None] = ContextVar("outcomes", default=None)
+
+
+class Outcomes:
+    """The kinds of success and of temporary error that each client has had. Any thread may add to it."""
+
+    def __init__(self) -> None:
+        self._accepted: set[tuple[object, _Kind]] = set()
+        self._refused: set[tuple[object, _Kind]] = set()
+
+    @contextmanager
+    def recording(self) -> Iterator[None]:
+        """Record the requests that start in this block, or in a copy of its context."""
+        token = RECORDING.set(self)
+        try:
+            yield
+        finally:
+            RECORDING.reset(token)
+
+    def add(self, client: object, request: asyncio.Future[Any], *, writes: bool) -> None:
+        """Record a request that has ended."""
+        if request.cancelled():
+            return
+        kind: _Kind = "write" if writes else "read"
+        if (error := request.exception()) is None:
+            self._accepted.update([(client, kind), (client, "read"), (client, "rate")])
+        elif isinstance(error, Unavailable | OutcomeUnknown):
+            self._refused.add((client, "rate" if error.details.get("limit") in _RATES else kind))
+
+    def has_blocked_client(self, probe: Outcomes) -> bool:
+        """Whether a client has had a refusal without a success of that kind, here or in the probe. The
+        probe proves nothing about a rate limit, which others can use up again at once."""
+        refused = self._refused - self._accepted
+        return any(kind == "rate" or (client, kind) not in probe._accepted for client, kind in refused)
