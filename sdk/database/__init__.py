@@ -7,6 +7,8 @@ Modules
     dispatch    passes a client's calls to the service's thread
     service     takes a call through its queue and its retries, until its deadline
     queues      shares a few connections among many calls
+    batches     lets concurrent calls share a statement
+    appends     orders appends, and batches the small ones
     store       the repository, with the requests that it can serve itself
     pages       pages of events, and the lag of a group
     listings    the pages that only `export` and searches by id need, and timers

@@ -19,11 +19,11 @@ from allsource.client.errors import ClientClosed, ConnectionRefused
 from allsource.cluster.protocol import requests
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, PageRead, Result
 from allsource.database import listings, pages
+from allsource.database.appends import Appends
 from allsource.database.heartbeats import GroupLog
 from allsource.database.long_polls import LongPolls
 from allsource.database.queues import BatchedRead, CallQueue, Tasks
 from allsource.database.store import Store
-from allsource.storage.embedded.append_order import PartitionTurns
 from allsource.storage.model.appends.append_results import unknown_because
 from allsource.storage.model.clock import newest_timestamp
 from allsource.storage.model.errors import AllsourceError, Overloaded, StorageFault, Unavailable
@@ -66,7 +66,7 @@ class Service:
         self._queues: dict[object, CallQueue] = defaultdict(
             partial(CallQueue, self._tasks, store.pool_size)
         )
-        self._turns: dict[str, PartitionTurns] = defaultdict(PartitionTurns)
+        self._appends = {kind: Appends(store, self._tasks) for kind in ("events", "positions")}
         self._marks = BatchedRead(self._tasks, store.marks)
         self._heads = BatchedRead(self._tasks, partial(pages.heads, store))
         self._polls = LongPolls(store, self._tasks)
@@ -148,16 +148,15 @@ class Service:
     async def _append(self, call: Call, deadline: asyncio.Timeout) -> AppendResult:
         request = call.request
         assert isinstance(request, AppendRequest)
+        start_by = deadline.when()
 
-        def begin() -> Coroutine[Any, Any, AppendResult]:
-            call.sent_at = asyncio.get_running_loop().time()
-            self._move(deadline, call.deadline)
-            return self._store.appended(request, call.partition)
+        def set_sent(is_sent: bool) -> None:
+            call.sent_at = asyncio.get_running_loop().time() if is_sent else 0.0
+            self._move(deadline, call.deadline if is_sent else start_by)
 
         # Members and relays address the partition whose marks they move.
         kind = "positions" if request.marks and request.partition >= 0 else "events"
-        async with self._turns[kind].take(call.partition):  # so that a locked partition takes one slot
-            return await self._queues[kind].run(begin)
+        return await self._appends[kind].run(request, call.partition, set_sent)
 
     async def _read(self, call: Call) -> Result:
         read = call.request

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import Any, Self, TypeVar
 
 from allsource.cluster.protocol.requests import (
@@ -40,6 +40,8 @@ from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.reads.finding import Found, Search
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.postgres.driver import IS_WRITABLE, untraced
+from allsource.storage.postgres.failures import connection_errors
+from allsource.storage.postgres.group_commit import Deferred, SmallAppend, Verdict, can_share, store_all
 from allsource.storage.postgres.migrate import allow_deletions, take_turn
 from allsource.storage.postgres.moving import MAY_HAVE_MOVED, check_not_moved
 from allsource.storage.postgres.pool import Pool
@@ -226,6 +228,36 @@ class Store(PostgresEventStreamRepository):
         if result.streams:
             self.has_appended.set()
         return result
+
+    def as_small(self, request: AppendRequest, partition: int) -> SmallAppend | None:
+        """The validated append, or None if it needs `appended`. Only that method switches a replica over,
+        and handles a time that may be too far ahead."""
+        after_us = max(request.after_us, self._clock.after_us(partition))
+        if after_us > min(self._stored_us, self._server_clock.bounded(after_us)):
+            return None
+        if self._pool.histories.is_replica or not (self._has_label_tables and can_share(request)):
+            return None
+        return SmallAppend(partition, request, check_append(request, self._limits), after_us)
+
+    async def append_all(self, appends: list[SmallAppend], *, waits: bool) -> list[Verdict]:
+        """See `store_all`. If the server refuses the statement, each append needs a transaction, so that
+        only the caller who has caused the error gets it."""
+
+        def work(connection: Any) -> Awaitable[list[Verdict]]:
+            return store_all(connection, appends, self._clock_us(), self._history, waits=waits)
+
+        async with self._turn(appends[0].partition) if waits else nullcontext(), self._writers:
+            await self._verify_clock()
+            try:
+                verdicts = await self._pool.autocommit(work)
+            except connection_errors():
+                return [Deferred.NEEDS_TRANSACTION] * len(appends)
+        results = [each for each in verdicts if isinstance(each, AppendResult)]
+        for result in results:
+            self._advance(result.timestamp_us, result.partition)
+        if results and results[0].streams:
+            self.has_appended.set()
+        return verdicts
 
     async def marks(self, keys: list[tuple[int, str]]) -> list[MarkState]:
         """The marks with these partitions and names. A position takes the place of the log index."""

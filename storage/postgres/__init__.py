@@ -16,6 +16,7 @@ Shared modules
 Modules of the repository
     repository     `PostgresEventStreamRepository`, which many processes can share
     appending      one append as one transaction
+    group_commit   the small appends of many callers as one statement
     scavenging     applies retention, forgets the ids of deleted events, and purges
     group_positions  reads how far the consumer groups are, for retention
     stored_errors  removes the errors that groups have stored about removed events

@@ -92,7 +92,7 @@ _DELETED = """
     ORDER BY position
 """
 _REOPEN = "SET LOCAL allsource.reopens = on"
-_MARKS_WITHOUT_ROWS = (ARCHIVE_MARKS, TIMER_MARKS)
+MARKS_WITHOUT_ROWS = (ARCHIVE_MARKS, TIMER_MARKS)
 """The prefixes of the marks that only a log needs."""
 
 
@@ -105,7 +105,7 @@ class LongSearch(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class _Log:
+class LockedState:
     """The view of a partition that `model.appends.decision.decide` gets under the lock. There is no log, so
     a `Place` holds the append's position instead of a log index."""
 
@@ -151,7 +151,7 @@ class _Log:
         return self.tags[tag], 0
 
     def mark(self, name: str) -> MarkAt | None:
-        if name not in self.marks and not name.startswith(_MARKS_WITHOUT_ROWS):
+        if name not in self.marks and not name.startswith(MARKS_WITHOUT_ROWS):
             raise AssertionError(f"the decision needs the mark {name!r}; add it to `_marks_to_fetch`")
         return self.marks.get(name)
 
@@ -231,7 +231,7 @@ class Appending:
         if before is None:
             return None
         position, version, timestamp_us = before
-        decided = decide(self.request, self.checked, _Log({stream: version}, None, {}, {}))
+        decided = decide(self.request, self.checked, LockedState({stream: version}, None, {}, {}))
         if isinstance(decided, ExpectationFailed):
             raise decided.error
         assert isinstance(decided, NewAppend), "the unique index of ids accepted the append"
@@ -289,7 +289,7 @@ class Appending:
         given_us = given_us if is_new or not request.parts else None
         return time_of_append(self.partition, given_us, newest_us, self.clock_us(), request.after_us)
 
-    async def _skip(self, connection: Any, log: _Log, position: int, timestamp_us: int) -> int:
+    async def _skip(self, connection: Any, log: LockedState, position: int, timestamp_us: int) -> int:
         """Store the versions that a deletion skips, and return the partition's last position."""
         parts = self.request.remembered.parts if self.request.remembered else ()
         unused = await self._unused(connection, [part.first_id for part in parts])
@@ -314,7 +314,9 @@ class Appending:
         elif any(PARKED in part.types for part in new.parts):
             await remove_from_links(connection, self.partition, after=new.first_position - 1)
 
-    async def _delete(self, connection: Any, command: Deletion, log: _Log, timestamp_us: int) -> None:
+    async def _delete(
+        self, connection: Any, command: Deletion, log: LockedState, timestamp_us: int
+    ) -> None:
         before = log.records[command.stream]
         after = applied(command, before.state, abs(log.versions[command.stream]))
         assert isinstance(after, DeletionState), "`decide` accepted the command"
@@ -323,7 +325,7 @@ class Appending:
         await deleting.remember(connection, change, max(timestamp_us, from_us))
         await deleting.apply(connection, [change])
 
-    async def _look(self, connection: Any, command: Deletion | None) -> tuple[_Log, int, int]:
+    async def _look(self, connection: Any, command: Deletion | None) -> tuple[LockedState, int, int]:
         """Lock the partition, and return its state, last position and last timestamp."""
         streams = [part.stream for part in self.request.parts] + ([command.stream] if command else [])
         ids = [UUID(bytes=part.first_id) for part in self.checked]
@@ -337,11 +339,11 @@ class Appending:
         heads = dict(zip(streams, versions, strict=True))
         asked = [command.stream] if command else [name for name, version in heads.items() if version < 0]
         records = await deleting.records(connection, [(self.partition, s) for s in asked]) if asked else []
-        log = _Log(
+        log = LockedState(
             heads,
             None if known is None else Place(known, 0),
             dict(zip(tags, numbers, strict=True)) if tags else {},
-            _marks(names, *marks) if names else {},
+            marks_in(names, *marks) if names else {},
             dict(zip(asked, records, strict=True)),
             history_id=self.history,
         )
@@ -434,9 +436,10 @@ def _marks_to_fetch(request: AppendRequest, command: Deletion | None) -> list[st
     return names
 
 
-def _marks(
+def marks_in(
     names: Sequence[str], positions: Sequence[int], generations: Sequence[int], appends: Sequence[int]
 ) -> dict[str, MarkAt | None]:
+    """The marks in a result of `lock_for_append`."""
     return {
         name: None if position is None else MarkAt(position, generation, append, 0)
         for name, position, generation, append in zip(names, positions, generations, appends, strict=True)

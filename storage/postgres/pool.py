@@ -368,6 +368,33 @@ class Pool:
                     raise
         raise AssertionError("the last attempt returns or raises")
 
+    async def autocommit(self, work: Callable[[Any], Awaitable[T]]) -> T:
+        """Like `transaction`, for work that runs one statement. It omits BEGIN and COMMIT, unless the
+        connection needs them for its settings or to check its history."""
+
+        async def attempt(connection: Any) -> T:
+            self._require_current(_opened(connection).histories.current)
+            if connection.begin != "BEGIN":
+                async with self._begun(connection):
+                    done = await work(connection)
+                await self._commit(connection)
+                return done
+            try:
+                return await work(connection)
+            except connection_errors() as error:
+                if is_lost(error):
+                    raise self._unknown_outcome(error) from error
+                raise
+
+        async with self.connection() as connection:
+            return await self._waiting_for_locks(connection, attempt)
+
+    def _unknown_outcome(self, error: BaseException) -> OutcomeUnknown:
+        return OutcomeUnknown(
+            f"the connection to {self._target.description} was lost during a commit ({error!r});"
+            " retry with the same event ids"
+        )
+
     async def without_time_limit(self, work: Callable[[Any, bool], Awaitable[T]]) -> T:
         """Call `work` with a connection that has no timeouts, and with whether that leads through a pooler.
         It may change the session, which ends afterwards."""
@@ -418,10 +445,7 @@ class Pool:
         except connection_errors() as error:
             if is_lost(error):
                 _drop(connection)  # it may still be in the transaction, and the pool does not check
-                raise OutcomeUnknown(
-                    f"the connection to {self._target.description} was lost during a commit ({error!r});"
-                    " retry with the same event ids"
-                ) from error
+                raise self._unknown_outcome(error) from error
             await _roll_back(connection)
             raise
         except BaseException:

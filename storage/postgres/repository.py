@@ -25,6 +25,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -267,10 +268,15 @@ class PostgresEventStreamRepository(EventStreamRepository):
             rows = await self._pool.fetch(f"SELECT current_version, {IS_LIVE} {_STREAM}", command.stream)
             version = next((version for version, is_live in rows if is_live), 0)
             raise WrongExpectedVersion(command.stream, show_expected(NEVER_MET), version)
+        async with self._turn(partition):
+            return await self._append_in_turn(partition, request, checked)
+
+    @asynccontextmanager
+    async def _turn(self, partition: int) -> AsyncIterator[None]:
         try:
             async with asyncio.timeout(self._turn_timeout_s) as waiting, self._turns.take(partition):
                 waiting.reschedule(None)
-                return await self._append_in_turn(partition, request, checked)
+                yield
         except TimeoutError:
             if not waiting.expired():
                 raise

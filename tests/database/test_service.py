@@ -222,8 +222,8 @@ async def test_calls_wait_out_a_crash_of_the_server(client, postgres_server):
 async def test_an_append_whose_commit_gets_no_response_is_stored_once(own_url):
     async with LossyProxy(own_url) as proxy, without_maintenance(Client(proxy.url, timeout_s=60)) as client:
         await client.append("s", NewEvent.json("A"))
-        proxy.swallow_answer_to(b"COMMIT")
-        assert not (await client.append("s", NewEvent.json("B"))).duplicate
+        proxy.swallow_answer_to(b"swallowed")
+        assert not (await client.append("s", NewEvent.json("B", "swallowed"))).duplicate
         assert await types_of(client, "s") == ["A", "B"]
 
 
@@ -266,7 +266,8 @@ async def test_a_blocked_event_loop_holds_no_lock(client, own_url, monkeypatch):
     with BlockingClient(own_url, timeout_s=60) as other:
         await client.append("s", NewEvent.json("First"))
         monkeypatch.setattr(Pool, "_commit", commit_late)
-        appending = asyncio.create_task(client.append("s", NewEvent.json("Second")))
+        in_transaction = client.append("s", NewEvent.json("Second"), cancel_timers=["t"])
+        appending = asyncio.create_task(in_transaction)
         await until(has_lock.is_set)
         is_blocked.set()
         wait_for(own_url, "SELECT count(*) FROM events", 2)  # which blocks this loop
@@ -301,13 +302,14 @@ async def test_a_locked_partition_delays_only_its_own_appends(client, own_url):
 
 
 async def test_the_outbox_drains_while_appends_queue(client, tmp_path, monkeypatch):
-    shop, appended, may_continue = Shop(f"sqlite:///{tmp_path}/shop.db"), Store.appended, threading.Event()
+    shop, may_continue = Shop(f"sqlite:///{tmp_path}/shop.db"), threading.Event()
+    append_all = Store.append_all
 
-    async def slowly(store, request, partition):
-        await until(lambda: bool(request.marks) or may_continue.is_set())
-        return await appended(store, request, partition)
+    async def slowly(store, appends, *, waits):
+        await until(lambda: bool(appends[0].request.marks) or may_continue.is_set())
+        return await append_all(store, appends, waits=waits)
 
-    monkeypatch.setattr(Store, "appended", slowly)
+    monkeypatch.setattr(Store, "append_all", slowly)
     flood = asyncio.gather(*[client.append(f"s{n % 50}", NewEvent.json("Queued")) for n in range(100)])
     shop.append("s0", "Relayed")
     await shop.drain(client)

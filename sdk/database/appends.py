@@ -1,0 +1,93 @@
+"""Orders a client's appends, and chooses between a shared statement and a transaction for each.
+
+The appends of a partition take turns, which keeps their order and gives a locked partition one place in a
+batch or a queue. An append of marks alone passes the turn on at once, and only delays later moves of the
+same marks. All groups of a process can therefore store their positions with one statement.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any
+
+from allsource.cluster.protocol.requests import AppendRequest, AppendResult
+from allsource.database.batches import Batches
+from allsource.database.queues import CallQueue, Tasks
+from allsource.database.store import Store
+from allsource.storage.embedded.append_order import PartitionTurns
+from allsource.storage.model.errors import Rejected
+from allsource.storage.postgres.group_commit import Deferred, SmallAppend, Verdict
+
+BATCH_MAX = 128
+
+SetSent = Callable[[bool], None]
+"""Told True before an append may take effect, and False once it is certain that it has not."""
+
+
+class Appends:
+    """One queue of appends."""
+
+    def __init__(self, store: Store, tasks: Tasks) -> None:
+        self._store = store
+        self._turns, self._transaction_turns = PartitionTurns(), PartitionTurns()
+        self._transactions = CallQueue(tasks, store.pool_size)
+        self._moving: dict[tuple[int, str], asyncio.Event] = {}
+        """The marks that are being moved outside a turn, and the end of each move."""
+        self._batches: dict[bool, Batches[tuple[SmallAppend, SetSent], Verdict]] = defaultdict(
+            lambda: Batches(tasks, partial(self._send, waits=False), BATCH_MAX, store.pool_size)
+        )
+        """For events, and for marks."""
+        self._locked: dict[tuple[bool, int], Batches[tuple[SmallAppend, SetSent], Verdict]] = defaultdict(
+            lambda: Batches(tasks, partial(self._send, waits=True), BATCH_MAX, 1)
+        )
+        """The same for each partition, for the appends that found it locked."""
+
+    async def run(self, request: AppendRequest, partition: int, set_sent: SetSent) -> AppendResult:
+        """Make one attempt to store the append."""
+        marks = {(partition, mark.name) for mark in request.marks}
+        async with self._turns.take(partition):
+            for mark in marks:
+                if mark in self._moving:
+                    await self._moving[mark].wait()
+            small = self._store.as_small(request, partition)
+            if small is None:
+                return await self._alone(request, partition, set_sent)
+            if request.parts:
+                return await self._shared(small, set_sent)
+            moved = asyncio.Event()
+            self._moving.update(dict.fromkeys(marks, moved))
+        try:
+            return await self._shared(small, set_sent)
+        finally:
+            for mark in marks:
+                del self._moving[mark]
+            moved.set()
+
+    async def _shared(self, append: SmallAppend, set_sent: SetSent) -> AppendResult:
+        has_events = bool(append.request.parts)
+        verdict = await self._batches[has_events].get((append, set_sent))
+        if verdict is Deferred.LOCKED:
+            set_sent(False)
+            verdict = await self._locked[has_events, append.partition].get((append, set_sent))
+        if isinstance(verdict, Deferred):
+            set_sent(False)
+            return await self._alone(append.request, append.partition, set_sent)
+        if isinstance(verdict, Rejected):
+            raise verdict
+        return verdict
+
+    async def _send(self, batch: list[tuple[SmallAppend, SetSent]], *, waits: bool) -> list[Verdict]:
+        for _, set_sent in batch:
+            set_sent(True)
+        return await self._store.append_all([append for append, _ in batch], waits=waits)
+
+    async def _alone(self, request: AppendRequest, partition: int, set_sent: SetSent) -> AppendResult:
+        def begin() -> Coroutine[Any, Any, AppendResult]:
+            set_sent(True)
+            return self._store.appended(request, partition)
+
+        async with self._transaction_turns.take(partition):
+            return await self._transactions.run(begin)

@@ -1,0 +1,68 @@
+"""Lets concurrent calls share a statement.
+
+The calls that arrive during one statement form the next, so a single caller never waits for a batch to
+fill. A call never joins a statement that has started, so it sees every earlier commit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Generic, TypeVar
+
+from allsource.database.queues import Tasks
+
+STALLED_S = 0.1
+"""After this time, a statement no longer delays the next one, because its connection may hang."""
+
+_Item = TypeVar("_Item")
+_T = TypeVar("_T")
+
+
+class Batches(Generic[_Item, _T]):
+    """Passes up to `size` items at a time to `run`, which returns a result for each. At most `width`
+    batches run at once, and all but one of them are stalled."""
+
+    def __init__(
+        self, tasks: Tasks, run: Callable[[list[_Item]], Awaitable[Sequence[_T]]], size: int, width: int
+    ) -> None:
+        self._tasks, self._run, self._size, self._free = tasks, run, size, width
+        self._waiting: OrderedDict[asyncio.Future[_T], _Item] = OrderedDict()
+        self._newest: asyncio.Task[None] | None = None
+        """The batch for which the next one waits."""
+
+    async def get(self, item: _Item) -> _T:
+        """The result for this item. Cancelling the call withdraws the item, unless its batch has begun."""
+        future: asyncio.Future[_T] = asyncio.get_running_loop().create_future()
+        self._waiting[future] = item
+        self._start_after(None)
+        try:
+            return await future
+        finally:
+            self._waiting.pop(future, None)
+
+    def _start_after(self, previous: asyncio.Task[None] | None) -> None:
+        if self._newest is previous:
+            self._newest = None
+        if self._waiting and self._free and self._newest is None:
+            self._free -= 1
+            self._newest = self._tasks.start(self._run_next())
+
+    async def _run_next(self) -> None:
+        taken = [self._waiting.popitem(last=False) for _ in range(min(self._size, len(self._waiting)))]
+        batch, task = {future: item for future, item in taken if not future.done()}, asyncio.current_task()
+        stall = asyncio.get_running_loop().call_later(STALLED_S, self._start_after, task)
+        try:
+            results = await self._run(list(batch.values())) if batch else ()
+            for future, result in zip(batch, results, strict=True):
+                if not future.done():
+                    future.set_result(result)
+        except Exception as error:
+            for future in batch:
+                if not future.done():
+                    future.set_exception(error)
+        finally:
+            stall.cancel()
+            self._free += 1
+        self._start_after(task)
