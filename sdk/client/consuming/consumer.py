@@ -26,7 +26,7 @@ from allsource.client.consuming.options import Context, Handle, Options, ReplayC
 from allsource.client.consuming.ordered_worker import OrderedWorker
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.positions import Positions, mark_positions
-from allsource.client.consuming.retry import RetryAbandoned, pause, persist
+from allsource.client.consuming.retry import RetryAbandoned, aligned, pause, persist
 from allsource.client.consuming.shared_state import Backlog, SharedState
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.errors import ClientClosed, HandlerFailed
@@ -59,6 +59,9 @@ RELEASE_BEATS = 3
 """For this many heartbeats, a rebuild waits until the members have released their partitions."""
 NOTICE_BEATS = 2
 """Within this many heartbeats, the members of a deleted group create it again."""
+_STEADY_BEATS = 3
+"""After this many equal responses, a member aligns its heartbeats with those of the other groups. During a
+handover, that would make the new holder learn of the release a whole period late."""
 _START_CHECK_S = 2.0
 """How long a member with `start="end"` looks for partitions without a position in an existing group."""
 SILENT_S = 5.0
@@ -375,8 +378,9 @@ class Consumer(Generic[_H]):
             share = await persist(lambda: self._beat(check), self._stop)
         except RetryAbandoned:
             return
-        version = share.version
+        version, previous, unchanged = share.version, share, 0
         while True:
+            previous, unchanged = share, unchanged + 1 if share == previous else 0
             if share.version != version:  # the group was changed, and perhaps its marks
                 version = share.version
                 for worker in self._held.values():
@@ -392,7 +396,8 @@ class Consumer(Generic[_H]):
             self._take_up(
                 share if check.may_work and not self._stop.is_set() else share._replace(partitions=())
             )
-            await pause(BEAT_S, self._wakeup)
+            is_steady = unchanged >= _STEADY_BEATS and bool(share.partitions)
+            await pause(aligned(BEAT_S) if is_steady else BEAT_S, self._wakeup)
             self._reap_workers()
             try:
                 share = await self._beat(check)

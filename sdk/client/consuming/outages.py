@@ -198,6 +198,7 @@ class Database:
         """How many probes in a row have failed."""
         self.epoch = 0
         """Rises whenever the database may have lost commits."""
+        self._troubled = asyncio.Event()
         self.checks_left = 0
         """For this many calls, a handler's return does not prove its commit (`last_commit`)."""
 
@@ -219,7 +220,17 @@ class Database:
                 " positions",
                 self._group,
             )
-            self.epoch += 1
+            self.begin_epoch()
+
+    def begin_epoch(self) -> None:
+        """Note that the database may have lost commits."""
+        self.epoch += 1
+        self._troubled.set()
+
+    async def next_trouble(self) -> None:
+        """Wait for the next failed probe or the next epoch."""
+        self._troubled.clear()
+        await self._troubled.wait()
 
     def note_commit(self) -> None:
         """Note that a handler has committed, which proves that the database is available."""
@@ -329,7 +340,8 @@ class Database:
         if self.error is None:
             self._down_at = self._remind_at = now
         if isinstance(error, RestoreInProgress):  # handlers could succeed, so the claims end now
-            self.epoch += 1
+            self.begin_epoch()
+        self._troubled.set()
         self.error, self.failures = error, self.failures + 1
         self._has_failed |= not is_timeout(error)
         if now >= self._remind_at:
@@ -351,7 +363,7 @@ class Database:
         if is_new:
             self._servers.append(server)
         if is_new or self._has_failed:
-            self.epoch += 1
+            self.begin_epoch()
         self._has_failed = False
 
 

@@ -2,7 +2,7 @@
 
 Events go to the handler in order: one at a time, or with `concurrency` in one queue for each stream. The
 group's mark moves to the end of the gapless handled prefix a few times a second, when the partition has
-caught up, and at the end.
+caught up, and at the end. A partition without events has no timer.
 
 The work ends in one of three ways. *Released*: the events in progress finish, the mark moves, and the next
 member may claim the partition. *Lost*: the mark rejects a move because another member has claimed it, and
@@ -45,7 +45,7 @@ from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.positions import ClaimPosition
 from allsource.client.consuming.prefetch import BoundedFeed, size_of, stage_bytes
 from allsource.client.consuming.release import Reason, Release
-from allsource.client.consuming.retry import FIRST_S, RetryAbandoned, pause, persist, unless_given_up
+from allsource.client.consuming.retry import FIRST_S, RetryAbandoned, aligned, pause, persist
 from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.consuming.shared_state import SharedState
 from allsource.client.consuming.stopping import Stopping
@@ -67,7 +67,7 @@ from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.reads.notices import Notice
-from allsource.storage.model.reads.subscriptions import EventSource, write_cursor
+from allsource.storage.model.reads.subscriptions import EventSource, Span, write_cursor
 from allsource.storage.model.stream_names.groups import (
     REPLAY_ASKED,
     mark_of_group,
@@ -90,6 +90,8 @@ class HandledPositions:
         self._open: dict[int, None] = {}
         """The positions in progress, in order."""
         self._reported = position
+        self.changed = asyncio.Event()
+        """Set whenever `position` may have advanced."""
 
     @property
     def position(self) -> int:
@@ -104,19 +106,25 @@ class HandledPositions:
     def begin(self, position: int) -> None:
         """Record that an event is in progress. Events start in order."""
         self._open[position] = None
+        if position > self._reached + 1:
+            self.changed.set()
         self._reached = position
 
     def done(self, position: int) -> None:
         """Record that an event is handled."""
         del self._open[position]
+        self.changed.set()
 
     def report(self, position: int) -> None:
         """Record that a call in progress has handled everything up to this position, however it ends."""
         self._reported = max(self._reported, position)
+        self.changed.set()
 
     def reach(self, position: int) -> None:
         """Record that there are no other events to handle up to this position."""
-        self._reached = max(self._reached, position)
+        if position > self._reached:
+            self._reached = position
+            self.changed.set()
 
 
 class PartitionWorker:
@@ -207,6 +215,7 @@ class PartitionWorker:
         is_caught_up = self.progress.is_idle and not self.behind
         if is_caught_up and not self._is_save_due.is_set() and self._shared.early_saves.take():
             self._is_save_due.set()
+            self.progress.changed.set()
 
     def give_up(self) -> None:
         """Finish the events in progress and release the partition."""
@@ -215,6 +224,7 @@ class PartitionWorker:
     def look_at_claim(self) -> None:
         """Check that the claim is still valid, because the group's mark may have been reset."""
         self._is_doubtful = True
+        self.progress.changed.set()
 
     async def run(self) -> None:
         """Run until the partition is released or lost. Raises `HandlerFailed` and permanent rejections."""
@@ -449,9 +459,8 @@ class PartitionWorker:
             on_deleted=self._options.on_deleted,
         )
         events.held_bytes_max = self._stage_bytes
-        async with events:
-            while fetched := await unless_given_up(events.next_span(), self._given_up):
-                span = fetched[1]
+        async with events, aclosing(self._spans_until_release(events)) as spans:
+            async for span in spans:
                 self.check_history(events.history_of(source))
                 self.newest = span.newest
                 if span.deleted:
@@ -473,6 +482,25 @@ class PartitionWorker:
                 if span.next > span.newest:
                     self.attempts.end_isolation()
                 self._update_unchecked()
+
+    async def _spans_until_release(self, events: Subscription) -> AsyncGenerator[Span, None]:
+        """One task ends the wait for all spans. `unless_given_up` would start two for each."""
+
+        async def close_at_release() -> None:
+            await self._given_up.wait()
+            await events.close()
+
+        closing = asyncio.create_task(close_at_release())
+        try:
+            while not self.is_releasing:
+                _, span = await events.next_span()
+                if not self.is_releasing:
+                    yield span
+        except AllsourceError:
+            if not self.is_releasing:
+                raise
+        finally:
+            closing.cancel()
 
     def check_history(self, history: int) -> None:
         """Raise `PartitionLost` unless the partition was claimed in this history."""
@@ -562,13 +590,15 @@ class PartitionWorker:
 
     async def _keep_marking(self) -> None:
         while True:
-            await pause(MARK_EVERY_S, self._is_save_due)
+            await pause(aligned(MARK_EVERY_S), self._is_save_due)
+            self.progress.changed.clear()
             self._is_save_due.clear()
             self.stopping.check()
             if self._is_doubtful:
                 self._is_doubtful = False
                 await self._check_claim()
             await self._move_mark()
+            await self.progress.changed.wait()
 
     async def _save_final_position(self) -> None:
         """Record the final position, and that the last attempt did not crash this process."""

@@ -58,6 +58,15 @@ async def unless_given_up(waiting: Awaitable[_T], given_up: asyncio.Event) -> _T
 
 async def pause(wait_s: float, given_up: asyncio.Event) -> None:
     """Wait for `wait_s`, or until `given_up` is set."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(wait_s):
-            await given_up.wait()
+    if not given_up.is_set():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                await given_up.wait()
+
+
+def aligned(period_s: float) -> float:
+    """Shorten a period, by a second at most, so that it ends at the same moment for all members of the
+    process. Their requests can then share a round trip."""
+    step_s = min(period_s, 1.0)
+    early_s = step_s / 100  # a timer can fire just before its time
+    return period_s + early_s - (asyncio.get_running_loop().time() + early_s) % step_s

@@ -25,7 +25,7 @@ from allsource.storage.model.errors import AllsourceError, HistoryChanged, Inval
 from allsource.storage.model.history import Lineage, common_end, founding_of, lineage_of, pairs_of
 
 WATCH_S = 1.0
-"""How often a claim looks at what its member knows of the database."""
+"""How often a claim looks at what its member knows of a database with an outage."""
 CHECKED_CALLS = 1000
 """See `Database.checks_left`."""
 _T = TypeVar("_T")
@@ -187,7 +187,8 @@ class RetryingTable:
                     report(waiting_for(error), database.failures)
                     await asyncio.sleep(WATCH_S)
             self.release_if_doubtful()
-            await asyncio.sleep(WATCH_S)
+            await database.next_trouble()
+            await asyncio.sleep(WATCH_S / 2)  # a failed call checks its commit before the release
 
     async def check_advance(self, group: str) -> None:
         """After a call, raise `PartitionLost` or `RetryAbandoned` if the table has refused an `advance`."""
@@ -208,7 +209,7 @@ class RetryingTable:
                 *(group, stored, partition, position),
             )
             self._database.checks_left = CHECKED_CALLS
-            self._database.epoch += 1
+            self._database.begin_epoch()
             self._release.begin(Reason.POSITION_IN_DOUBT)
             raise RetryAbandoned
 

@@ -1,0 +1,94 @@
+"""What a group costs while it is idle, and while its handler is frozen."""
+
+import asyncio
+import gc
+import sqlite3
+import tracemalloc
+from contextlib import closing
+
+import pytest
+
+from allsource import NewEvent, SqliteTable
+from allsource.client.consuming import consumer, partition_worker
+from allsource.client.consuming.retry import aligned
+from allsource.client.read_models import retrying_table
+from tests.client.consuming.members import caught_up, running
+from tests.support.stores import on_a_node
+from tests.waiting import DEADLINE_S, until
+
+
+@pytest.fixture
+async def client(new_store):
+    with new_store(partitions=2) as store:
+        async with store.client(timeout_s=60) as client:
+            yield client
+
+
+@on_a_node
+async def test_idle_partitions_do_not_wake_between_heartbeats(client, monkeypatch):
+    calls = []
+
+    def record(owner, name):
+        method = getattr(owner, name)
+        monkeypatch.setattr(
+            owner, name, lambda *given, **named: calls.append(name) or method(*given, **named)
+        )
+
+    monkeypatch.setattr(consumer, "BEAT_S", 0.02)
+    monkeypatch.setattr(partition_worker, "MARK_EVERY_S", 0.005)
+    monkeypatch.setattr(retrying_table, "WATCH_S", 0.005)
+    record(consumer.Consumer, "_beat")
+    record(partition_worker.PartitionWorker, "_move_mark")
+    record(retrying_table.RetryingTable, "release_if_doubtful")
+    with closing(sqlite3.connect(":memory:")) as connection:
+
+        @client.consumer("g", table=SqliteTable(connection), types=["Wanted"])
+        async def handle(event, context): ...
+
+        await client.append("s", NewEvent.json("Other"))
+        async with running(handle):
+            await caught_up(client)
+            calls.clear()
+            await until(lambda: calls[-10:] == ["_beat"] * 10)
+
+
+@pytest.mark.parametrize(("now", "end"), [(7.01, 7.25), (7.2, 7.25), (7.2499, 7.5), (7.25, 7.5)])
+async def test_aligned_periods_end_together_and_an_early_timer_does_not_repeat(now, end, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "get_running_loop", lambda: type("Loop", (), {"time": lambda: now}))
+        assert now + aligned(0.25) == pytest.approx(end)
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("new_store", ["database"], indirect=True)
+async def test_memory_stays_bounded_beside_a_frozen_group(client):
+    count, size, thawed, live, late = 40, 200_000, asyncio.Event(), asyncio.Queue(), []
+
+    @client.consumer("frozen", prefetch_bytes=8 * size)
+    async def frozen(event, context):
+        late.append(event.version)
+        await thawed.wait()
+
+    @client.consumer("g")
+    async def working(event, context):
+        live.put_nowait(event.version)
+
+    async def deliver(version):
+        await client.append("s", NewEvent.json("T", "x" * size))
+        assert await asyncio.wait_for(live.get(), DEADLINE_S) == version
+
+    async with running(frozen), running(working):
+        try:
+            await deliver(1)
+            await until(lambda: late)
+            tracemalloc.start()
+            for version in range(2, count + 1):
+                await deliver(version)
+            gc.collect()
+            held, _ = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+            thawed.set()
+        await until(lambda: len(late) >= count)
+    assert held < count * size / 2
+    assert late == list(range(1, count + 1))
