@@ -73,6 +73,23 @@ _HEADS = f"""
          LATERAL ({_SOURCES["stream"][2].replace("$2", "w.stream")} OFFSET 0) AS head
     ORDER BY number
 """
+SHARED_EVENTS_MAX, SHARED_BYTES_MAX = 1000, 256 << 10
+"""The limits of a page that shares its statement with others."""
+_IN_RANGE = "FROM events WHERE stream_id = w.stream AND version BETWEEN low AND high ORDER BY version"
+_STREAM_RANGES = f"""
+    SELECT number, ({LAST_POSITION.replace("$1", "w.partition")}), head.*, low, high,
+           CASE WHEN (SELECT coalesce(sum(size), 0) <= {SHARED_BYTES_MAX} FROM (
+                    SELECT octet_length(data) + octet_length(metadata_bytes) AS size {_IN_RANGE}) AS sizes)
+                THEN ARRAY(SELECT ROW({EVENT_COLUMNS}, {{labels}}) {_IN_RANGE}) END
+    FROM unnest($1::integer[], $2::text[], $3::bigint[], $4::integer[], $5::boolean[])
+         WITH ORDINALITY AS w (partition, stream, start, count, forward, number),
+         LATERAL ({_SOURCES["stream"][2].replace("$2", "w.stream")} OFFSET 0) AS head (newest),
+         LATERAL (
+             SELECT CASE WHEN forward THEN start ELSE greatest(least(start, newest) - count, 0) + 1 END,
+                    CASE WHEN forward THEN least(start - 1, newest - count) + count
+                         ELSE least(start, newest) END
+             OFFSET 0) AS bounds (low, high)
+"""
 _IS_RECORD = f"starts_with(stream_id, '{DELETIONS}')"
 _IS_WANTED = f"""
     stream_id ^@ ANY ($5::text[]) AND event_type <> ALL ($7::text[])
@@ -211,6 +228,45 @@ def _stream_page(read: ReadStream, partition: int, scan: _Scan) -> StreamPage:
         removals=None if read.limit or state is INTACT else state.removals,
         labels=labels,
     )
+
+
+def is_range(read: ReadStream) -> bool:
+    """Whether the read asks for a short range of versions, without a filter."""
+    is_filtered = read.types or read.not_types or read.until_us
+    return not is_filtered and read.limit <= SHARED_EVENTS_MAX and read.stream != POLICY_STREAM
+
+
+async def stream_ranges(store: Store, reads: list[ReadStream]) -> list[Any]:
+    """A row for each read that `is_range`, for `page_of_range`."""
+    arguments = (
+        [store.source_of(read).partition for read in reads],
+        [read.stream for read in reads],
+        [read.from_version or (1 if read.forward else NUMBER_MAX) for read in reads],
+        [read.limit for read in reads],
+        [read.forward for read in reads],
+    )
+    rows = await store.with_labels(
+        lambda has_labels: store.fetch(_STREAM_RANGES.format(labels=labels_column(has_labels)), *arguments)
+    )
+    return sorted(rows, key=lambda row: row["number"])
+
+
+async def page_of_range(store: Store, read: ReadStream, row: Any) -> tuple[Page, int] | None:
+    """Like `page_of`. Returns None if the events are too large, or if later events must take the place of
+    deleted ones."""
+    _, end, newest, *metadata, low, high, found = row
+    if found is None:
+        return None
+    deleted = max(0, high + 1 - low) - len(found)
+    if deleted and read.forward and high < newest:
+        return None
+    await store.check_history(read)
+    events = labelled_events_of(found if read.forward else reversed(found))
+    following = high + 1 if read.forward else low - 1
+    scan = _Scan(
+        metadata, end, newest, events, following if events and following <= newest else 0, deleted, 0
+    )
+    return _stream_page(read, store.source_of(read).partition, scan), end
 
 
 async def heads(store: Store, streams: list[EventSource]) -> list[Any]:

@@ -20,6 +20,7 @@ from allsource.cluster.protocol import requests
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, PageRead, Result
 from allsource.database import listings, pages
 from allsource.database.appends import Appends
+from allsource.database.batches import Batches
 from allsource.database.heartbeats import GroupLog
 from allsource.database.long_polls import LongPolls
 from allsource.database.queues import BatchedRead, CallQueue, Tasks
@@ -40,6 +41,7 @@ _POLL_SHARE = 0.9
 _POLL_STEP_S = 12.0
 """Long polls end at multiples of this time, so that their successors share statements."""
 _REOPEN_S = 0.25
+_RANGES_MAX = 32
 
 READS: dict[type, Callable[[Store, Any], Coroutine[Any, Any, Result]]] = {
     requests.DescribeCluster: Store.describe,
@@ -69,6 +71,10 @@ class Service:
         self._appends = {kind: Appends(store, self._tasks) for kind in ("events", "positions")}
         self._marks = BatchedRead(self._tasks, store.marks)
         self._heads = BatchedRead(self._tasks, partial(pages.heads, store))
+        self._ranges = {
+            waits: Batches(self._tasks, partial(pages.stream_ranges, store), _RANGES_MAX, store.pool_size)
+            for waits in (False, True)
+        }
         self._polls = LongPolls(store, self._tasks)
         self._groups: dict[str, GroupLog] = {}
         self._deadlines: set[asyncio.Timeout] = set()
@@ -198,5 +204,9 @@ class Service:
         return None
 
     async def _fetch_page(self, read: PageRead, call: Call) -> tuple[Page, int]:
+        if isinstance(read, requests.ReadStream) and pages.is_range(read):
+            row = await self._ranges[call.waits].get(read)
+            if found := await pages.page_of_range(self._store, read, row):
+                return found
         queue = self._queues["subscriptions" if call.waits else "pages"]
         return await queue.run(partial(pages.page_of, self._store, read))

@@ -1,16 +1,21 @@
 """Random calls have the same outcomes on a database as on a node."""
 
+import asyncio
+from collections import Counter
 from datetime import UTC, datetime
+from operator import methodcaller
 from random import Random
 
 import pytest
 
 from allsource.client import AllsourceError, Client, Mark, Match, NewEvent, Timer
 from allsource.database import pages
+from allsource.database.store import Store
 from allsource.storage.model.answers import removals_of
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.testing.node import MemoryNode
+from tests.seeds import draw_seed
 from tests.support.samples import slow_after
 
 STREAMS = ["{t}a1", "{t}a2", "{t}b", "alone"]
@@ -155,3 +160,85 @@ async def test_random_calls_have_the_outcomes_that_they_have_on_a_node(postgres_
                 assert await outcome(call, actual) == wanted, (step, call)
                 successes += not isinstance(wanted, str)
     assert successes > 100
+
+
+# -- concurrent calls
+
+SPREAD = [*STREAMS, "{u}a", "{u}b", "second", "third", "fourth"]
+
+
+def small_append(random):
+    stream, labels = random.choice(SPREAD), some(random, LABELS)
+    events = [NewEvent.json("Red", n, id=random.randbytes(16)) for n in range(random.randint(1, 3))]
+    expected = random.choice(["any", "any", "no_stream", "exists", random.randint(1, 6)])
+    tag = {"expected_tag": random.randint(0, 6)} if "{" in stream and random.random() < 0.2 else {}
+    return lambda client: client.append(stream, events, expected, labels=labels, **tag)
+
+
+def move_of_marks(random):
+    names, partition = random.sample("abcdef", random.randint(1, 2)), random.choice([0, PARTITION])
+    marks = [Mark(name, random.randint(0, 9), random.randint(0, 3)) for name in names]
+    return lambda client: client.move_marks(partition, marks)
+
+
+def one_page(random):
+    stream, start = random.choice(SPREAD), random.choice([None, random.randint(1, 12)])
+    options = {"backward": random.random() < 0.4, "limit": random.choice([1, 3, 100])}
+
+    async def read(client):
+        page = await client.read_stream(stream, from_version=start, **options)
+        return without_times(page.events), page.current_version, page.next_from, page.deleted
+
+    return read
+
+
+@pytest.fixture
+def shared(monkeypatch):
+    """Counts the outcomes of the calls that have shared a statement with another call."""
+    counts, append_all, stream_ranges = Counter(), Store.append_all, pages.stream_ranges
+
+    async def count_appends(store, appends, *, waits):
+        verdicts = await append_all(store, appends, waits=waits)
+        if len(appends) > 1:
+            kind = "events" if appends[0].request.parts else "marks"
+            counts.update((kind, type(each).__name__) for each in verdicts)
+        return verdicts
+
+    async def count_reads(store, reads):
+        rows = await stream_ranges(store, reads)
+        counts.update(("reads", "events") for row in rows if row[-1] and len(rows) > 1)
+        return rows
+
+    monkeypatch.setattr(Store, "append_all", count_appends)
+    monkeypatch.setattr(pages, "stream_ranges", count_reads)
+    return counts
+
+
+async def test_concurrent_calls_have_the_outcomes_that_they_have_on_a_node(postgres_url, shared):
+    """The node gets the calls one by one, so the database must also keep their order."""
+    random, appends = Random(draw_seed()), []
+    with MemoryNode() as node:
+        async with node.client(timeout_s=60) as expected, Client(postgres_url, timeout_s=60) as actual:
+            for _ in range(5):
+                appends += [small_append(random) for _ in range(16)]
+                stream, version = random.choice(SPREAD), random.randint(1, 6)
+                for calls in (
+                    appends[-16:] + random.sample(appends, 2),
+                    [move_of_marks(random) for _ in range(12)],
+                    [random_write(random)],
+                    [
+                        random.choice(
+                            [methodcaller("truncate", stream, version), methodcaller("delete", stream)]
+                        )
+                    ],
+                    [one_page(random) for _ in range(16)] + [random_read(random)],
+                ):
+                    wanted = [await outcome(call, expected) for call in calls]
+                    assert await asyncio.gather(*[outcome(call, actual) for call in calls]) == wanted
+    assert set(shared) >= {
+        ("events", "AppendResult"),
+        ("events", "WrongExpectedVersion"),
+        ("marks", "AppendResult"),
+        ("marks", "MarkRefused"),
+        ("reads", "events"),
+    }
