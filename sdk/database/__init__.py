@@ -13,6 +13,7 @@ Modules
     pages       pages of events, and the lag of a group
     listings    the pages that only `export` and searches by id need, and timers
     long_polls  one polling loop for all subscriptions
+    tails       the statement of that loop, and the pages that it serves
     heartbeats  coordinates consumer groups
     repeatable_read  the store of `export`, which reads in one transaction
 

@@ -1,72 +1,71 @@
-"""Wakes the long polls of a client. One statement reads the ends of all partitions for all of them, and a
-second one the streams and types of the new events.
+"""Serves the long polls of a client. One loop reads the new events of all partitions for all of them.
 
-LISTEN would need a session, which a pooler does not give, and NOTIFY would serialize the commits. So the
-loop polls, and slows down while nothing is appended. This process's own appends wake it at once.
+A read gets events only from a statement that began after it, and no event is kept for a later read. So an
+erased event is not delivered, and a reader that has stopped costs no memory.
+
+The loop slows down while nothing is appended. This process's own appends wake it at once.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
-from contextlib import suppress
-from dataclasses import dataclass, field
-from itertools import starmap
-from typing import Any
 
 from allsource.database.queues import BatchedRead, Tasks
 from allsource.database.store import Store
+from allsource.database.tails import EVENTS_MAX, TailEvent, read_tails, tail_page
 from allsource.storage.model.backoff import BUSY_POLL_S, poll_interval_s
 from allsource.storage.model.errors import AllsourceError, Rejected
 from allsource.storage.model.partition import DELETIONS
-from allsource.storage.model.reads.pages import PageRead, ReadPartition
-from allsource.storage.postgres.moving import MAY_HAVE_MOVED
+from allsource.storage.model.reads.pages import PageRead, PartitionPage, ReadPartition
 from allsource.storage.reading.filters import Filter
 
 PASSED_OVER_S = 1.0
 """A long poll returns this long after an event that its filter excludes, so that its cursor advances."""
-_INSPECTED_MAX = 256
-"""After more new events than this, all long polls of the partition are woken."""
+_BEHIND_MAX = EVENTS_MAX // 8
 
-_ENDS = f"SELECT last_position, {MAY_HAVE_MOVED} FROM partitions ORDER BY partition_id"
-_NEW_EVENTS = """
-    SELECT new.*
-    FROM unnest($1::integer[], $2::bigint[], $3::bigint[]) AS w (partition, seen, last), LATERAL (
-        SELECT partition_id, position, stream_id, tag, event_type FROM events
-        WHERE partition_id = w.partition AND position > w.seen AND position <= w.last
-        ORDER BY position) AS new
-"""
+_ENDS = "SELECT last_position FROM partitions WHERE partition_id < $1 ORDER BY partition_id"
 
 
-@dataclass(slots=True, eq=False)
 class _Waiter:
-    read: PageRead
-    partition: int
-    position: int
-    """Up to here, the partition has nothing for the read."""
-    history: int
-    woken: asyncio.Event = field(default_factory=asyncio.Event)
-    passing: asyncio.TimerHandle | None = None
-    error: Rejected | None = None
+    def __init__(self, read: PageRead, partition: int, position: int, history: int, until: float) -> None:
+        self.read, self.partition, self.history = read, partition, history
+        self.position = position
+        """Up to here, the partition has nothing for the read."""
+        self._can_share = position + 1 == max(read[1], 1) and read.history in (None, history)
+        self._loop = asyncio.get_running_loop()
+        self.outcome: asyncio.Future[PartitionPage | Exception | bool] = self._loop.create_future()
+        self._at_timeout: PartitionPage | bool = False
+        self._until = until
+        self.timer = self._loop.call_at(until, self._time_out)
 
-    def inspect(self, rows: list[Any], end: int) -> None:
+    def wake(self, outcome: PartitionPage | Exception | bool = True) -> None:
+        if not self.outcome.done():
+            self.outcome.set_result(outcome)
+
+    def _time_out(self) -> None:
+        self.wake(self._at_timeout)
+
+    def inspect(self, tail: list[TailEvent], end: int) -> None:
         """Wake up if the partition's new events, up to the position `end`, concern the read."""
-        new = [row[2:] for row in rows if row[1] > self.position]
-        if len(new) < end - self.position or any(starmap(self._wants, new)):
-            self.woken.set()
-        elif isinstance(self.read, ReadPartition) and self.passing is None:
-            self.passing = asyncio.get_running_loop().call_later(PASSED_OVER_S, self.woken.set)
+        read, new = self.read, [each for each in tail if each.event.position > self.position]
+        if len(new) != end - self.position or any(each.event.stream.startswith(DELETIONS) for each in new):
+            self.wake()
+        elif isinstance(read, ReadPartition):
+            self._select(read, new)
+        elif any(read[0] in (event.stream, tag) for event, tag, _ in new):
+            self.wake()
         self.position = end
 
-    def _wants(self, stream: str, tag: str | None, event_type: str) -> bool:
-        read = self.read
-        if stream.startswith(DELETIONS):
-            return True
-        if not isinstance(read, ReadPartition):
-            return read[0] in (stream, tag)
-        return Filter(read.types, read.not_types, read.prefixes or read.prefix).wants_any(
-            stream, (event_type,)
-        )
+    def _select(self, read: ReadPartition, new: list[TailEvent]) -> None:
+        wants = Filter(read.types, read.not_types, read.prefixes or read.prefix).wants_any
+        wanted = [each for each in new if wants(each.event.stream, (each.event.type,))]
+        page = tail_page(read, wanted, new[-1].event) if self._can_share else None
+        if wanted:
+            self.wake(page or True)
+        elif (due := self._loop.time() + PASSED_OVER_S) < self._until:
+            self.timer.cancel()
+            self._until, self.timer = due, self._loop.call_at(due, self._time_out)
+        self._at_timeout = page or True
 
 
 class LongPolls:
@@ -76,84 +75,87 @@ class LongPolls:
         self._store, self._tasks = store, tasks
         self._ends = [0] * store.partition_count
         self._reads = BatchedRead(tasks, self._read_ends)
-        self._waiters: set[_Waiter] = set()
+        self._waiters: dict[_Waiter, None] = {}
         self._loop: asyncio.Task[None] | None = None
+        self._is_due = store.has_appended
         self._changed_at = 0.0
-        self._may_have_moved = False
 
-    def known_end(self, partition: int) -> int:
-        """Where the partition ended when it was last polled."""
-        return self._ends[partition]
+    def is_near_end(self, read: ReadPartition) -> bool:
+        """Whether the read probably finds nothing, or waits and finds few enough events for the loop."""
+        behind = self._ends[read.partition] + 1 - read.from_position
+        return read.from_position > 0 and behind <= (_BEHIND_MAX if read.waits else 0)
 
     async def end(self, partition: int) -> int:
         """Where the partition ends now."""
         return await self._reads.get(partition)
 
-    async def wait(self, read: PageRead, position: int, until: float) -> bool:
-        """Return True when a read that saw the partition up to `position` may have another outcome, or
-        False at the time `until`. Raises `Rejected` if the store has moved to a cluster."""
-        waiter = _Waiter(read, self._store.source_of(read).partition, position, self._store.history)
-        self._waiters.add(waiter)
+    async def wait(self, read: PageRead, position: int, until: float) -> PartitionPage | bool:
+        """Wait for the page of a read that saw the partition up to `position`. Returns True instead if the
+        read must run its own statement, and False if nothing has happened by the time `until`. Raises
+        `Rejected` if the store has moved to a cluster."""
+        waiter = _Waiter(read, self._store.source_of(read).partition, position, self._store.history, until)
+        self._waiters[waiter] = None
+        if position < self._ends[waiter.partition]:
+            self._is_due.set()
         if self._loop is None or self._loop.done():
             self._changed_at = self._changed_at or asyncio.get_running_loop().time()
             self._loop = self._tasks.start(self._repeat())
         try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(until):
-                    await waiter.woken.wait()
-            if waiter.error is not None:
-                raise waiter.error
-            return waiter.woken.is_set()
+            outcome = await waiter.outcome
         finally:
-            self._waiters.remove(waiter)
+            waiter.timer.cancel()
+            del self._waiters[waiter]
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
 
     async def _read_ends(self, partitions: list[int]) -> list[int]:
-        rows = await self._store.fetch(_ENDS)
-        ends, self._may_have_moved = [end for end, _ in rows], rows[0][1]
+        self._note_ends([end for (end,) in await self._store.fetch(_ENDS, len(self._ends))])
+        return [self._ends[partition] for partition in partitions]
+
+    def _note_ends(self, ends: list[int]) -> None:
         if ends != self._ends:
             self._ends, self._changed_at = ends, asyncio.get_running_loop().time()
-        return [ends[partition] for partition in partitions]
 
     async def _repeat(self) -> None:
-        has_appended = self._store.has_appended
+        loop = asyncio.get_running_loop()
         while self._waiters:
-            has_appended.clear()
+            self._is_due.clear()
             try:
                 await self._poll()
             except AllsourceError:  # their own reads report it
                 for waiter in self._waiters:
-                    waiter.woken.set()
+                    waiter.wake()
+            except Exception as error:  # nobody awaits this task
+                for waiter in self._waiters:
+                    waiter.wake(error)
             await asyncio.sleep(BUSY_POLL_S)
-            idle_s = asyncio.get_running_loop().time() - self._changed_at
-            with suppress(TimeoutError):
-                async with asyncio.timeout(poll_interval_s(idle_s) - BUSY_POLL_S):
-                    await has_appended.wait()
+            pause_s = poll_interval_s(loop.time() - self._changed_at)
+            timer = loop.call_later(pause_s - BUSY_POLL_S, self._is_due.set)
+            await self._is_due.wait()
+            timer.cancel()
 
     async def _poll(self) -> None:
-        waiters = list(self._waiters)  # a later one may have seen more than the statement does
-        await self.end(0)
-        ends, history = self._ends, self._store.history
-        behind: dict[int, list[_Waiter]] = defaultdict(list)
-        for waiter in waiters:
-            new = ends[waiter.partition] - waiter.position
-            if waiter.history != history or not 0 <= new <= _INSPECTED_MAX:
-                waiter.woken.set()
-            elif new:
-                behind[waiter.partition].append(waiter)
-        if behind:
-            seen = [min(waiter.position for waiter in some) for some in behind.values()]
-            rows = await self._store.fetch(_NEW_EVENTS, list(behind), seen, [ends[each] for each in behind])
-            for partition, some in behind.items():
-                own = [row for row in rows if row[0] == partition]
-                for waiter in some:
-                    waiter.inspect(own, ends[partition])
-        if self._may_have_moved:
-            await self._fail_if_moved([waiter for waiter in waiters if not waiter.woken.is_set()])
-
-    async def _fail_if_moved(self, waiters: list[_Waiter]) -> None:
-        try:
-            await self._store.check_not_moved()
-        except Rejected as error:
-            for waiter in waiters:
-                waiter.error = error
-                waiter.woken.set()
+        polled = self._waiters.copy()  # a later one may have seen more than the statement does
+        seen: dict[int, int] = {}
+        for waiter in polled:
+            if waiter.position < seen.setdefault(waiter.partition, waiter.position):
+                seen[waiter.partition] = waiter.position
+        reads = [waiter.read for waiter in polled if type(waiter.read) is ReadPartition]
+        ends, events, may_have_moved = await read_tails(self._store, seen, reads)
+        self._note_ends(ends)
+        history = self._store.history
+        for waiter in self._waiters:
+            if waiter.history != history:
+                waiter.wake()
+            elif waiter.position != (end := ends[waiter.partition]):
+                if waiter in polled:
+                    waiter.inspect(events.get(waiter.partition, []), end)
+                else:
+                    self._is_due.set()
+        if may_have_moved:
+            try:
+                await self._store.check_not_moved()
+            except Rejected as error:
+                for waiter in polled:
+                    waiter.wake(error)

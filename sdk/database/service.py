@@ -21,7 +21,7 @@ from allsource.cluster.protocol.requests import AppendRequest, AppendResult, Pag
 from allsource.database import listings, pages
 from allsource.database.appends import Appends
 from allsource.database.batches import Batches
-from allsource.database.heartbeats import GroupLog
+from allsource.database.heartbeats import Heartbeats
 from allsource.database.long_polls import LongPolls
 from allsource.database.queues import BatchedRead, CallQueue, Tasks
 from allsource.database.store import Store
@@ -76,7 +76,7 @@ class Service:
             for waits in (False, True)
         }
         self._polls = LongPolls(store, self._tasks)
-        self._groups: dict[str, GroupLog] = {}
+        self._heartbeats = Heartbeats(store, self._tasks)
         self._deadlines: set[asyncio.Timeout] = set()
 
     async def open(self, timeout_s: float) -> None:
@@ -170,9 +170,7 @@ class Service:
         if isinstance(read, requests.ReadMark):
             return await self._marks.get((read.partition, read.name))
         if isinstance(read, requests.GroupHeartbeat):
-            if read.group not in self._groups:
-                self._groups[read.group] = GroupLog(self._store, self._tasks, read.group)
-            return await self._groups[read.group].beat(read)
+            return await self._heartbeats.beat(read)
         if isinstance(read, requests.ReadStream) and read.stream == POLICY_STREAM:
             await self._queues["policies"].run(self._store.stored_policies)
         if isinstance(read, PageRead):
@@ -185,7 +183,9 @@ class Service:
         if until - now > 2 * _POLL_STEP_S:
             until -= until % _POLL_STEP_S
         page, end = await self._empty_page(read) or await self._fetch_page(read, call)
-        while read.waits and newest_of(page) < first and await self._polls.wait(read, end, until):
+        while read.waits and newest_of(page) < first and (new := await self._polls.wait(read, end, until)):
+            if new is not True:
+                return new
             page, end = await self._fetch_page(read, call)
         return page
 
@@ -197,7 +197,7 @@ class Service:
             return await pages.end_of_stream(store, read, await self._heads.get(store.source_of(read)))
         if isinstance(read, requests.ReadPartition) and read.forward:
             partition, seen = read.partition, read.from_position - 1
-            if seen >= self._polls.known_end(partition):
+            if self._polls.is_near_end(read):
                 end = seen if read.waits else await self._polls.end(partition)
                 if seen >= end:
                     return await pages.end_of_partition(store, read, end), end

@@ -120,7 +120,7 @@ async def test_the_store_and_the_applications_tables_stay_apart(postgres_server)
             )
 
 
-async def test_only_a_long_poll_with_a_matching_event_reads_a_page(client, monkeypatch):
+async def test_an_event_ends_only_the_long_polls_that_select_it(client, monkeypatch):
     reads, page_of = [], pages.page_of
     monkeypatch.setattr(pages, "page_of", lambda store, read: reads.append(read) or page_of(store, read))
     monkeypatch.setattr(long_polls, "PASSED_OVER_S", 600)
@@ -133,7 +133,8 @@ async def test_only_a_long_poll_with_a_matching_event_reads_a_page(client, monke
     await until(lambda: len(client._dispatcher._service._polls._waiters) == len(calls))
     await client.append("{t}s", NewEvent.json("T"))
     assert len((await calls[0].future).events()) == 1
-    assert reads == [wanted]
+    assert not reads
+    assert not any(call.future.done() for call in calls[1:])
     abandon(calls)
 
 
