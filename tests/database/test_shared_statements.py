@@ -1,0 +1,114 @@
+"""Concurrent calls share statements, and one call's trouble does not affect the others."""
+
+import asyncio
+from contextlib import ExitStack
+
+import pytest
+
+from allsource.client import Client, Mark, NewEvent, OutcomeUnknown, WrongExpectedVersion
+from allsource.client.client import without_maintenance
+from allsource.database.batches import Batches
+from allsource.database.queues import Tasks
+from allsource.database.store import Store
+from allsource.storage.model.appends.append import AppendRequest, append_part
+from allsource.storage.model.errors import StorageFault
+from allsource.storage.model.partition import partition_of
+from allsource.storage.postgres.driver import connect
+from allsource.storage.postgres.group_commit import Deferred
+from allsource.storage.postgres.pool import Pool
+from allsource.storage.postgres.target import parse_target
+from tests.storage.postgres_proxies import Relay, pgbouncer
+from tests.support.postgres import sql, wait_for
+from tests.waiting import DEADLINE_S, until
+
+
+def small(store, stream, expected="any"):
+    request = AppendRequest((append_part(stream, [NewEvent.json("T")], expected),))
+    return store.as_small(request, partition_of(stream))
+
+
+async def test_a_batch_is_bounded_and_omits_cancelled_calls():
+    seen = []
+
+    async def double(numbers):
+        seen.append(numbers)
+        return [2 * number for number in numbers]
+
+    batches = Batches(Tasks(), double, size=3, width=1)
+    calls = [asyncio.create_task(batches.get(number)) for number in range(5)]
+    await asyncio.sleep(0)
+    calls.pop(1).cancel()
+    assert await asyncio.gather(*calls) == [0, 4, 6, 8]
+    assert seen == [[0, 2], [3, 4]]
+
+
+@pytest.mark.parametrize("is_pooled", [False, True])
+async def test_one_commit_passes_over_a_conflict_and_a_lock(postgres_server, own_url, is_pooled):
+    with ExitStack() as stack:
+        url = own_url
+        if is_pooled:
+            stack.enter_context(pgbouncer(postgres_server, "transaction"))
+            url += "&port=6432"
+        async with Store(url, maintains=False) as store:
+            other = await connect(parse_target(own_url))
+            stack.callback(other.terminate)
+            await other.execute(
+                f"BEGIN; SELECT FROM partitions WHERE partition_id = {partition_of('c')} FOR UPDATE"
+            )
+            appends = [small(store, "a"), small(store, "b", 7), small(store, "c"), small(store, "d")]
+            _, conflict, locked, _ = await store.append_all(appends, waits=False)
+    assert (type(conflict), locked) == (WrongExpectedVersion, Deferred.LOCKED)
+    stored = "SELECT (array_agg(stream_id ORDER BY stream_id), count(DISTINCT xmin::text)) FROM events"
+    assert sql(own_url, stored) == (["a", "d"], 1)
+
+
+async def test_a_statement_that_has_waited_sees_the_previous_writer(own_url):
+    async with Store(own_url, maintains=False) as one, Store(own_url, maintains=False) as two:
+        other = await connect(parse_target(own_url))
+        for expected, outcome in (("no_stream", "WrongExpectedVersion"), ("any", "AppendResult")):
+            async with other.transaction():
+                await other.execute("SELECT FROM partitions FOR UPDATE")
+                both = asyncio.gather(
+                    *[each.append_all([small(each, "{t}s", expected)], waits=True) for each in (one, two)]
+                )
+                await asyncio.to_thread(
+                    wait_for, own_url, "SELECT count(*) FROM pg_locks WHERE NOT granted", 2
+                )
+            assert sorted(type(verdict).__name__ for (verdict,) in await both) == ["AppendResult", outcome]
+        await other.close()
+        numbers = [(each.version, each.position, each.tag_number) for each in await one.read_stream("{t}s")]
+    assert numbers == [(1, 1, 1), (2, 2, 2), (3, 3, 3)]
+
+
+async def test_only_the_caller_whose_event_the_server_refuses_gets_the_error(own_url):
+    async with Client(own_url, timeout_s=60) as client:
+        sql(own_url, "ALTER TABLE events ADD CHECK (stream_id <> 'e')")
+        appends = [client.append(stream, NewEvent.json("T")) for stream in "abcdef"]
+        outcomes = await asyncio.gather(*appends, return_exceptions=True)
+    assert isinstance(outcomes.pop(4), StorageFault)
+    assert [each.streams[0].last_version for each in outcomes] == [1] * 5
+
+
+async def test_many_groups_store_their_positions_without_a_transaction_each(own_url):
+    async with Client(own_url, timeout_s=60) as client:
+        await asyncio.gather(*[client.move_marks(0, [Mark(f"reader-{n}", 1, 1)]) for n in range(100)])
+    marks, commits = sql(own_url, "SELECT (count(*), count(DISTINCT xmin::text)) FROM marks")
+    assert commits < marks == 100
+
+
+async def test_later_appends_do_not_wait_for_a_hung_connection(postgres_server, own_url, monkeypatch):
+    monkeypatch.setattr("allsource.storage.postgres.pool.RESPONSE_S", 10 * DEADLINE_S)
+    sent, autocommit = [], Pool.autocommit
+    with Relay(postgres_server) as relay:
+        url = f"{relay.url}&schema={parse_target(own_url).schema}"
+        async with without_maintenance(Client(url, timeout_s=DEADLINE_S)) as client:
+            await client.append("a", NewEvent.json("T"))
+            relay.go_silent()
+            relay.server = postgres_server
+            monkeypatch.setattr(Pool, "autocommit", lambda *given: sent.append(1) or autocommit(*given))
+            hung = asyncio.create_task(client.append("a", NewEvent.json("T")))
+            await until(lambda: sent)
+            await client.append("b", NewEvent.json("T"))
+            assert not hung.done()
+        with pytest.raises(OutcomeUnknown):
+            await hung
