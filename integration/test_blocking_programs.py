@@ -10,6 +10,7 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from textwrap import dedent
+from uuid import uuid4
 
 import pytest
 
@@ -39,8 +40,17 @@ def node():
         yield node
 
 
-@pytest.fixture(params=["client", "rocksdb"])
+@pytest.fixture(scope="module")
+def server():
+    with PostgresServer() as server:
+        yield server
+
+
+@pytest.fixture(params=["client", "rocksdb", pytest.param("database", marks=pytest.mark.postgres)])
 def environment(request, node, tmp_path):
+    if request.param == "database":
+        address = f"{request.getfixturevalue('server').dsn}&schema=s{uuid4().hex}"
+        return {**os.environ, "STORE": "client", "ADDRESS": address, "SECRET": ""}
     return {
         **os.environ,
         "STORE": "client" if request.param == "client" else f"rocksdb://{tmp_path}/store",

@@ -9,7 +9,11 @@ from typing import Any
 
 import pytest
 
-from allsource.storage.model.answers import StreamAppend
+from allsource.config.schema import Limits
+from allsource.database.pages import stream_ranges
+from allsource.database.store import Store
+from allsource.storage.model.answers import AppendResult, StreamAppend
+from allsource.storage.model.appends.append import AppendRequest, append_part, check_append
 from allsource.storage.model.entry import NOOP, Mark, make_entry, make_gap
 from allsource.storage.model.errors import NotFound, WrongExpectedVersion
 from allsource.storage.model.events import NewEvent
@@ -17,11 +21,12 @@ from allsource.storage.model.index_rows import INDEXES, LABEL_SLICES, SLICES, TA
 from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import partition_of_tag
 from allsource.storage.model.reads.finding import FindEvents, Search
-from allsource.storage.model.reads.pages import ReadTag
+from allsource.storage.model.reads.pages import ReadStream, ReadTag
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.times import as_datetime
 from allsource.storage.postgres import deleting, group_positions, log_indexes, log_tables, scavenging
 from allsource.storage.postgres.driver import connect
+from allsource.storage.postgres.group_commit import SmallAppend, store_all
 from allsource.storage.postgres.histories import Histories
 from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
 from allsource.storage.postgres.overlay import Layer, Rewritten
@@ -182,6 +187,25 @@ async def test_a_repository(connection: Any, postgres_url: str, analyzed_at: int
     }
     tables = "events, event_streams, marks, partitions"
     await check(connection, operations, GROW_EVENTS, tables, analyze=analyzed_at is not None)
+
+
+@pytest.mark.parametrize("analyze", [False, True])
+async def test_shared_statements(connection: Any, postgres_url: str, analyze: bool) -> None:
+    store, numbers = Store(postgres_url), count(1)
+    store._pool = OneConnection(connection)  # type: ignore[assignment]
+    await store.append("z{t}0", NewEvent.json("Rare"), labels=["first"])
+
+    async def append(request: AppendRequest) -> None:
+        small = SmallAppend(PARTITION, request, check_append(request, Limits()), 0)
+        assert isinstance((await store_all(connection, [small], 1, 0, waits=False))[0], AppendResult)
+
+    reads = [ReadStream(LONG, ROWS // 2, 3), ReadStream(LONG, 0, 3, forward=False), ReadStream("zz")]
+    operations: Operations = {
+        "events": lambda: append(AppendRequest((append_part("z{t}0", [NewEvent.json("Rare")], "any"),))),
+        "marks": lambda: append(AppendRequest((), marks=(Mark("z", next(numbers), 1),))),
+        "reads": lambda: stream_ranges(store, reads),
+    }
+    await check(connection, operations, GROW_EVENTS, "events, event_streams, marks", analyze=analyze)
 
 
 GROW_LABELS = f"""

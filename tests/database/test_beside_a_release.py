@@ -1,0 +1,50 @@
+"""A process of a release and one of today's code use the same database."""
+
+import sys
+from contextlib import ExitStack, closing
+from subprocess import PIPE, Popen
+
+import psycopg
+import pytest
+
+from tests.releases.builds import PROGRAMS, WITH_DATABASE, build_of
+from tests.support.postgres import sql, wait_for
+from tests.waiting import DEADLINE_S
+
+pytestmark = [pytest.mark.postgres, pytest.mark.process]
+
+
+@pytest.mark.parametrize("commit", WITH_DATABASE)
+def test_both_write_the_same_streams_and_share_a_group_through_a_crash(postgres_server, commit):
+    postgres_server.psql(f"CREATE DATABASE beside_{commit}")
+    url = postgres_server.dsn.replace("/postgres?", f"/beside_{commit}?")
+    sql(url, "CREATE TABLE public.applied (event text, member text, number serial)")
+
+    def wait_for_members(count):
+        newest = sql(url, "SELECT coalesce(max(number), 0) FROM public.applied")
+        wait_for(url, f"SELECT count(DISTINCT member) FROM public.applied WHERE number > {newest}", count)
+
+    processes, acknowledged = {}, []
+    with ExitStack() as stack:
+        for name, python in (("old", build_of(commit).python), ("new", [sys.executable])):
+            command = [*python, PROGRAMS / "write_and_count.py", url, name]
+            processes[name] = stack.enter_context(Popen(command, stdin=PIPE, stdout=PIPE, text=True))
+            stack.callback(processes[name].kill)
+            wait_for_members(len(processes))
+        with closing(psycopg.connect(url)) as blocker:  # so that the crash interrupts appends
+            blocker.execute("LOCK allsource.event_streams IN EXCLUSIVE MODE")
+            wait_for(url, "SELECT count(*) > 1 FROM pg_locks WHERE NOT granted", True)
+            postgres_server.stop(gently=False)
+        postgres_server.start()
+        wait_for_members(2)
+        for name, process in processes.items():
+            print(file=process.stdin, flush=True)
+            acknowledged += [f"{name} {number}" for number in range(int(process.stdout.readline()))]
+        wait_for(url, "SELECT count(DISTINCT event) FROM public.applied", len(acknowledged))
+        for process in processes.values():
+            process.stdin.close()
+        assert [process.wait(DEADLINE_S) for process in processes.values()] == [0, 0]
+    stored = sql(url, "SELECT array_agg(payload #>> '{}') FROM events WHERE event_type = 'T'")
+    applied = sql(url, "SELECT array_agg(event) FROM public.applied")
+    assert sorted(stored) == sorted(applied) == sorted(acknowledged)
+    assert sql(url, "SELECT bool_and(health_status = 'HEALTHY') FROM stream_health")
