@@ -13,6 +13,8 @@ from typing import Generic, TypeVar
 
 from allsource.database.queues import Tasks
 
+LOOKUPS_MAX = 1024
+"""The size of a batch whose results are a few numbers each."""
 STALLED_S = 0.1
 """After this time, a statement no longer delays the next one, because its connection may hang."""
 

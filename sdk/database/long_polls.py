@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 
-from allsource.database.queues import BatchedRead, Tasks
+from allsource.database.batches import LOOKUPS_MAX, Batches
+from allsource.database.queues import Tasks
 from allsource.database.store import Store
 from allsource.database.tails import EVENTS_MAX, TailEvent, read_tails, tail_page
 from allsource.storage.model.backoff import BUSY_POLL_S, poll_interval_s
@@ -74,7 +75,7 @@ class LongPolls:
     def __init__(self, store: Store, tasks: Tasks) -> None:
         self._store, self._tasks = store, tasks
         self._ends = [0] * store.partition_count
-        self._reads = BatchedRead(tasks, self._read_ends)
+        self._reads = Batches(tasks, self._read_ends, LOOKUPS_MAX, width=1)
         self._waiters: dict[_Waiter, None] = {}
         self._loop: asyncio.Task[None] | None = None
         self._is_due = store.has_appended

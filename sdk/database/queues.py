@@ -7,11 +7,10 @@ its connection, and an overloaded server would then also have to start a process
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
-from typing import Any, Generic, TypeVar
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
 
 _T = TypeVar("_T")
-_Key = TypeVar("_Key", bound=Hashable)
 
 
 class Tasks:
@@ -58,25 +57,3 @@ class CallQueue:
         task = self._tasks.start(begin())
         task.add_done_callback(lambda _: self._slots.release())
         return await _result_of(task)
-
-
-class BatchedRead(Generic[_Key, _T]):
-    """Serves concurrent lookups with one statement, and runs one such statement at a time. A lookup never
-    joins a statement that has started, so it sees every earlier commit."""
-
-    def __init__(self, tasks: Tasks, read: Callable[[list[_Key]], Awaitable[Sequence[_T]]]) -> None:
-        self._tasks, self._read = tasks, read
-        self._lock = asyncio.Lock()
-        self._keys: set[_Key] = set()
-        self._next: asyncio.Task[dict[_Key, _T]] | None = None
-
-    async def get(self, key: _Key) -> _T:
-        """The value that `read` returns for this key."""
-        self._keys.add(key)
-        self._next = self._next or self._tasks.start(self._read_next())
-        return (await _result_of(self._next))[key]
-
-    async def _read_next(self) -> dict[_Key, _T]:
-        async with self._lock:
-            keys, self._keys, self._next = list(self._keys), set(), None
-            return dict(zip(keys, await self._read(keys), strict=True))

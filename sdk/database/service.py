@@ -20,10 +20,10 @@ from allsource.cluster.protocol import requests
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, PageRead, Result
 from allsource.database import listings, pages
 from allsource.database.appends import Appends
-from allsource.database.batches import Batches
+from allsource.database.batches import LOOKUPS_MAX, Batches
 from allsource.database.heartbeats import Heartbeats
 from allsource.database.long_polls import LongPolls
-from allsource.database.queues import BatchedRead, CallQueue, Tasks
+from allsource.database.queues import CallQueue, Tasks
 from allsource.database.store import Store
 from allsource.storage.model.appends.append_results import unknown_because
 from allsource.storage.model.clock import newest_timestamp
@@ -69,8 +69,8 @@ class Service:
             partial(CallQueue, self._tasks, store.pool_size)
         )
         self._appends = {kind: Appends(store, self._tasks) for kind in ("events", "positions")}
-        self._marks = BatchedRead(self._tasks, store.marks)
-        self._heads = BatchedRead(self._tasks, partial(pages.heads, store))
+        self._marks = Batches(self._tasks, store.marks, LOOKUPS_MAX, store.pool_size)
+        self._heads = Batches(self._tasks, partial(pages.heads, store), LOOKUPS_MAX, store.pool_size)
         self._ranges = {
             waits: Batches(self._tasks, partial(pages.stream_ranges, store), _RANGES_MAX, store.pool_size)
             for waits in (False, True)
