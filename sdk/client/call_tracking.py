@@ -106,8 +106,11 @@ class CallTracker(ABC):
             self.inflight.expire(now)
             self._tick(now)
         finally:  # after a failed sweep, calls must still end at their deadlines
-            if (self.inflight.calls or self.inflight.watching) and not self._closed and self._timer is None:
+            if self._needs_sweep() and not self._closed and self._timer is None:
                 self._timer = self._loop.call_later(SWEEP_S, self._sweep)
+
+    def _needs_sweep(self) -> bool:
+        return self.inflight.calls > 0
 
     def _tick(self, now: float) -> None:  # noqa: B027
         """Called every `SWEEP_S` while calls are in flight."""

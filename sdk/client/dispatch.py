@@ -301,6 +301,10 @@ class Dispatcher(CallTracker):
 
     # -- time
 
+    def _needs_sweep(self) -> bool:
+        """Only the sweep notices a silent node that has long polls."""
+        return self.inflight.calls > 0 or self.inflight.watching > 0
+
     def _tick(self, now: float) -> None:
         self._end_late_calls(now)
         self._retry_due_calls(now)

@@ -223,6 +223,8 @@ class Subscription:
         self.trusts_cursor = False
         """Set it before opening to accept the numbers in `after` in the current history, whichever it
         is."""
+        self._founding: Lineage = ()
+        """See `expect_founding`."""
         self._tasks: list[asyncio.Task[None]] = []
         self._ready: deque[tuple[EventSource, Span]] = deque()
         self._begun: tuple[EventSource, Span] | None = None
@@ -251,6 +253,8 @@ class Subscription:
         if self._after:
             self._cursor, self._lineages = read_cursor_and_lineages(self._after, sources)
             self._unnamed = set() if names_history(self._after) else set(sources)
+            if self._founding:
+                self._lineages = dict.fromkeys(sources, self._founding) | self._lineages
         else:
             if self._start != "beginning":  # first, so that a concurrent fork is detected
                 lineages = await asyncio.gather(*[self._feed.lineage(source) for source in sources])
@@ -582,6 +586,12 @@ class Subscription:
             if end != first - 1 and not trusted:
                 raise _history_changed(source, first - 1, end)
             self._lineages[source] = lineage
+
+
+def expect_founding(subscription: Subscription, lineage: Lineage) -> None:
+    """Before a subscription opens after a cursor, give it a lineage of its store. Otherwise the first read
+    of a source for which the cursor has none names no history, and has to be repeated."""
+    subscription._founding = founding_of(lineage)
 
 
 def _history_changed(source: EventSource, last: int, end: int | None) -> HistoryChanged:

@@ -33,6 +33,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from enum import Enum, auto
+from functools import partial
 from math import inf
 from random import SystemRandom
 
@@ -187,6 +188,8 @@ class Database:
         self._is_sqlite = getattr(table, "_sql_is_sqlite", False)
         self._group = group
         self._probing = asyncio.Lock()  # a probe that has timed out keeps its thread
+        self._probes = self._last_good_probe = 0
+        """How many probes have begun, and the number of the last one that has succeeded."""
         self._servers: deque[object] = deque(maxlen=SERVERS_MAX)
         self._has_failed = False
         self._down_at = self._remind_at = 0.0
@@ -237,13 +240,16 @@ class Database:
         self._successes += 1
         self._end_outage()
 
-    async def wait(self, report: Report, given_up: asyncio.Event) -> list[Exception]:
+    async def wait(
+        self, report: Report, given_up: asyncio.Event, *, shares: bool = False
+    ) -> list[Exception]:
         """Probe until the database is known to be available, and return the probes' errors, one of each
-        class. Raises `RetryAbandoned`, and `InvalidRequest` if waiting cannot help."""
+        class. Raises `RetryAbandoned`, and `InvalidRequest` if waiting cannot help. With `shares`, the
+        success of any probe that begins after this call is enough."""
         errors: dict[type, Exception] = {}
-        failures = 0
+        failures, look = 0, partial(self._look_or_hear, self._probes if shares else inf)
         while self._probe is not None:
-            error = None if given_up.is_set() else await unless_given_up(self._look_or_hear(), given_up)
+            error = None if given_up.is_set() else await unless_given_up(look(), given_up)
             if given_up.is_set():
                 raise RetryAbandoned
             if error is None:
@@ -255,10 +261,10 @@ class Database:
                 break
         return list(errors.values())
 
-    async def _look_or_hear(self) -> Exception | None:
+    async def _look_or_hear(self, after: float) -> Exception | None:
         """`_look`, which any other success ends if it is slow. Only a probe shows a restart, so it gets
         `SLOW_S` first."""
-        successes, look = self._successes, asyncio.create_task(self._look())
+        successes, look = self._successes, asyncio.create_task(self._look(after))
         try:
             while not (await asyncio.wait([look], timeout=SLOW_S))[0]:
                 if self._successes != successes:
@@ -303,10 +309,13 @@ class Database:
             return True
         return False
 
-    async def _look(self) -> Exception | None:
-        """Probe once, and return the error."""
+    async def _look(self, after: float = inf) -> Exception | None:
+        """Probe once and return the error, unless a probe later than number `after` has succeeded."""
         assert self._probe is not None
         async with self._probing:
+            if self._probes == self._last_good_probe > after:
+                return None
+            self._probes += 1
             successes = self._successes
             try:
                 async with asyncio.timeout(PROBE_TIMEOUT_S):
@@ -320,6 +329,7 @@ class Database:
                 if isinstance(error, ReadOnlyDatabase):
                     await self._replace_connections()
             else:
+                self._last_good_probe = self._probes
                 self._note_success(server)
             return self.error
 

@@ -74,7 +74,7 @@ from allsource.storage.model.stream_names.groups import (
     parked_stream,
     stream_of_group,
 )
-from allsource.storage.subscriptions.subscription import Subscription, first_of
+from allsource.storage.subscriptions.subscription import Subscription, expect_founding, first_of
 
 MARK_EVERY_S = 0.25
 LAST_MARK_S = 2.0
@@ -459,6 +459,7 @@ class PartitionWorker:
             on_deleted=self._options.on_deleted,
         )
         events.held_bytes_max = self._stage_bytes
+        expect_founding(events, self.lineage)
         async with events, aclosing(self._spans_until_release(events)) as spans:
             async for span in spans:
                 self.check_history(events.history_of(source))
@@ -671,6 +672,7 @@ class PartitionWorker:
         source = EventSource("stream", partition_of(self._links), self._links)
         links = self._store.subscribe(stream=self._links, after=write_cursor({source: links_read + 1}))
         links.trusts_cursor = True  # read under this claim
+        expect_founding(links, self.lineage)
         async with links:
             async for link in links:
                 if link.type == REPLAY_ASKED:

@@ -70,7 +70,7 @@ class RetryingTable:
         self._reports.generation = generation
         if not self._given_up.is_set():
             with self._reports.retrying() as report, suppress(InvalidRequest):
-                await self._database.wait(report, self._given_up)
+                await self._database.wait(report, self._given_up, shares=True)
         if self._epoch is None:
             self._epoch = self._database.epoch
         position = await self.fence(group, partition, generation)

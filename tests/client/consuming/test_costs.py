@@ -1,4 +1,4 @@
-"""What a group costs while it is idle, and while its handler is frozen."""
+"""What a group costs at its start, while it is idle, and while its handler is frozen."""
 
 import asyncio
 import gc
@@ -10,7 +10,9 @@ import pytest
 
 from allsource import NewEvent, SqliteTable
 from allsource.client.consuming import consumer, partition_worker
+from allsource.client.consuming.outages import Database
 from allsource.client.consuming.retry import aligned
+from allsource.client.feed import ClientFeed
 from allsource.client.read_models import retrying_table
 from tests.client.consuming.members import caught_up, running
 from tests.support.stores import on_a_node
@@ -22,6 +24,42 @@ async def client(new_store):
     with new_store(partitions=2) as store:
         async with store.client(timeout_s=60) as client:
             yield client
+
+
+async def test_the_first_reads_of_a_new_group_name_the_history_of_its_store(client, monkeypatch):
+    histories, follow = {}, ClientFeed.follow
+
+    def record(feed, source, *given, waits, history):
+        histories.setdefault((source, waits), history)
+        return follow(feed, source, *given, waits=waits, history=history)
+
+    @client.consumer("g")
+    async def handle(event, context): ...
+
+    monkeypatch.setattr(ClientFeed, "follow", record)
+    async with running(handle):
+        await until(lambda: sum(waits for _, waits in histories) == 4)  # events and links of each partition
+    assert all(history == histories[source, True] for (source, _), history in histories.items())
+
+
+async def test_claims_share_only_a_probe_that_begins_after_them():
+    probes, may_end = [], asyncio.Event()
+
+    class Table:
+        async def probe_database(self):
+            probes.append(self)
+            await may_end.wait()
+
+    def claims():
+        return asyncio.gather(*[database.wait(print, asyncio.Event(), shares=True) for _ in range(8)])
+
+    database = Database(Table(), "g")
+    early = claims()
+    await until(lambda: probes)
+    late = claims()
+    may_end.set()
+    await asyncio.gather(early, late)
+    assert len(probes) == 2
 
 
 @on_a_node
