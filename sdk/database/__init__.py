@@ -14,10 +14,11 @@ Modules
     listings    the pages that only `export` and searches by id need, and timers
     long_polls  one polling loop for all subscriptions
     tails       the statement of that loop, and the pages that it serves
+    hints       notifications that wake that loop in other processes
     heartbeats  coordinates consumer groups
     repeatable_read  the store of `export`, which reads in one transaction
 
 Constraints
     The client loads `dispatch` by name, because its static imports must not reach a backend.
-    Nothing outlasts a transaction on the server, so PgBouncer may pool in transaction mode.
+    Behind a pooler, nothing outlasts a transaction, so PgBouncer may pool in transaction mode.
 """

@@ -3,7 +3,7 @@
 A read gets events only from a statement that began after it, and no event is kept for a later read. So an
 erased event is not delivered, and a reader that has stopped costs no memory.
 
-The loop slows down while nothing is appended. This process's own appends wake it at once.
+The loop slows down while nothing is appended. A hint wakes it at once (`hints`).
 """
 
 from __future__ import annotations
@@ -11,10 +11,11 @@ from __future__ import annotations
 import asyncio
 
 from allsource.database.batches import LOOKUPS_MAX, Batches
+from allsource.database.hints import Hints, PollSchedule
 from allsource.database.queues import Tasks
 from allsource.database.store import Store
 from allsource.database.tails import EVENTS_MAX, TailEvent, read_tails, tail_page
-from allsource.storage.model.backoff import BUSY_POLL_S, poll_interval_s
+from allsource.storage.model.backoff import BUSY_POLL_S
 from allsource.storage.model.errors import AllsourceError, Rejected
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.reads.pages import PageRead, PartitionPage, ReadPartition
@@ -78,8 +79,11 @@ class LongPolls:
         self._reads = Batches(tasks, self._read_ends, LOOKUPS_MAX, width=1)
         self._waiters: dict[_Waiter, None] = {}
         self._loop: asyncio.Task[None] | None = None
-        self._is_due = store.has_appended
-        self._changed_at = 0.0
+        self._is_due = asyncio.Event()
+        self._is_hinted = False
+        """Whether a hint has arrived since the last poll began."""
+        self._schedule: PollSchedule | None = None
+        self.hints = Hints(store, tasks, self._hinted)
 
     def is_near_end(self, read: ReadPartition) -> bool:
         """Whether the read probably finds nothing, or waits and finds few enough events for the loop."""
@@ -99,8 +103,8 @@ class LongPolls:
         if position < self._ends[waiter.partition]:
             self._is_due.set()
         if self._loop is None or self._loop.done():
-            self._changed_at = self._changed_at or asyncio.get_running_loop().time()
-            self._loop = self._tasks.start(self._repeat())
+            self._schedule = self._schedule or PollSchedule(asyncio.get_running_loop().time())
+            self._loop = self._tasks.start(self._repeat(self._schedule))
         try:
             outcome = await waiter.outcome
         finally:
@@ -111,28 +115,34 @@ class LongPolls:
         return outcome
 
     async def _read_ends(self, partitions: list[int]) -> list[int]:
-        self._note_ends([end for (end,) in await self._store.fetch(_ENDS, len(self._ends))])
+        self._ends = [end for (end,) in await self._store.fetch(_ENDS, len(self._ends))]
         return [self._ends[partition] for partition in partitions]
 
-    def _note_ends(self, ends: list[int]) -> None:
-        if ends != self._ends:
-            self._ends, self._changed_at = ends, asyncio.get_running_loop().time()
+    def _hinted(self) -> None:
+        self._is_hinted = True
+        self._is_due.set()
+        if self._schedule is not None:
+            self._schedule.hinted(asyncio.get_running_loop().time())
 
-    async def _repeat(self) -> None:
-        loop = asyncio.get_running_loop()
+    async def _repeat(self, schedule: PollSchedule) -> None:
+        loop, before = asyncio.get_running_loop(), self._ends
         while self._waiters:
             self._is_due.clear()
+            was_hinted, self._is_hinted = self._is_hinted, False
             try:
                 await self._poll()
+                self.hints.listen()
             except AllsourceError:  # their own reads report it
                 for waiter in self._waiters:
                     waiter.wake()
             except Exception as error:  # nobody awaits this task
                 for waiter in self._waiters:
                     waiter.wake(error)
+            if before != self._ends:
+                before = self._ends
+                schedule.changed(loop.time(), is_announced=was_hinted or self._is_hinted)
             await asyncio.sleep(BUSY_POLL_S)
-            pause_s = poll_interval_s(loop.time() - self._changed_at)
-            timer = loop.call_later(pause_s - BUSY_POLL_S, self._is_due.set)
+            timer = loop.call_later(schedule.pause_s(loop.time()) - BUSY_POLL_S, self._is_due.set)
             await self._is_due.wait()
             timer.cancel()
 
@@ -144,7 +154,7 @@ class LongPolls:
                 seen[waiter.partition] = waiter.position
         reads = [waiter.read for waiter in polled if type(waiter.read) is ReadPartition]
         ends, events, may_have_moved = await read_tails(self._store, seen, reads)
-        self._note_ends(ends)
+        self._ends = ends
         history = self._store.history
         for waiter in self._waiters:
             if waiter.history != history:

@@ -87,6 +87,7 @@ class Service:
         while True:
             try:
                 await self._store.__aenter__()
+                self._polls.hints.start()
                 return
             except StorageFault as error:
                 raise ConnectionRefused(error.message, reason=error.code) from error

@@ -39,7 +39,7 @@ from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.reads.finding import Found, Search
 from allsource.storage.model.reads.subscriptions import EventSource
-from allsource.storage.postgres.driver import IS_WRITABLE, untraced
+from allsource.storage.postgres.driver import IS_WRITABLE, holds, untraced
 from allsource.storage.postgres.failures import connection_errors
 from allsource.storage.postgres.group_commit import Deferred, SmallAppend, Verdict, can_share, store_all
 from allsource.storage.postgres.migrate import allow_deletions, take_turn
@@ -166,6 +166,26 @@ class Store(PostgresEventStreamRepository):
     async def fetch(self, query: str, *arguments: Any) -> list[Any]:
         """Run one statement, and return its rows."""
         return await self._pool.fetch(query, *arguments)
+
+    async def notify(self, channel: str, payload: str) -> None:
+        """Send a notification, unless a pooler would make that three round trips."""
+        if not self._pool._is_pooled:
+            await self.fetch("SELECT pg_notify($1, $2)", channel, payload)
+
+    async def listen(self, channel: str, receive: Callable[[str], None]) -> None:
+        """Pass the payloads of notifications to `receive`, until the connection ends. It stays in the pool,
+        and serves other calls meanwhile. Returns at once behind a pooler, and on a standby."""
+        if self._pool._is_pooled:
+            return
+        has_ended = asyncio.Event()
+        async with self._pool.connection() as connection:
+            if self._pool._is_pooled or await holds(connection, "pg_is_in_recovery()"):
+                return
+            connection.add_termination_listener(lambda _: has_ended.set())
+            # With `add_listener`, the driver would warn each time the connection returns to the pool.
+            connection._con._process_notification = lambda _pid, _channel, payload: receive(payload)
+            await connection.execute(f"LISTEN {channel}")
+        await has_ended.wait()
 
     async def with_labels(self, read: Callable[[bool], Awaitable[_T]]) -> _T:
         """Call `read` with whether the schema has its tables for labels and timers."""
