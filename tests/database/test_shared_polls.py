@@ -7,6 +7,7 @@ import threading
 import pytest
 
 from allsource.client import Client, NewEvent
+from allsource.client.client import without_maintenance
 from allsource.cluster.protocol.requests import ReadPartition
 from allsource.database import heartbeats, long_polls, pages, tails
 from allsource.database.store import Store
@@ -20,7 +21,7 @@ PARTITION = partition_of("{t}")
 
 @pytest.fixture
 async def client(own_url):
-    async with Client(own_url, timeout_s=60) as client:
+    async with without_maintenance(Client(own_url, timeout_s=60)) as client:
         yield client
 
 
