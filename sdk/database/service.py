@@ -185,7 +185,7 @@ class Service:
             until -= until % _POLL_STEP_S
         page, end = await self._empty_page(read) or await self._fetch_page(read, call)
         while read.waits and newest_of(page) < first and (new := await self._polls.wait(read, end, until)):
-            if new is not True:
+            if not isinstance(new, bool):
                 return new
             page, end = await self._fetch_page(read, call)
         return page
