@@ -1,4 +1,4 @@
-"""Compares allsource with Redis, PostgreSQL and NATS JetStream, each as three servers on loopback.
+"""Compares allsource with Redis, PostgreSQL, NATS JetStream and etcd, each as three servers on loopback.
 
 Each round starts the systems one after another with empty data, in an order that rotates, and runs the
 workloads from this process. The medians go into `--page`, between its markers, and a chart goes beside it.
@@ -25,6 +25,7 @@ from allsource.cli.bench.events import Events
 from allsource.cli.output import echo, note
 from scripts.benchmarks.manual.page import PAGE, Page, facts
 from scripts.benchmarks.manual.tables import shown
+from scripts.benchmarks.peers.etcd import Etcd
 from scripts.benchmarks.peers.jetstream import JetStream
 from scripts.benchmarks.peers.postgres import Postgres
 from scripts.benchmarks.peers.product import Allsource
@@ -39,6 +40,7 @@ SYSTEMS: dict[str, type[System]] = {
     "redis-multiplexed": MultiplexedRedis,
     "postgres": Postgres,
     "nats": JetStream,
+    "etcd": Etcd,
 }
 _GRACE_S = 120
 """How long a workload may take beyond its duration, before it counts as failed."""
