@@ -148,9 +148,7 @@ class LoopThread:
             self._submit(last(), partial(self._post, _stop_loop))
             return
         closed, ended = threads.Wakeup(), threads.Wakeup()
-        end = _Call(_nothing(), ended.set)
-        end.withdraw()  # it never starts, so it is woken when the loop ends
-        self._calls.add(end)
+        self.at_end(ended.set)
         call = self._submit(last(), closed.set)
         try:
             is_running = self._await(closed, self._stall_s)
@@ -163,7 +161,19 @@ class LoopThread:
         if call.task is not None and call.task.done() and not call.task.cancelled():
             call.task.result()
 
+    def at_end(self, callback: Callable[[], object]) -> None:
+        """Call back from any thread when the loop has ended."""
+        end = _Call(_nothing(), callback)
+        end.withdraw()  # it never starts, so it is woken when the loop ends
+        self._calls.add(end)
+
     # -- calls
+
+    def call_soon(self, callback: Callable[..., object], *arguments: object) -> None:
+        """Schedule a callback in the loop, or raise as `wait` does. It is lost if the loop ends first."""
+        if (refusal := self._refusal()) is not None:
+            raise refusal
+        self._post(callback, *arguments)
 
     def wait(self, call: Coroutine[Any, Any, _T]) -> _T:
         """Run a call and wait for its result, for as long as the loop's thread lives. Raises `Unavailable`
