@@ -1,11 +1,12 @@
 """Compares a client on a database with one on a node, and with `eventsourcing` on the same database.
 
 The PostgreSQL server is private, and syncs its commits. The node uses RocksDB with fsync. The order of the
-systems reverses from round to round. A run takes about four minutes.
+systems reverses from round to round. A run takes about six minutes.
 
 --seconds     The length of each delivery load. Commands run for half as long.
 --per-second  The rates at which events are offered, at random times.
 --idle        The seconds without events after which a worker is idle. It is then watched 8 times as long.
+--groups      The number of groups in the worker whose costs are measured.
 --statements  Also list the statements of the idle worker.
 """
 
@@ -28,13 +29,21 @@ from allsource.cli.output import echo, markdown_table, note
 from allsource.client import Client
 from allsource.outbox import Outbox
 from scripts.benchmarks.conditions import WARM_UP_SHARE
-from scripts.benchmarks.database_sides import CALLERS, DRAIN_S, ClientSide, LibrarySide, worker
+from scripts.benchmarks.database_sides import (
+    CALLERS,
+    COMMAND_CALLERS,
+    DRAIN_S,
+    ClientSide,
+    LibrarySide,
+    worker,
+)
 from scripts.benchmarks.shared import ONE_NODE, child, temporary
 from tests.storage.postgres_server import PostgresServer
 
 DEFAULTS = {"fsync": "on", "full_page_writes": "on", "shared_buffers": "128MB", "deadlock_timeout": "1s"}
 """PostgreSQL's own values, which the server of the tests changes."""
 GROUPS = 3
+GROUP_RATES = (10, 100)
 CONNECTIONS = "SELECT count(*) - 1 FROM pg_stat_activity WHERE backend_type = 'client backend'"
 STATEMENTS = (
     "SELECT calls, query FROM pg_stat_statements WHERE query !~ 'pg_stat_statements' ORDER BY 1 DESC"
@@ -53,8 +62,8 @@ async def command_rate(side: Side, callers: int, seconds: float) -> float:
     return sum(begin < end <= begin + seconds for end in chain(*ends)) / seconds
 
 
-async def deliver(side: Side, schedule: Sequence[float]) -> list[tuple[float, float]]:
-    """Append an event at each of these times. Returns when each append began, and when its handler did."""
+async def offer(side: Side, schedule: Sequence[float]) -> dict[str, float]:
+    """Append an event at each of these times. Returns when the append to each stream began."""
     appends, waiting = [], iter(schedule)
 
     async def write(start: float) -> None:
@@ -62,10 +71,16 @@ async def deliver(side: Side, schedule: Sequence[float]) -> list[tuple[float, fl
             await asyncio.sleep(start + due - time.monotonic())
             appends.append(await side.append())
 
+    await asyncio.gather(*map(write, [time.monotonic()] * CALLERS))
+    return dict(appends)
+
+
+async def deliver(side: Side, schedule: Sequence[float]) -> list[tuple[float, float]]:
+    """When each append of the schedule began, and when its handler first did."""
     async with side.handler(len(schedule)) as stop:
-        await asyncio.gather(*map(write, [time.monotonic()] * CALLERS))
-        handled = await asyncio.wait_for(stop(), DRAIN_S)
-    return sorted((began, handled[stream]) for stream, began in appends)
+        appends = await offer(side, schedule)
+        handled = {stream: at for stream, at, _ in reversed(await asyncio.wait_for(stop(), DRAIN_S))}
+    return sorted((began, handled[stream]) for stream, began in appends.items())
 
 
 async def steady_load(side: Side, per_second: int, seconds: float, seed: int) -> tuple[float, list[float]]:
@@ -85,12 +100,12 @@ async def compare(sides: Mapping[str, Side], rounds: int, seconds: float, rates:
     for number in range(rounds):
         note(f"round {number + 1} of {rounds}")
         names = list(sides)[:: -1 if number % 2 else 1]
-        for callers, name in product((1, CALLERS), names):
+        for callers, name in product(COMMAND_CALLERS, names):
             commands[name, callers].append(await command_rate(sides[name], callers, seconds / 2))
         for rate, name in product(rates, names):
             loads[name, rate].append(await steady_load(sides[name], rate, seconds, number))
-    rows = [(name, *(show_rate(median(commands[name, n])) for n in (1, CALLERS))) for name in sides]
-    show(("commands/s", "1 caller", f"{CALLERS} callers"), rows)
+    rows = [(name, *(show_rate(median(commands[name, n])) for n in COMMAND_CALLERS)) for name in sides]
+    show(("commands/s", "1 caller", *(f"{n} callers" for n in COMMAND_CALLERS[1:])), rows)
     rows = []
     for (name, rate), measured in loads.items():
         achieved, latencies = zip(*measured, strict=True)
@@ -105,6 +120,36 @@ async def first_events(side: Side, events: int, idle_s: float) -> None:
     latencies = [handled - began for began, handled in await deliver(side, list(accumulate(pauses)))]
     row = "database", str(events), show_ms(median(latencies)), show_ms(max(latencies))
     show((f"first event after {idle_s:g} s", "events", "p50 ms", "longest ms"), [row])
+
+
+async def group_costs(side: ClientSide, groups: int, seconds: float, idle_s: float) -> list[str]:
+    """A worker's share of a core between two distant events, and its CPU time and latency under loads."""
+    schedules = [[idle_s, 3 * idle_s]]
+    schedules += [[n / rate for n in range(math.ceil(rate * seconds) + 1)] for rate in GROUP_RATES]
+    async with side.handler(sum(map(len, schedules)), groups) as stop:
+        phases = [await offer(side, schedule) for schedule in schedules]
+        handled = await asyncio.wait_for(stop(), DRAIN_S)
+    cells: list[str] = []
+    for began in phases:
+        own = [delivery for delivery in handled if delivery[0] in began]
+        (_, start, start_cpu), (_, end, end_cpu) = own[groups - 1], own[-1]
+        if cells:
+            cells.append(show_ms((end_cpu - start_cpu) / (len(began) - 1)))
+            cells.append(show_ms(median(at - began[stream] for stream, at, _ in own)))
+        else:
+            cells.append(f"{100 * (end_cpu - start_cpu) / (end - start):.1f}")
+    return cells
+
+
+async def many_groups(sides: Mapping[str, Side], groups: int, seconds: float, idle_s: float) -> None:
+    note(f"{groups} groups")
+    rows = [
+        (name, *await group_costs(side, groups, seconds, idle_s))
+        for name, side in sides.items()
+        if isinstance(side, ClientSide)
+    ]
+    loads = [f"{what} at {rate}/s" for rate in GROUP_RATES for what in ("CPU ms per event", "p50 ms")]
+    show((f"{groups} groups", "idle, % of a core", *loads), rows)
 
 
 async def idle_workers(url: str, idle_s: float, *, statements: bool) -> None:
@@ -137,6 +182,7 @@ async def run(
     per_second: Sequence[int] = (20, 100, 300),
     idle: float = 6.0,
     statements: bool = False,
+    groups: int = 12,
 ) -> None:
     with PostgresServer(**DEFAULTS, shared_preload_libraries="pg_stat_statements") as server:
         async with (
@@ -150,5 +196,6 @@ async def run(
                     "`eventsourcing`": library,
                 }
                 await compare(sides, rounds, seconds, per_second)
+            await many_groups(sides, groups, 2 * seconds, idle)
             await first_events(sides["database"], 2 * rounds - 1, idle)
         await idle_workers(server.dsn, idle, statements=statements)

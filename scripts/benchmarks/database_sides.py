@@ -20,12 +20,13 @@ from scripts.benchmarks.commands import SHORT_EVENTS, UPDATE, command_of
 from scripts.benchmarks.shared import child, until_stopped
 
 CALLERS = 16
+COMMAND_CALLERS = (1, CALLERS, 64)
 DRAIN_S = 120
 BURST_EVENTS = 128
 """A worker handles these before it is ready, so that the start of its groups is not measured."""
 
-Times = dict[str, float]
-"""A time for each stream, on the monotonic clock that all processes share."""
+Deliveries = list[tuple[str, float, float]]
+"""For each delivery: the stream, the monotonic time that all processes share, and the worker's CPU time."""
 
 
 class ClientSide:
@@ -46,9 +47,9 @@ class ClientSide:
         await self._client.append(stream, NewEvent.json("Booked", {"amount": 1}), "no_stream")
         return stream, began
 
-    def handler(self, events: int) -> Any:
-        """A `child` whose result is the `Times` at which it handled the next `events`."""
-        return child(worker, *self._login, events)
+    def handler(self, events: int, groups: int = 1) -> Any:
+        """A `child` whose result has its deliveries of the next `events`."""
+        return child(worker, *self._login, events, groups)
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -59,11 +60,11 @@ async def until(condition: Callable[[], bool]) -> None:
 
 async def worker(
     address: str, secret: str | None, events: int, groups: int = 1, relay: bool = False
-) -> Times:
-    handled: list[tuple[str, float]] = []
+) -> Deliveries:
+    handled: Deliveries = []
 
     async def handle(event: Event, context: Context) -> None:
-        handled.append((event.stream, time.monotonic()))
+        handled.append((event.stream, time.monotonic(), time.process_time()))
 
     async with Client(address, secret=secret) as client, asyncio.TaskGroup() as tasks:
         members = [client.consumer(uuid4().hex, start="end")(handle) for _ in range(groups)]
@@ -75,10 +76,11 @@ async def worker(
             await asyncio.gather(*[ClientSide(client, address).append() for _ in range(CALLERS)])
         await until(lambda: len(handled) >= groups * BURST_EVENTS)
         await until_stopped()
-        await until(lambda: len(dict(handled)) == BURST_EVENTS + events)
+        await until(lambda: len(handled) >= groups * (BURST_EVENTS + events))
+        await until(lambda: len({stream for stream, _, _ in handled}) == BURST_EVENTS + events)
         for job in jobs:
             job.stop()
-    return dict(reversed(handled))  # the first delivery of each
+    return handled
 
 
 class Account(Aggregate):
@@ -99,7 +101,7 @@ class LibrarySide:
 
     def __init__(self, host: str) -> None:
         self._host, self._application = host, application(host)
-        self._threads = ThreadPoolExecutor(CALLERS)
+        self._threads = ThreadPoolExecutor(max(COMMAND_CALLERS))
 
     async def commands(self, end: float) -> list[float]:
         return await asyncio.wrap_future(self._threads.submit(self._commands, end))
@@ -132,10 +134,13 @@ class LibrarySide:
         self._application.close()
 
 
-async def subscriber(host: str, events: int) -> Times:
+async def subscriber(host: str, events: int) -> Deliveries:
     source = application(host)
     with ApplicationSubscription(source, gt=source.recorder.max_notification_id()) as subscription:
         stopped = until_stopped()
-        handled = {str(each.originator_id): time.monotonic() for each, _ in islice(subscription, events)}
+        handled = [
+            (str(each.originator_id), time.monotonic(), time.process_time())
+            for each, _ in islice(subscription, events)
+        ]
     await stopped
     return handled

@@ -166,7 +166,7 @@ SECTIONS = {
         "scripts/bench.py database",
         str.strip,
         usual="--rounds 3 --seconds 3",
-        quick="--rounds 1 --seconds 0.2 --per-second 20 --idle 0.2",
+        quick="--rounds 1 --seconds 0.2 --per-second 20 --idle 0.2 --groups 2",
     ),
     "contexts": Section(
         "scripts/bench.py contexts",
