@@ -242,6 +242,20 @@ async def holds(connection: Any, condition: str) -> bool:
     return bool(await connection.execute(f"SELECT WHERE {condition}") == "SELECT 1")
 
 
+async def tracks_statements(connection: Any) -> bool:
+    """Whether a pooler prepares our named statements in each session that it lends. PgBouncer does so with
+    `max_prepared_statements`, and gives them names of its own."""
+    name, text = "allsource_probe", "SELECT 'allsource probe'"
+    is_listed = f"EXISTS (SELECT FROM pg_prepared_statements WHERE statement = {literal(text)} AND {{}})"
+    await connection.execute("BEGIN")
+    await (await connection.prepare(text, name=name)).fetch()
+    if is_passed_on := await holds(connection, is_listed.format(f"name = '{name}'")):
+        await connection.execute(f"DEALLOCATE {name}")
+    is_renamed = await holds(connection, is_listed.format("name ^@ 'PGBOUNCER_'"))
+    await connection.execute("COMMIT")
+    return is_renamed and not is_passed_on
+
+
 async def _require_own_session(connection: Any, target: Target) -> None:
     """Refuse a pooler in transaction or statement mode. Such a pooler either lends our idle session to a
     second client, or gives our next statement another session."""

@@ -56,6 +56,8 @@ def is_lost(error: BaseException) -> bool:
         asyncpg.PostgresConnectionError,
         asyncpg.OperatorInterventionError,  # 57: shut down, crashed, starting up ...
         asyncpg.IdleInTransactionSessionTimeoutError,
+        asyncpg.InvalidSQLStatementNameError,  # a pooler has stopped tracking prepared statements
+        asyncpg.DuplicatePreparedStatementError,
         asyncpg.InterfaceError,
         asyncpg.InternalClientError,  # the server's last message arrived between two statements
         OSError,  # includes TimeoutError

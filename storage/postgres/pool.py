@@ -1,7 +1,7 @@
 """A repository's bounded connection pool, with transactions that report an unknown outcome as such.
 
 Behind a connection pooler, no session can be relied on. Every call is then a transaction that brings its
-own settings, and no statement is prepared by name.
+own settings, and statements are prepared by name only if the pooler tracks them.
 
 Every result belongs to the current history (`histories`). A connection that turns out to be in another one
 is replaced, like one that was closed.
@@ -33,6 +33,7 @@ from allsource.storage.postgres.driver import (
     quoted,
     session_settings,
     set_statement,
+    tracks_statements,
     watched,
 )
 from allsource.storage.postgres.failures import connection_errors, driver, explain, is_lost, is_read_only
@@ -104,6 +105,8 @@ class Pool:
         )
         self._is_pooled = False
         """Whether any connection has led through a pooler."""
+        self._names_statements = True
+        """False once a connection has led through a pooler that does not track them."""
         self.histories = Histories()
         """Up to date with every call that has returned, and with a transaction whose work has begun."""
         self._opened_in = 0
@@ -201,7 +204,7 @@ class Pool:
 
     async def _dial(self) -> Any:
         while True:
-            expected = self._is_pooled
+            names = self._names_statements
             connection, is_pooled = await dial(
                 self._target,
                 self._settings,
@@ -209,12 +212,18 @@ class Pool:
                 connection_class=_connection_class(),
                 # The server enforces the statement timeout. This one covers an unresponsive server.
                 command_timeout=self._statement_timeout_s + RESPONSE_S,
-                **({"statement_cache_size": 0} if expected else {}),
+                **({} if names else {"statement_cache_size": 0}),
             )
-            if expected or not is_pooled:
-                return connection
+            self._is_pooled |= is_pooled
+            try:
+                if not (is_pooled and names) or await tracks_statements(connection):
+                    return connection
+            except BaseException as error:
+                if not isinstance(error, connection_errors()):  # a pooler may refuse the probe
+                    connection.terminate()
+                    raise
             connection.terminate()
-            self._is_pooled = True
+            self._names_statements = False
 
     async def close(self) -> None:
         """Wait for operations in flight, then close every connection. A forked child leaves its parent's

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import ExitStack
 
+import psycopg
 import pytest
 
 from allsource.client import Client, Mark, NewEvent, OutcomeUnknown, WrongExpectedVersion
@@ -112,3 +113,25 @@ async def test_later_appends_do_not_wait_for_a_hung_connection(postgres_server, 
             assert not hung.done()
         with pytest.raises(OutcomeUnknown):
             await hung
+
+
+@pytest.mark.parametrize("is_tracked", [False, True])
+async def test_statements_stay_prepared_if_the_pooler_tracks_them(postgres_server, own_url, is_tracked):
+    with pgbouncer(postgres_server, "transaction", "admin_users = postgres\ndefault_pool_size = 1") as url:
+
+        def track(count):
+            with psycopg.connect(url, dbname="pgbouncer", autocommit=True) as console:
+                try:
+                    console.execute(f"SET max_prepared_statements = {count}")
+                except psycopg.OperationalError:
+                    if count:
+                        pytest.skip("needs PgBouncer 1.21")
+
+        track(100 * is_tracked)
+        async with Client(f"{own_url}&port=6432", timeout_s=60) as client:
+            await client.append("s", NewEvent.json("T"), 0)
+            with psycopg.connect(url) as session:
+                prepared = session.execute("SELECT statement FROM pg_prepared_statements").fetchall()
+            assert "INSERT INTO events" in str(prepared) if is_tracked else not prepared
+            track(0)
+            await client.append("s", NewEvent.json("T"), 1)
