@@ -109,6 +109,7 @@ RETRY_AFTER_S = 0.01
 """The delay before the first retry. It doubles for each further one."""
 MERGED_TYPES_MAX = 16
 """A read of up to this many event types merges a page of each type, instead of filtering the partition."""
+_DUE_SOON_US = 5_000_000
 
 # `lookups` explains the form of the statements.
 _INFO = "stream_id, partition_id, current_version, created_at, updated_at, state"
@@ -318,7 +319,11 @@ class PostgresEventStreamRepository(EventStreamRepository):
             except LongSearch:
                 await appending.catch_up(self._pool)
             else:
-                if request.timers:
+                # The next poll finds a later timer in time, so that one needs no statement now.
+                if any(
+                    timer.due_us - (0 if timer.is_delay else self._clock_us()) < _DUE_SOON_US
+                    for timer in request.timers
+                ):
                     self._firing.wake()
                 return appended
 
