@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import shlex
 import subprocess
 import sys
 from contextlib import AsyncExitStack
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 import structlog
 
+from allsource import Timer
 from allsource.client import BINARY, NewEvent
 from allsource.config.load import load_settings
 from allsource.storage.model.times import rfc3339
@@ -42,7 +45,8 @@ async def site(tmp_path, capsys, monkeypatch):
 async def fill_around_backup(site):
     """Append two events that a backup holds, and four newer ones. Returns the time of the last."""
     await site.fill(1, "order-10")
-    await site.client.append("order-1", NIGHTLY, labels=["customer:7"])
+    timer = Timer("payment", timedelta(days=1), NewEvent.json("TimedOut", {}))
+    await site.client.append("order-1", NIGHTLY, labels=["customer:7"], timers=[timer])
     await site.backup()
     for _ in range(2):
         await site.client.append("order-1", [NewEvent.json("Paid", 1), NewEvent.json("Paid", 2)])
@@ -100,6 +104,7 @@ async def test_one_stream_comes_back_and_the_others_do_not_change(site, is_scave
     ]
     assert [e.data for e in events[2:]] == ([b""] * 4 if is_scavenged else [b"1", b"2"] * 2)
     assert [one for one in await events_of(site.client) if one[2] != "order-1"] == others
+    assert json.loads((site.dest.parent / "timers.jsonl").read_text())["name"] == "payment"
 
 
 @pytest.mark.process
