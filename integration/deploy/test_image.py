@@ -1,0 +1,67 @@
+"""Builds the Dockerfile with Buildah, which needs no engine, and runs the result.
+
+A minimal Debian with Python replaces the default base image, so no registry is needed either.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+from pathlib import Path
+
+import pytest
+
+from integration.deploy.containers import IMAGE, Network, Spec
+from integration.deploy.tools import DEPLOY, ROOT, output, run, tied, tool, wait_for
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(5400)]
+
+
+@pytest.fixture
+def image(base: Path, tmp_path: Path) -> Path:
+    """The root directory of the built image."""
+
+    def buildah(*arguments: str | Path) -> str:
+        storage = ["--storage-driver=vfs", f"--root={tmp_path}/layers", f"--runroot={tmp_path}/run"]
+        env = {**os.environ, "TMPDIR": str(tmp_path), "BUILDAH_ISOLATION": "chroot"}
+        return run(*tied(tool("buildah"), *storage, *arguments), env=env, timeout=3600).strip()
+
+    empty = buildah("from", "scratch")
+    buildah("copy", empty, base / "system", "/")
+    buildah("config", "--env=PATH=/usr/sbin:/usr/bin", empty)
+    buildah("commit", "--rm", empty, "localhost/base")
+    options = [
+        "--pull-never",
+        "--format=docker",
+        "--build-arg=BASE=localhost/base",
+        "--tag=localhost/built",
+    ]
+    buildah("build", *options, "--file", DEPLOY / "docker/Dockerfile", ROOT)
+
+    # The other tests, and `Container`, take these from the text of the Dockerfile.
+    config = json.loads(buildah("inspect", "--type=image", "localhost/built"))["Docker"]["config"]
+    assert (config["Entrypoint"], config["Cmd"]) == (IMAGE.entrypoint, IMAGE.command)
+    assert config["Healthcheck"]["Test"] == ["CMD", *IMAGE.health_check]
+    assert config["User"] == f"{IMAGE.uid}:{IMAGE.gid}"
+    assert dict(text.split("=", 1) for text in config["Env"]) == IMAGE.env
+    return Path(buildah("mount", buildah("from", "--pull-never", "localhost/built")))
+
+
+def test_the_built_image_runs_a_compiled_node_that_keeps_its_events(image: Path, network: Network) -> None:
+    assert (image / IMAGE.volume.lstrip("/")).stat().st_uid == IMAGE.uid
+    env = {"ALLSOURCE_CLUSTER_SECRET": "a-secret-for-this-test", "ALLSOURCE__INSECURE": "true"}
+    spec = Spec("n1", env, image=image)
+    node = network.start(spec)
+    wait_for(node.is_healthy, "a healthy node")
+    assert re.search(r"compiled\W+true", node.log(), re.IGNORECASE)
+    output(node.exec("python", "-c", "import asyncpg, boto3, pyarrow"))
+    output(node.exec("allsource", "append", "order-1", '"before the kill"', "--timeout=60"))
+    node.stop(signal.SIGKILL)
+
+    node = network.start(spec)
+    wait_for(node.is_healthy, "the restarted node")
+    assert "before the kill" in output(node.exec("allsource", "read", "order-1", "--timeout=60"))
+    output(node.exec("allsource", "backup", f"{IMAGE.volume}/backups", "--timeout=60"))
+    assert node.stop() == 0
