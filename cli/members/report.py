@@ -305,12 +305,14 @@ def progress_line(now: ChangeProgress, left_s: float | None) -> str:
 
 
 def status_json(now: ChangeProgress) -> dict[str, Any]:
-    """The member status as JSON."""
+    """The member status as JSON. Scripts wait for `settled`, so it ignores pauses, whose warning outlasts
+    them by minutes."""
     newest = now.newest
+    pauses = {warning.message for warning in newest.warnings if warning.kind == "pauses"}
     return {
         "cluster": newest.cluster,
         "map_version": newest.map_version,
-        "settled": now.is_done and not problems(now),
+        "settled": now.is_done and pauses.issuperset(problems(now)),
         "without_owner": newest.ownerless(),
         "without_copy": now.without_copy,
         "warnings": to_builtins(newest.warnings),

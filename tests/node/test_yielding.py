@@ -14,7 +14,7 @@ from allsource.cli.control.status import ClusterStatus, node_rows
 from allsource.cli.drill.rounds import choose_victims
 from allsource.cli.members.command import _cordon
 from allsource.cli.members.progress import progress
-from allsource.cli.members.report import check_health
+from allsource.cli.members.report import check_health, status_json
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.pauses import MEMORY_US, Pauses
 from allsource.cluster.transport.peers import PeerLinks
@@ -89,6 +89,7 @@ async def test_a_pausing_node_is_named_and_holds_up_no_command():
         with pytest.raises(ClickException, match="n3") as failed:
             check_health(seen())
         assert failed.value.exit_code == 3
+        assert status_json(seen())["settled"]
         status = seen().newest
         assert node_rows(status)[2][1] == "up, pauses repeatedly"
         assert ["n3 has recently had 3 pauses" in warning.message for warning in status.warnings] == [True]
