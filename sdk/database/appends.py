@@ -18,10 +18,12 @@ from allsource.database.batches import Batches
 from allsource.database.queues import CallQueue, Tasks
 from allsource.database.store import Store
 from allsource.storage.embedded.append_order import PartitionTurns
-from allsource.storage.model.errors import Rejected
+from allsource.storage.model.errors import OutcomeUnknown, Rejected
 from allsource.storage.postgres.group_commit import Deferred, SmallAppend, Verdict
 
 BATCH_MAX = 128
+ABANDONED_S = 1.0
+"""How long an append waits for the previous one if that has lost its caller. Its connection may hang."""
 
 SetSent = Callable[[bool], None]
 """Told True before an append may take effect, and False once it is certain that it has not."""
@@ -34,6 +36,8 @@ class Appends:
         self._store = store
         self._turns, self._transaction_turns = PartitionTurns(), PartitionTurns()
         self._transactions = CallQueue(tasks, store.pool_size)
+        self._writing: dict[int, asyncio.Task[Any] | None] = {}
+        """By partition, the task that writes for the last turn. It outlives a cancelled caller."""
         self._moving: dict[tuple[int, str], asyncio.Event] = {}
         """The marks that are being moved outside a turn, and the end of each move."""
         self._batches: dict[bool, Batches[tuple[SmallAppend, SetSent], Verdict]] = defaultdict(
@@ -45,10 +49,16 @@ class Appends:
         )
         """The same for each partition, for the appends that found it locked."""
 
-    async def run(self, request: AppendRequest, partition: int, set_sent: SetSent) -> AppendResult:
-        """Make one attempt to store the append."""
+    async def run(
+        self, request: AppendRequest, partition: int, set_sent: SetSent, on_lost: Callable[[], None]
+    ) -> AppendResult:
+        """Try to store the append. If the outcome of a shared statement is lost, it calls `on_lost` and
+        tries once more in the same turn, so that later appends do not overtake it."""
         marks = {(partition, mark.name) for mark in request.marks}
         async with self._turns.take(partition):
+            if (previous := self._writing.get(partition)) and not previous.done():
+                await asyncio.wait([previous], timeout=ABANDONED_S)
+            self._writing.pop(partition, None)
             for mark in marks:
                 if mark in self._moving:
                     await self._moving[mark].wait()
@@ -56,22 +66,28 @@ class Appends:
             if small is None:
                 return await self._alone(request, partition, set_sent)
             if request.parts:
-                return await self._shared(small, set_sent)
+                return await self._shared(small, set_sent, on_lost)
             moved = asyncio.Event()
             self._moving.update(dict.fromkeys(marks, moved))
         try:
-            return await self._shared(small, set_sent)
+            return await self._shared(small, set_sent, on_lost)
         finally:
             for mark in marks:
                 del self._moving[mark]
             moved.set()
 
-    async def _shared(self, append: SmallAppend, set_sent: SetSent) -> AppendResult:
+    async def _shared(
+        self, append: SmallAppend, set_sent: SetSent, on_lost: Callable[[], None]
+    ) -> AppendResult:
         has_events = bool(append.request.parts)
-        verdict = await self._batches[has_events].get((append, set_sent))
-        if verdict is Deferred.LOCKED:
-            set_sent(False)
-            verdict = await self._locked[has_events, append.partition].get((append, set_sent))
+        try:
+            verdict = await self._batches[has_events].get((append, set_sent))
+            if verdict is Deferred.LOCKED:
+                set_sent(False)
+                verdict = await self._locked[has_events, append.partition].get((append, set_sent))
+        except OutcomeUnknown:
+            on_lost()
+            verdict = Deferred.NEEDS_TRANSACTION
         if isinstance(verdict, Deferred):
             set_sent(False)
             return await self._alone(append.request, append.partition, set_sent)
@@ -80,14 +96,23 @@ class Appends:
         return verdict
 
     async def _send(self, batch: list[tuple[SmallAppend, SetSent]], *, waits: bool) -> list[Verdict]:
-        for _, set_sent in batch:
+        for append, set_sent in batch:
             set_sent(True)
+            self._note_writer(append.request, append.partition)
         return await self._store.append_all([append for append, _ in batch], waits=waits)
 
     async def _alone(self, request: AppendRequest, partition: int, set_sent: SetSent) -> AppendResult:
+        async def write() -> AppendResult:
+            self._note_writer(request, partition)
+            return await self._store.appended(request, partition)
+
         def begin() -> Coroutine[Any, Any, AppendResult]:
             set_sent(True)
-            return self._store.appended(request, partition)
+            return write()
 
         async with self._transaction_turns.take(partition):
             return await self._transactions.run(begin)
+
+    def _note_writer(self, request: AppendRequest, partition: int) -> None:
+        if request.parts or not request.marks:  # marks never move backward, in any order
+            self._writing[partition] = asyncio.current_task()

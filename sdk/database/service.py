@@ -161,9 +161,12 @@ class Service:
             call.sent_at = asyncio.get_running_loop().time() if is_sent else 0.0
             self._move(deadline, call.deadline if is_sent else start_by)
 
+        def on_lost() -> None:
+            call.may_have_happened = True
+
         # Members and relays address the partition whose marks they move.
         kind = "positions" if request.marks and request.partition >= 0 else "events"
-        return await self._appends[kind].run(request, call.partition, set_sent)
+        return await self._appends[kind].run(request, call.partition, set_sent, on_lost)
 
     async def _read(self, call: Call) -> Result:
         read = call.request

@@ -8,14 +8,14 @@ import pytest
 
 from allsource.client import Client, Mark, NewEvent, OutcomeUnknown, WrongExpectedVersion
 from allsource.client.client import without_maintenance
-from allsource.database.batches import Batches
+from allsource.database.batches import STALLED_S, Batches
 from allsource.database.queues import Tasks
 from allsource.database.store import Store
 from allsource.storage.model.appends.append import AppendRequest, append_part
 from allsource.storage.model.errors import StorageFault
 from allsource.storage.model.partition import partition_of
 from allsource.storage.postgres.driver import connect
-from allsource.storage.postgres.group_commit import Deferred
+from allsource.storage.postgres.group_commit import ROWS_MAX, Deferred, store_all
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.target import parse_target
 from tests.storage.postgres_proxies import Relay, pgbouncer
@@ -135,3 +135,43 @@ async def test_statements_stay_prepared_if_the_pooler_tracks_them(postgres_serve
             assert "INSERT INTO events" in str(prepared) if is_tracked else not prepared
             track(0)
             await client.append("s", NewEvent.json("T"), 1)
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+async def test_appends_keep_their_order_if_the_connection_is_lost(own_url, monkeypatch, is_stored):
+    failures = [ConnectionResetError()]
+
+    async def lose_first(*arguments, waits):
+        verdicts = await store_all(*arguments, waits=waits) if is_stored or not failures else None
+        if failures:
+            raise failures.pop()
+        return verdicts
+
+    monkeypatch.setattr("allsource.database.store.store_all", lose_first)
+    async with Client(own_url, timeout_s=DEADLINE_S) as client:
+        results = await asyncio.gather(*[client.append("s", NewEvent.json("T"), n) for n in range(3)])
+    assert not failures
+    assert [each.streams[0].last_version for each in results] == [1, 2, 3]
+    assert not any(each.duplicate for each in results)
+
+
+@pytest.mark.parametrize(("method", "count"), [("append_all", 1), ("appended", ROWS_MAX + 1)])
+async def test_an_append_does_not_overtake_a_cancelled_one(own_url, monkeypatch, method, count):
+    begun, send = [], getattr(Store, method)
+
+    async def delay_first(*arguments, **options):
+        if not begun:
+            begun.append(True)
+            await asyncio.sleep(4 * STALLED_S)
+        return await send(*arguments, **options)
+
+    monkeypatch.setattr(Store, method, delay_first)
+    monkeypatch.setattr("allsource.database.appends.ABANDONED_S", DEADLINE_S)
+    async with Client(own_url, timeout_s=DEADLINE_S) as client:
+        events = [NewEvent.json("T") for _ in range(count)]
+        abandoned = asyncio.create_task(client.append("s", events))
+        await until(lambda: begun)
+        abandoned.cancel()
+        second = await client.append("s", NewEvent.json("T"))
+    assert abandoned.cancelled()
+    assert second.streams[0].last_version == count + 1
