@@ -25,6 +25,7 @@ from allsource.storage.model.entry import NewAppend, StoredAppend
 from allsource.storage.model.errors import Rejected
 from allsource.storage.model.expected import ANY, EXISTS
 from allsource.storage.model.partition import SYSTEM_PREFIX, tag_of
+from allsource.storage.model.stream_names.groups import is_probe_mark
 from allsource.storage.postgres.appending import MARKS_WITHOUT_ROWS, LockedState, marks_in
 from allsource.storage.postgres.log_tables import HAS_LABELS
 from allsource.storage.postgres.tables import rows_of
@@ -135,6 +136,8 @@ def can_share(request: AppendRequest) -> bool:
         return (
             0 < len(request.marks) <= ROWS_MAX
             and not any(mark.name.startswith(MARKS_WITHOUT_ROWS) for mark in request.marks)
+            # A probe must meet the table locks that block events, and `_MARKS` does not take those.
+            and not is_probe_mark(request.marks[0].name)
             and options_of(request._replace(marks=(), marks_history=None)) == NO_OPTIONS
         )
     stream, _, chunks = request.parts[0]

@@ -197,6 +197,11 @@ def probe_mark(name: str) -> str:
     return f"{_MARKS}{name}/probe"
 
 
+def is_probe_mark(mark: str) -> bool:
+    """Whether this is the `probe_mark` of a group."""
+    return mark.startswith(_MARKS) and mark.endswith("/probe")
+
+
 def claim_mark(name: str) -> str:
     """The mark that each claim sets to position 0 of its generation. A mark cannot be set twice to the same
     value, so only one claim gets a generation."""
