@@ -10,10 +10,15 @@ import secrets
 from random import Random
 
 import pytest
+from hypothesis import settings
 
 DEFAULT = 1
 VARIABLE = "ALLSOURCE_TEST_SEED"
 """Passes the seed to xdist's workers, and from `scripts/test` to each stage."""
+
+# Where the variable CI is set, Hypothesis would ignore the seed. Later profiles inherit this one.
+settings.register_profile("seeded", derandomize=False)
+settings.load_profile("seeded")
 
 
 def draw_seed() -> int:

@@ -41,7 +41,7 @@ def run(directory, *options):
     output = subprocess.check_output(
         [sys.executable, "-m", "pytest", "-p", "tests.seeds", "-p", "no:schemathesis", *options],
         cwd=directory,
-        env={**os.environ, "PYTHONPATH": str(ROOT), seeds.VARIABLE: ""},
+        env={**os.environ, "PYTHONPATH": str(ROOT), seeds.VARIABLE: "", "CI": "true"},
         text=True,
     )
     return {path.stem: path.read_text() for path in directory.glob("*.drawn")}, output
