@@ -22,8 +22,6 @@ from allsource.storage.model.errors import OutcomeUnknown, Rejected
 from allsource.storage.postgres.group_commit import Deferred, SmallAppend, Verdict
 
 BATCH_MAX = 128
-ABANDONED_S = 1.0
-"""How long an append waits for the previous one if that has lost its caller. Its connection may hang."""
 
 SetSent = Callable[[bool], None]
 """Told True before an append may take effect, and False once it is certain that it has not."""
@@ -57,7 +55,7 @@ class Appends:
         marks = {(partition, mark.name) for mark in request.marks}
         async with self._turns.take(partition):
             if (previous := self._writing.get(partition)) and not previous.done():
-                await asyncio.wait([previous], timeout=ABANDONED_S)
+                await asyncio.wait([previous])
             self._writing.pop(partition, None)
             for mark in marks:
                 if mark in self._moving:

@@ -12,7 +12,7 @@ from allsource.database.batches import STALLED_S, Batches
 from allsource.database.queues import Tasks
 from allsource.database.store import Store
 from allsource.storage.model.appends.append import AppendRequest, append_part
-from allsource.storage.model.errors import StorageFault
+from allsource.storage.model.errors import StorageFault, Unavailable
 from allsource.storage.model.partition import partition_of
 from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.group_commit import ROWS_MAX, Deferred, store_all
@@ -166,7 +166,6 @@ async def test_an_append_does_not_overtake_a_cancelled_one(own_url, monkeypatch,
         return await send(*arguments, **options)
 
     monkeypatch.setattr(Store, method, delay_first)
-    monkeypatch.setattr("allsource.database.appends.ABANDONED_S", DEADLINE_S)
     async with Client(own_url, timeout_s=DEADLINE_S) as client:
         events = [NewEvent.json("T") for _ in range(count)]
         abandoned = asyncio.create_task(client.append("s", events))
@@ -175,3 +174,19 @@ async def test_an_append_does_not_overtake_a_cancelled_one(own_url, monkeypatch,
         second = await client.append("s", NewEvent.json("T"))
     assert abandoned.cancelled()
     assert second.streams[0].last_version == count + 1
+
+
+async def test_an_append_is_not_sent_while_a_table_lock_delays_a_cancelled_one(own_url):
+    async with without_maintenance(Client(own_url, timeout_s=DEADLINE_S)) as client:
+        with ExitStack() as stack:
+            other = await connect(parse_target(own_url))
+            stack.callback(other.terminate)
+            await other.execute("BEGIN; LOCK events IN SHARE MODE")
+            abandoned = asyncio.create_task(client.append("s", NewEvent.json("First")))
+            blocked = "SELECT count(*) FROM pg_locks WHERE relation = 'events'::regclass AND NOT granted"
+            await asyncio.to_thread(wait_for, own_url, blocked, 1)
+            abandoned.cancel()
+            with pytest.raises(Unavailable):
+                await client.append("s", NewEvent.json("Unsent"), timeout_s=2)
+        await client.append("s", NewEvent.json("Last"))
+        assert [event.type for event in (await client.read_stream("s")).events] == ["First", "Last"]
