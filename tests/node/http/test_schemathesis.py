@@ -53,7 +53,7 @@ UNTOLD = re.compile(
     "|one commit index for each of the"
     "|If-Match is not the current ETag|two policies have the prefix|'local' needs dry_run=true"
     r"|policies\[\d+\]: (the policy for|prefix|max_(age|bytes) must be a positive number with a unit)"
-    r"|got `float` - at `\$\.(batch|index|attempts|backoff|lease)"
+    r"|got `float` - at `\$\.(batch|count|index|attempts|backoff|lease)"
     r"|got `float` - at `\$\.policies"
     # For JSON Schema, 1.0 is an integer.
     r"|not -?\d+\.0|Expected `int`, got `float` - at `\$\.(cut|before|versions|partition|position)"
