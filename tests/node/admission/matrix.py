@@ -458,6 +458,8 @@ COMMANDS = [
     Command("checkpoint remove monday", OPS),
     Command("backup status", OPS),
     Command("cluster status --config FILE", EVERYBODY),
+    Command("cluster cordon test --config FILE --no-wait", ADMIN),
+    Command("cluster uncordon test --config FILE --no-wait", ADMIN),
     Command("cluster found --config THREE --without third --yes", ADMIN),
     Command(_JOIN, ADMIN, before=_LEAVE),
     Command(_LEAVE, ADMIN, before=_JOIN),
