@@ -19,13 +19,15 @@ from pathlib import Path
 import pytest
 
 _MODULES_SHOWN = 20
+_SCAN_AFTER_S = 0.1
+"""Scanning the processes costs more than most tests, so a shorter test leaves their time to a later one."""
 
 
-def cpu_time() -> float:
-    """The CPU time of this process and its descendants. Running ones count only on Linux."""
+def _cpu_time_of_descendants() -> float:
+    """Running ones count only on Linux."""
     own = os.times()
     running = _ticks_of_children(os.getpid()) / os.sysconf("SC_CLK_TCK")
-    return time.process_time() + own.children_user + own.children_system + running
+    return own.children_user + own.children_system + running
 
 
 def _ticks_of_children(parent: int) -> int:
@@ -49,13 +51,19 @@ class _Meter:
     """Attaches a test's costs to its last report, which xdist sends to the process that writes the file."""
 
     def pytest_collection_finish(self) -> None:
-        self._last = cpu_time(), time.monotonic()
+        self._of_descendants = _cpu_time_of_descendants()
+        self._last = self._now()
+
+    def _now(self) -> tuple[float, float]:
+        return time.process_time() + self._of_descendants, time.monotonic()
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
         report = yield
         if report.when == "teardown":
-            before, self._last = self._last, (cpu_time(), time.monotonic())
+            if time.monotonic() - self._last[1] >= _SCAN_AFTER_S:
+                self._of_descendants = _cpu_time_of_descendants()
+            before, self._last = self._last, self._now()
             report.costs = [max(now - then, 0) for now, then in zip(self._last, before, strict=True)]
         return report
 

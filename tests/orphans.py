@@ -13,7 +13,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from pathlib import Path
 
 import pytest
@@ -31,16 +31,23 @@ def adopt_orphans() -> None:
         ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def children() -> dict[int, str]:
-    """The live child processes and their command lines, excluding multiprocessing's helpers."""
-    found: dict[int, str] = {}
-    if sys.platform != "linux" or not _has_children():
-        return found
-    for listed in Path("/proc/self/task").glob("*/children"):
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # a thread that has just ended
-            for pid in map(int, listed.read_text().split()):
-                if (command := _command(pid)) is not None and "multiprocessing" not in command:
-                    found[pid] = command
+def children(known: Container[int] = ()) -> dict[int, str]:
+    """The live child processes and their command lines, excluding `known` and multiprocessing's helpers."""
+    commands = {pid: _command(pid) for pid in _child_ids() if pid not in known}
+    return {
+        pid: line for pid, line in commands.items() if line is not None and "multiprocessing" not in line
+    }
+
+
+def _child_ids() -> set[int]:
+    found: set[int] = set()
+    if sys.platform == "linux" and _has_children():
+        for thread in os.listdir("/proc/self/task"):
+            with (
+                contextlib.suppress(FileNotFoundError, ProcessLookupError),  # a thread that has just ended
+                open(f"/proc/self/task/{thread}/children", "rb", buffering=0) as listed,
+            ):
+                found.update(map(int, listed.read().split()))
     return found
 
 
@@ -65,14 +72,12 @@ def _command(pid: int) -> str | None:
     )
 
 
-def kill_leaked(before: dict[int, str], *, shared: bool = False) -> list[str]:
+def kill_leaked(before: Container[int], *, shared: bool = False) -> list[str]:
     """Kill the processes leaked since `before`, and their descendants. Return their command lines."""
 
     def new() -> dict[int, str]:
         return {
-            pid: command
-            for pid, command in children().items()
-            if pid not in before and (shared or not _is_shared(command))
+            pid: command for pid, command in children(before).items() if shared or not _is_shared(command)
         }
 
     deadline = time.monotonic() + _ENDING_S
@@ -98,7 +103,7 @@ def _is_shared(command: str) -> bool:
 @pytest.fixture(autouse=True)
 def _leaves_no_process() -> Iterator[None]:
     """Fail a test that leaks a process."""
-    before = children()
+    before = _child_ids()
     yield
     left = kill_leaked(before)
     assert not left, "left running: " + "; ".join(left)
@@ -108,7 +113,7 @@ def _leaves_no_process() -> Iterator[None]:
 def _session_leaves_no_process() -> Iterator[None]:
     """Fail the session if it leaks a shared server."""
     adopt_orphans()
-    before = children()
+    before = _child_ids()
     yield
     left = kill_leaked(before, shared=True)
     assert not left, "left running: " + "; ".join(left)
