@@ -33,7 +33,7 @@ from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.options import RocksOptions
 from allsource.storage.rocksdb.pressure import FreeSpace, Pressure
 from allsource.storage.rocksdb.storage import RocksStorage
-from allsource.storage.rocksdb.wal import BLOCK_BYTES
+from allsource.storage.rocksdb.wal import BLOCK_BYTES, _read_manifest
 from tests.storage.contract import DROPPED, Backend, StorageContract, check_equal
 from tests.storage.logs import LogModel, part
 from tests.storage.scavenge_contract import ScavengeContract
@@ -80,7 +80,10 @@ class RocksBackend:
         left = next(self._paths)
         copy_while_open(storage, self._path, left)
         storage.close()
+        newest_flush = _read_manifest(left / "db").newest_flush
         for name, size in wal_sizes(left).items():
+            if int(Path(name).stem) < newest_flush:  # a flush in the background has synced the whole file
+                continue
             end = random.randint(self._synced.get(name, 0), size)
             os.truncate(left / "db" / name, end)
             os.truncate(left / "db" / name, end + random.choice((0, -end % BLOCK_BYTES)))
