@@ -43,7 +43,9 @@ _BY_CLASSIFIER = {
     "License :: OSI Approved :: Mozilla Public License 2.0 (MPL 2.0)": "MPL-2.0",
 }
 """For packages that declare no SPDX expression. Other classifiers do not identify a single licence."""
-_BY_PACKAGE = dict.fromkeys(("jinja2", "pg8000", "sqlparse"), "BSD-3-Clause")
+_BY_PACKAGE = dict.fromkeys(
+    ("itsdangerous", "jinja2", "nodeenv", "pg8000", "pytest-django", "sqlparse"), "BSD-3-Clause"
+)
 """For packages whose metadata is ambiguous, the licence that their licence file contains."""
 
 
