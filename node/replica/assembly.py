@@ -377,8 +377,10 @@ def _build_scavenger(
         submit=base.service.submit,
         quarantine=base.driver.quarantine,
         refusal=context.deletion_refusal,
-        apply_policies=retention.apply_now,
-        remove_errors=errors.remove_now,
+        preparations={
+            "the retention policies were not applied": retention.apply_now,
+            "stored errors of consumer groups were not removed": errors.remove_now,
+        },
         wait=lambda: backup_wait(
             context.storage,
             context.settings,

@@ -208,8 +208,7 @@ class Scavenger:
         submit: SubmitSystem,
         quarantine: Callable[[int, Corrupt], None],
         refusal: Callable[[], AllsourceError | None],
-        apply_policies: Callable[[], Awaitable[None]],
-        remove_errors: Callable[[], Awaitable[None]],
+        preparations: Mapping[str, Callable[[], Awaitable[None]]],
         wait: Callable[[], BackupWait | None],
         map_version: Callable[[], int],
         loop: asyncio.AbstractEventLoop,
@@ -218,8 +217,8 @@ class Scavenger:
         log: FilteringBoundLogger,
     ) -> None:
         """`kept` has the number of each replica on disk, in service or not. `refusal` returns why some
-        member cannot read a scavenged log. `apply_policies` runs retention where this node leads, and
-        `remove_errors` erases the stored errors of removed events there."""
+        member cannot read a scavenged log. `preparations` are the deletions that a request makes first,
+        each under the problem to report if it fails."""
         self._storage = storage
         self._replica = replica
         self._kept = kept
@@ -227,11 +226,7 @@ class Scavenger:
         self._submit = submit
         self._quarantine = quarantine
         self._refusal = refusal
-        self._preparations = {
-            "the retention policies were not applied": apply_policies,
-            "stored errors of consumer groups were not removed": remove_errors,
-        }
-        """The deletions that a request makes first, by the problem if they fail."""
+        self._preparations = preparations
         self._wait = wait
         self._examined: dict[int, int] = {}
         """By partition, `Scavenge.examined`. It is valid for `_policies`."""
