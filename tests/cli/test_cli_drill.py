@@ -176,7 +176,7 @@ async def test_the_writers_keep_writing_while_a_running_cluster_restarts_a_node(
         silent.append(asyncio.run_coroutine_threadsafe(accepting, loop).result())
 
     cluster = AsyncMock(is_adopted=True, present=["n1"], settings=Mock(partitions=PARTITIONS))
-    cluster.status.return_value = Mock(owned_by=lambda _: [0])
+    cluster.status.return_value = Mock(nodes=(), owners=lambda: ("n1",), owned_by=lambda _: [0])
     fault = InjectedFault("kill-node", "killed", Mock(), restart, ends=True)
     writers.start()
     try:
