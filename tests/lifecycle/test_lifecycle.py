@@ -42,7 +42,7 @@ EVERY_STEP = parse("""
 
 
 @pytest.mark.timeout(1800)  # each step has a deadline of its own
-@pytest.mark.parametrize("backend", ["rocksdb", "postgres"])
+@pytest.mark.parametrize("backend", ["rocksdb", pytest.param("postgres", marks=pytest.mark.slow)])
 def test_a_run_of_every_step_holds(backend: str) -> None:
     outcome = run(0, EVERY_STEP, backend=backend)
     assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
