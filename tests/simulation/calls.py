@@ -17,7 +17,6 @@ import msgpack
 
 from allsource.client import Client
 from allsource.client.calls import Call, RetryAction, error_at_deadline, judge
-from allsource.client.cluster_map import LeaderCache
 from allsource.client.errors import ClientClosed
 from allsource.cluster.protocol.requests import AppendRequest, PageRead, ReadPartition, Request, Result
 from allsource.storage.model.clock import newest_timestamp
@@ -56,8 +55,7 @@ class Calls:
         loop: asyncio.AbstractEventLoop,
         client: Client,
     ) -> None:
-        self.map = LeaderCache()
-        self.map.learn_cluster(plan.partitions, {})
+        self.partitions = plan.partitions
         self.is_closed = False
         self.delay_us: Callable[[], int] = int
         """How much longer than usual the next request takes to arrive."""
