@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tempfile
 from contextlib import AsyncExitStack, suppress
+from importlib.util import find_spec
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -65,6 +66,8 @@ def system_of(name: str):
 
 @pytest.mark.parametrize("name", SYSTEMS)
 def test_a_system_is_measured_and_published(name, scratch, tmp_path):
+    if name == "etcd" and not find_spec("aetcd"):
+        pytest.skip("needs etcd and its client aetcd, which the lock file does not have")
     system, page = system_of(name), tmp_path / "page.md"
     page.write_text("\n".join([*markers(BLOCK), ""]))
     keys = [key for key in WORKLOADS if (name, key) != ("nats", "failover")]  # its election takes seconds
