@@ -47,11 +47,11 @@ LATER = (
         f"VERSION_MAX = {VERSION_MAX}",
         f"VERSION_MAX = {VERSION_MAX + 1}",
     ),
-    ("cluster/protocol/message_codec.py", "optional=((),)", 'optional=((), "unknown")'),
+    ("cluster/protocol/message_codec.py", "optional=((), None, 0)", 'optional=((), None, 0, "unknown")'),
     (
         "cluster/consensus/messages.py",
-        "sample: _Sample = ()",
-        'sample: _Sample = ()\n    mood: str = "good"',
+        "users_digest: Natural = 0",
+        'users_digest: Natural = 0\n    mood: str = "good"',
     ),
     ("node/http/about.py", '"version": 1', '"version": 2'),
 )
