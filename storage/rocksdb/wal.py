@@ -87,10 +87,10 @@ def check_logs(database: Path, synced: int) -> Replay:
         span, hole = _read_log(path)
         if hole is not None:
             cuts[path] = hole
-        if not span:
-            if number < manifest.newest_flush:  # RocksDB never replaces an empty log file
-                raise _lost(database, f"the write-ahead log file {path.name} is truncated")
+        if not span and number >= manifest.newest_flush:
             end = manifest.last_sequence if end is None else end
+        elif span is None:  # RocksDB never replaces a log file without a record
+            raise _lost(database, f"the write-ahead log file {path.name} is truncated")
         elif end is None or span.start <= end + 1:
             end = span.stop - 1
         elif span.start <= synced + 1 or number <= manifest.newest_flush:
@@ -175,18 +175,23 @@ def _varint(raw: bytes, at: int) -> tuple[int, int]:
     return value, len(raw)
 
 
-def _read_log(log: Path) -> tuple[range, int | None]:
-    """The sequence numbers of the records before the first zeros or malformed fragment. If another block
-    follows that place, also the offset at which those records end."""
-    first = stop = size = 0
+def _read_log(log: Path) -> tuple[range | None, int | None]:
+    """The sequence numbers of the records before the first zeros or malformed fragment, or None without a
+    record. If another block follows that place, also the offset at which those records end.
+
+    An empty write has a record too. It names the next sequence number, and does not use it."""
+    span: range | None = None
+    size = 0
     with log.open("rb") as file:
         for record, end in _records(file):
             size = end
             if len(record) >= _BATCH.size:
                 sequence, count = _BATCH.unpack_from(record)
-                if count:
-                    first, stop = first if stop else sequence, max(stop, sequence + count)
-        return range(first, stop), size if file.read(1) else None
+                if not span:
+                    span = range(sequence, sequence + count)
+                elif count:
+                    span = range(span.start, max(span.stop, sequence + count))
+        return span, size if file.read(1) else None
 
 
 def _records(file: BinaryIO) -> Iterator[tuple[bytes, int]]:

@@ -17,7 +17,7 @@ import pytest
 
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.model.errors import Corrupt, ForeignDirectory
-from allsource.storage.model.log import HardState
+from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.repository import RocksDBEventStreamRepository
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.releases.builds import FORMAT_2, build_of
@@ -236,3 +236,36 @@ def test_a_power_cut_may_keep_a_newer_log_file_and_lose_unsynced_writes_before_i
     for _ in range(2):
         with closing(RocksStorage(claim_existing(path), read_only=read_only)) as storage:
             check_equal(storage, [log])
+
+
+def killed_after_flushes(path: Path, *files: tuple[str, ...]) -> LogModel:
+    """Leave a directory with a log file for each list of writes. Flushes have replaced all those files."""
+    log = LogModel(0)
+    with closing(open_rocks(path.with_name("live"))) as storage:
+        storage.write([log.write(log.events(("s{t}", 1)))])
+        unflushed = [
+            family
+            for family in storage._database.families.values()
+            if family.property_int_value("rocksdb.num-entries-active-mem-table")
+        ]
+        for writes in ((), *files):
+            for kind in writes:
+                storage.write([PartitionWrite(0) if kind == "empty" else log.write(log.events(("a", 1)))])
+            unflushed.pop().flush(wait=True)
+        copy_while_open(storage, path.with_name("live"), path)
+    return log
+
+
+def test_a_log_file_with_only_an_empty_write_is_complete(tmp_path: Path) -> None:
+    log = killed_after_flushes(tmp_path / "data", ("empty",))
+    with closing(open_rocks(tmp_path / "data")) as storage:
+        check_equal(storage, [log])
+
+
+@pytest.mark.parametrize("following", [(), ("empty",), ("events",)])
+def test_a_log_file_that_is_truncated_after_an_empty_write_is_refused(tmp_path: Path, following) -> None:
+    killed_after_flushes(tmp_path / "data", ("empty", "events"), following)
+    file = sorted((tmp_path / "data/db").glob("*.log"))[1]
+    os.truncate(file, record_ends(file)[1])
+    with pytest.raises(Corrupt, match="lost acknowledged writes"):
+        open_rocks(tmp_path / "data")
