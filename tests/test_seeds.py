@@ -60,4 +60,5 @@ def test_runs_repeat_by_default_and_a_fresh_seed_can_be_replayed(tmp_path):
 
 def test_no_test_creates_a_generator_without_a_seed():
     paths = [*ROOT.glob("tests/**/*.py"), *ROOT.glob("integration/*.py"), *ROOT.glob("integration/*/*.py")]
-    assert [path for path in paths if re.search(r"Random\(\)", path.read_text())] == []
+    unrepeatable = re.compile(r"Random\(\)|(\bseed\s=|Random\().*(os\.urandom|secrets\.|time\.time)")
+    assert [path for path in paths if unrepeatable.search(path.read_text())] == []

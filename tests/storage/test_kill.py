@@ -6,7 +6,6 @@ was written with "os". The indexes must match the log. The time of the kill is r
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import sys
@@ -16,6 +15,7 @@ from random import Random
 import pytest
 
 from allsource.storage.rocksdb.storage import RocksStorage
+from tests.seeds import draw_seed
 from tests.support.rocksdb import open_rocks
 
 pytestmark = pytest.mark.process
@@ -43,9 +43,7 @@ while True:
 
 @pytest.mark.parametrize("durability", ["fsync", "os"])
 def test_what_was_acknowledged_survives_kill_9(tmp_path: Path, durability: str) -> None:
-    seed = int.from_bytes(os.urandom(4), "big")
-    print(f"seed {seed}")
-    random = Random(seed)
+    random = Random(draw_seed())
     acknowledged = 0
     for round_ in range(1, 6):
         acknowledged = max(acknowledged, run_and_kill(tmp_path, durability, random.randint(1, 120)))

@@ -15,7 +15,6 @@ To run a hundred rounds of each: `scripts/test --all tests/storage/embedded/test
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import subprocess
 import sys
@@ -31,6 +30,7 @@ import pytest
 from allsource.storage.model.partition import PARTITION_COUNT, partition_of
 from allsource.storage.open import open_storage
 from allsource.storage.repository import open_repository
+from tests.seeds import draw_seed
 from tests.support.postgres import open_postgres
 
 pytestmark = pytest.mark.process
@@ -146,9 +146,7 @@ class Tally(Counter[str]):
 
 @pytest.fixture
 def random() -> Random:
-    seed = int.from_bytes(os.urandom(4), "big")
-    print(f"seed {seed}")
-    return Random(seed)
+    return Random(draw_seed())
 
 
 async def check_repository(address: str, done: set[Append], interrupted: set[Append]) -> int:

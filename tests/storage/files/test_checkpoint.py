@@ -36,6 +36,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.rocksdb import checkpoint as rocksdb_checkpoint
 from allsource.storage.rocksdb.storage import RocksStorage
+from tests.seeds import draw_seed
 from tests.storage.contract import PARTITIONS
 from tests.support.rocksdb import open_rocks
 from tests.support.writing import Writing
@@ -75,9 +76,7 @@ def check(path: Path, writing: Writing, at_least: int, at_most: int) -> int:
 def test_a_checkpoint_under_load_is_a_prefix_with_all_earlier_writes(
     storage: RocksStorage, tmp_path: Path
 ) -> None:
-    seed = int.from_bytes(os.urandom(4), "big")
-    print(f"seed {seed}")
-    random, writing, stop = Random(seed), Writing(storage), threading.Event()
+    random, writing, stop = Random(draw_seed()), Writing(storage), threading.Event()
 
     def write() -> None:
         while not stop.is_set():
