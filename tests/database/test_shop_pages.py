@@ -1,6 +1,8 @@
 """The manual's ten pages, followed in order: their shop runs, and its code passes pyright."""
 
+import ast
 import asyncio
+import codeop
 import json
 import os
 import re
@@ -122,6 +124,18 @@ def test_the_tests_of_the_shop_pass(database):
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "2 passed" in done.stdout
+
+
+def test_the_blocks_can_be_pasted_line_by_line():
+    """The console of Python 3.11 and 3.12 ends a compound statement at its first blank line."""
+    console = codeop.CommandCompiler()
+    console.compiler.flags |= ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
+    pending = []
+    for line in SESSION.split("\n"):
+        pending.append(line)
+        if console("\n".join(pending)):
+            pending.clear()
+    assert not pending
 
 
 @pytest.mark.tooling
