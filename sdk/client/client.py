@@ -31,6 +31,7 @@ from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Backoff, OnEmptyTable, Options, Poison, Table
 from allsource.client.consuming.prefetch import PREFETCH_BYTES
+from allsource.client.consuming.saves import Saves
 from allsource.client.consuming.store import Access
 from allsource.client.dialler import Dialler
 from allsource.client.dispatch import Dispatcher
@@ -156,6 +157,7 @@ class Client(ClientWrites):
         self._tls = arguments.tls_of(tls)
         self._clock = HybridClock(time.monotonic)
         self._older_nodes = OlderNodes()
+        self._saves = Saves()
         self._dispatcher = None
         self._dialler: Dialler | None = None
         self._process = 0
@@ -342,6 +344,7 @@ class Client(ClientWrites):
             self._count_lag,
             find_id=self._find_id,
             can_move=bool(self._database),
+            saves=self._saves,
         )
 
     async def _find_id(self, partition: int, event_id: bytes) -> list[Event]:

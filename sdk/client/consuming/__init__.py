@@ -12,6 +12,7 @@ prefetch          bounds the events that a member has fetched and not handled
 partition_worker  handles one partition, from its `claim` to its release
 positions         the interface to where positions are stored, which `read_models` implements for tables
 release           owns the state "given up" of a claim
+saves             combines the saves of a client's groups
 bound_store       keeps a delayed write from moving a mark after a restore
 lost_start        finds the start of a group whose mark a recovery has lost
 ordered_worker    passes the events of all partitions to their workers in one order

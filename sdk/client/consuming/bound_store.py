@@ -12,6 +12,7 @@ from typing import Any
 
 from allsource.client.consuming.store import Access
 from allsource.cluster.protocol.requests import AppendResult
+from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, HistoryChanged, UpgradeRequired
 from allsource.storage.model.events import Events
 from allsource.storage.model.expected import Expectation
@@ -30,6 +31,7 @@ class BoundStore:
         self._store, self._feed, self._error = access.store, access.feed, error
         self._source = EventSource("partition", partition)
         self._lineage: Lineage = ()
+        self._saves = access.saves
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._store, name)
@@ -42,6 +44,14 @@ class BoundStore:
     async def move_marks(self, partition: int, marks: _Marks) -> AppendResult:
         assert partition == self._source.partition
         return await self._write(partial(self._store.move_marks, partition), marks)
+
+    async def save(self, partition: int, marks: list[Mark]) -> None:
+        """Like `move_marks`, but other groups may share the request."""
+        move = partial(self.move_marks, partition)
+        if self._saves is None:
+            await move(marks)
+        else:
+            await self._saves.save(partition, current_history(self._lineage), marks, move)
 
     async def append(
         self, stream: str, events: Events, expected_version: Expectation = "any", *, marks: _Marks = ()

@@ -620,7 +620,7 @@ class PartitionWorker:
         async def move() -> None:
             if position > self._marked:
                 await self._before_mark(position)
-            await self._store.move_marks(self.source.partition, marks)
+            await (self._store.move_marks if others else self._store.save)(self.source.partition, marks)
 
         try:
             await persist(move, given_up)

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple, Protocol
 
 from allsource.client.consuming.isolation import PROCESS, Isolation
+from allsource.client.consuming.saves import Saves
 from allsource.client.unpacking import PartitionEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, MemberShare
 from allsource.storage.groups.group_control import CountLag
@@ -78,3 +79,5 @@ class Access(NamedTuple):
     find_id: FindId | None = None
     can_move: bool = False
     """Whether the store is a database, which `allsource move` can take to a cluster."""
+    saves: Saves | None = None
+    """Shared by the consumers of one client."""
