@@ -38,11 +38,11 @@ class Appends:
         """By partition, the task that writes for the last turn. It outlives a cancelled caller."""
         self._moving: dict[tuple[int, str], asyncio.Event] = {}
         """The marks that are being moved outside a turn, and the end of each move."""
-        self._batches: dict[bool, Batches[tuple[SmallAppend, SetSent], Verdict]] = defaultdict(
+        self._batches: dict[str, Batches[tuple[SmallAppend, SetSent], Verdict]] = defaultdict(
             lambda: Batches(tasks, partial(self._send, waits=False), BATCH_MAX, store.pool_size)
         )
-        """For events, and for marks."""
-        self._locked: dict[tuple[bool, int], Batches[tuple[SmallAppend, SetSent], Verdict]] = defaultdict(
+        """By statement."""
+        self._locked: dict[tuple[str, int], Batches[tuple[SmallAppend, SetSent], Verdict]] = defaultdict(
             lambda: Batches(tasks, partial(self._send, waits=True), BATCH_MAX, 1)
         )
         """The same for each partition, for the appends that found it locked."""
@@ -77,12 +77,12 @@ class Appends:
     async def _shared(
         self, append: SmallAppend, set_sent: SetSent, on_lost: Callable[[], None]
     ) -> AppendResult:
-        has_events = bool(append.request.parts)
+        statement = append.statement
         try:
-            verdict = await self._batches[has_events].get((append, set_sent))
+            verdict = await self._batches[statement].get((append, set_sent))
             if verdict is Deferred.LOCKED:
                 set_sent(False)
-                verdict = await self._locked[has_events, append.partition].get((append, set_sent))
+                verdict = await self._locked[statement, append.partition].get((append, set_sent))
         except OutcomeUnknown:
             on_lost()
             verdict = Deferred.NEEDS_TRANSACTION

@@ -24,7 +24,7 @@ from allsource.cluster.protocol.requests import (
     StatsPage,
     StreamsPage,
 )
-from allsource.storage.model.appends.append import check_append, policy_request
+from allsource.storage.model.appends.append import check_append, may_change_timers, policy_request
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
 from allsource.storage.model.errors import (
@@ -39,9 +39,18 @@ from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.reads.finding import Found, Search
 from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.postgres.appending import has_delay
 from allsource.storage.postgres.driver import IS_WRITABLE, holds, untraced
 from allsource.storage.postgres.failures import connection_errors
-from allsource.storage.postgres.group_commit import Deferred, SmallAppend, Verdict, can_share, store_all
+from allsource.storage.postgres.group_commit import (
+    Deferred,
+    KnownTimers,
+    SmallAppend,
+    Verdict,
+    can_share,
+    read_timers,
+    store_all,
+)
 from allsource.storage.postgres.migrate import allow_deletions, take_turn
 from allsource.storage.postgres.moving import MAY_HAVE_MOVED, check_not_moved
 from allsource.storage.postgres.pool import Pool
@@ -264,20 +273,26 @@ class Store(PostgresEventStreamRepository):
         only the caller who has caused the error gets it."""
 
         def work(connection: Any) -> Awaitable[list[Verdict]]:
-            return store_all(connection, appends, self._clock_us(), self._history, waits=waits)
+            return store_all(connection, appends, self._clock_us(), self._history, known, waits=waits)
 
         async with self._turn(appends[0].partition) if waits else nullcontext(), self._writers:
             await self._verify_clock()
+            known = await self._timers_of(appends) if may_change_timers(appends[0].request) else None
             try:
                 verdicts = await self._pool.autocommit(work)
             except connection_errors():
                 return [Deferred.NEEDS_TRANSACTION] * len(appends)
-        results = [each for each in verdicts if isinstance(each, AppendResult)]
-        for result in results:
-            self._advance(result.timestamp_us, result.partition)
-        if results and results[0].streams:
-            self.has_appended.set()
+        for append, result in zip(appends, verdicts, strict=True):
+            if isinstance(result, AppendResult):
+                self._advance(result.timestamp_us, result.partition)
+                self._wake_firing_for(append.request)
+                if result.streams:
+                    self.has_appended.set()
         return verdicts
+
+    async def _timers_of(self, appends: list[SmallAppend]) -> KnownTimers:
+        server_us = await self._server_us() if any(has_delay(each.request) for each in appends) else 0
+        return await read_timers(self.fetch, appends, server_us)
 
     async def marks(self, keys: list[tuple[int, str]]) -> list[MarkState]:
         """The marks with these partitions and names. A position takes the place of the log index."""

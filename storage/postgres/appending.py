@@ -436,6 +436,11 @@ def _marks_to_fetch(request: AppendRequest, command: Deletion | None) -> list[st
     return names
 
 
+def has_delay(request: AppendRequest) -> bool:
+    """Whether the append needs the server's time, because a timer counts from the present."""
+    return request.timestamp_us is None and any(timer.is_delay for timer in request.timers)
+
+
 def marks_in(
     names: Sequence[str], positions: Sequence[int], generations: Sequence[int], appends: Sequence[int]
 ) -> dict[str, MarkAt | None]:

@@ -5,28 +5,36 @@ that lock. It writes the appends whose expectations hold, and returns the state.
 result or rejection from that state, so one append's conflict does not affect another. Retries and deleted
 streams need more lookups, and are left to `appending`.
 
+A change of timers is decided in advance, from the stream's timer record and the append's time. The
+statement then also requires that both are still valid.
+
 A statement for several partitions skips those that are locked. It therefore cannot deadlock with another
 append, and one partition cannot delay the others.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from allsource.storage.model.answers import AppendResult
-from allsource.storage.model.appends.append import AppendRequest
-from allsource.storage.model.appends.append_fields import NO_OPTIONS, is_plain, options_of
+from allsource.storage.model.appends.append import AppendRequest, may_change_timers
+from allsource.storage.model.appends.append_fields import NO_OPTIONS, held_bytes, is_plain, options_of
 from allsource.storage.model.appends.append_results import result_of
 from allsource.storage.model.appends.decision import ExpectationFailed, decide
 from allsource.storage.model.chunks import CheckedEvents
-from allsource.storage.model.entry import NewAppend, StoredAppend
+from allsource.storage.model.entry import Append, NewAppend, Place, StoredAppend
 from allsource.storage.model.errors import Rejected
 from allsource.storage.model.expected import ANY, EXISTS
 from allsource.storage.model.partition import SYSTEM_PREFIX, tag_of
 from allsource.storage.model.stream_names.groups import is_probe_mark
-from allsource.storage.postgres.appending import MARKS_WITHOUT_ROWS, LockedState, marks_in
+from allsource.storage.model.timer_rules.timed_append import with_timers
+from allsource.storage.model.timer_state.timer_records import timers_in
+from allsource.storage.postgres import timers
+from allsource.storage.postgres.appending import MARKS_WITHOUT_ROWS, LockedState, has_delay, marks_in
+from allsource.storage.postgres.driver import Fetch
 from allsource.storage.postgres.log_tables import HAS_LABELS
 from allsource.storage.postgres.tables import rows_of
 
@@ -34,7 +42,7 @@ BYTES_MAX, ROWS_MAX = 64 << 10, 100
 """A larger append would delay the others."""
 
 _LOCK = "SELECT partition_id FROM partitions WHERE partition_id = w.partition FOR NO KEY UPDATE SKIP LOCKED"
-_EVENTS = f"""
+_APPENDS = f"""
 WITH seen AS MATERIALIZED (
     SELECT w.*, last_position, greatest(last_timestamp_us, earliest_us) AS time_us,
            versions[1] AS version, tag_numbers[1] AS tag_number, known_position,
@@ -42,7 +50,7 @@ WITH seen AS MATERIALIZED (
                AND (expected IN ({ANY}, versions[1]) OR expected = {EXISTS} AND versions[1] > 0)
                AND expected_tag IN ({ANY}, tag_numbers[1])
                -- The first labels of a store also raise its format.
-               AND (labels IS NULL OR (SELECT {HAS_LABELS} FROM store)) AS is_stored
+               AND (labels IS NULL OR (SELECT {HAS_LABELS} FROM store)) {{condition}} AS is_stored
     FROM unnest($1::integer[], $2::bigint[], $3::text[], $4::bigint[], $5::integer[], $6::bytea[],
                 $7::text[], $8::bigint[], $9::text[]) WITH ORDINALITY
          AS w (partition, earliest_us, stream, expected, count, first_id,
@@ -79,8 +87,33 @@ WITH seen AS MATERIALIZED (
                               $15::bytea[], $16::smallint[], $17::boolean[], $18::boolean[])
          AS e (number, ordinal, id, event_type, data, metadata, encoding, data_fits, metadata_fits)
          USING (number)
-)
+){{writes}}
 SELECT number, is_stored, last_position, time_us, version, tag_number, known_position FROM seen
+"""
+_EVENTS = _APPENDS.format(condition="", writes="")
+# The row lock reads the newest version of a record. One that was inserted after the statement's snapshot
+# violates the primary key instead.
+_EVENTS_AND_TIMERS = _APPENDS.format(
+    condition=f"""
+        AND ($20::bytea[])[number] IS NOT NULL AND last_timestamp_us <= earliest_us
+        AND (SELECT {HAS_LABELS} FROM store)
+        AND ($19::bytea[])[number] IS NOT DISTINCT FROM (
+            SELECT record FROM timers WHERE stream_id = stream FOR NO KEY UPDATE SKIP LOCKED)""",
+    writes=f""", records AS (
+        SELECT stream, queued_us, record, time_us, last_position + 1 AS position, old_record
+        FROM accepted JOIN unnest($19, $20, $21::bigint[]) WITH ORDINALITY
+             AS t (old_record, record, queued_us, number) USING (number)
+    ), inserted AS (
+        {timers.INSERT} SELECT stream, queued_us, record, time_us, position
+        FROM records WHERE old_record IS NULL
+    ), replaced AS (
+        {timers.INSERT} SELECT stream, queued_us, record, time_us, position
+        FROM records WHERE old_record IS NOT NULL {timers.OR_REPLACE}
+    )""",
+)
+_TIMER_RECORDS = f"""
+    SELECT stream_id, CASE WHEN octet_length(record) <= {BYTES_MAX} THEN record END, append_position
+    FROM timers WHERE stream_id = ANY ($1::text[])
 """
 _MARKS = f"""
 WITH seen AS MATERIALIZED (
@@ -129,9 +162,31 @@ class SmallAppend(NamedTuple):
     checked: Sequence[CheckedEvents]
     after_us: int
 
+    @property
+    def statement(self) -> str:
+        """The statement that stores it."""
+        if not self.request.parts:
+            return _MARKS
+        return _EVENTS_AND_TIMERS if may_change_timers(self.request) else _EVENTS
+
+
+class KnownTimers(NamedTuple):
+    """What a decision on timers needs to know."""
+
+    records: dict[str, tuple[bytes | None, int]]
+    """By stream, its record and the position of that record's append. A large record is None."""
+    server_us: int
+    """See `Appending.server_us`."""
+
+
+async def read_timers(fetch: Fetch, appends: Sequence[SmallAppend], server_us: int) -> KnownTimers:
+    """Read the timer records of the appends' streams, without a lock."""
+    rows = await fetch(_TIMER_RECORDS, [each.request.parts[0].stream for each in appends])
+    return KnownTimers({stream: (record, position) for stream, record, position in rows}, server_us)
+
 
 def can_share(request: AppendRequest) -> bool:
-    """Whether the append has only a few marks, or only a few events for one stream of the application."""
+    """Whether the append has only a few marks, or a few events and timers for one application stream."""
     if not request.parts:
         return (
             0 < len(request.marks) <= ROWS_MAX
@@ -141,6 +196,11 @@ def can_share(request: AppendRequest) -> bool:
             and options_of(request._replace(marks=(), marks_history=None)) == NO_OPTIONS
         )
     stream, _, chunks = request.parts[0]
+    if request.timers or request.cancelled_timers:
+        is_batch = request.cause is not None and request.cause.is_batch
+        if is_batch or request.timer_streams() != [stream] or held_bytes(request) > BYTES_MAX:
+            return False
+        request = request._replace(timers=(), cancelled_timers=(), cause=None)
     return (
         (is_plain(request) or is_plain(request._replace(expected_tag=ANY, labels=())))
         and not stream.startswith(SYSTEM_PREFIX)
@@ -150,16 +210,22 @@ def can_share(request: AppendRequest) -> bool:
 
 
 async def store_all(
-    connection: Any, appends: Sequence[SmallAppend], now_us: int, history: int, *, waits: bool
+    connection: Any,
+    appends: Sequence[SmallAppend],
+    now_us: int,
+    history: int,
+    known: KnownTimers | None = None,
+    *,
+    waits: bool,
 ) -> list[Verdict]:
-    """Run one statement, either for events of different partitions or for different marks. If it `waits`
-    for the lock, all appends must have the same partition."""
+    """Run the appends' common statement, either for events of different partitions or for different marks.
+    Changes of timers need `known`. If it `waits` for the lock, all appends must have the same partition."""
     if any(each.request.marks_history not in (None, history) for each in appends):
         return [Deferred.NEEDS_TRANSACTION] * len(appends)
-    statement = _EVENTS if appends[0].request.parts else _MARKS
-    rows = await connection.fetch(
-        statement.replace(" SKIP LOCKED", "") if waits else statement, *_arguments(appends, now_us)
-    )
+    statement, arguments = appends[0].statement, _arguments(appends, now_us)
+    if known is not None:
+        arguments += zip(*[_timer_change(each, known, now_us) for each in appends], strict=True)
+    rows = await connection.fetch(statement.replace(" SKIP LOCKED", "") if waits else statement, *arguments)
     verdicts: list[Verdict] = [Deferred.LOCKED] * len(appends)
     for number, *row in rows:
         verdicts[number - 1] = _verdict(appends[number - 1], row, history)
@@ -182,6 +248,30 @@ def _arguments(appends: Sequence[SmallAppend], now_us: int) -> list[Sequence[Any
             headers.append((*common, len(items) + 1, len(items) + len(request.marks)))
             items += request.marks
     return [*zip(*headers, strict=True), *zip(*items, strict=True)]
+
+
+class _TimerChange(NamedTuple):
+    old_record: bytes | None = None
+    record: bytes | None = None
+    """None leaves the append to a transaction."""
+    queued_us: int | None = None
+
+
+def _timer_change(append: SmallAppend, known: KnownTimers, now_us: int) -> _TimerChange:
+    """What the append does to its stream's timers, provided that its events are accepted."""
+    request, stream = append.request, append.request.parts[0].stream
+    state, old_record = LockedState({stream: 0}, None, {}, {}), None
+    if stream in known.records:
+        old_record, position = known.records[stream]
+        if old_record is None:
+            return _TimerChange()
+        state.timer_records[stream] = timers_in(old_record), Place(position, 0)
+    now_us = max(now_us, append.after_us + 1, known.server_us if has_delay(request) else 0)
+    decision = with_timers(request, NewAppend(Append(()), ()), state, now_us, sys.maxsize)
+    if not (isinstance(decision, NewAppend) and decision.append.timers):
+        return _TimerChange()
+    record = decision.append.timers[0].content
+    return _TimerChange(old_record, record, timers_in(record).queued_us or None)
 
 
 def _verdict(append: SmallAppend, row: Sequence[Any], history: int) -> Verdict:

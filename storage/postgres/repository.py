@@ -79,7 +79,7 @@ from allsource.storage.model.timer_state.timer_records import listed
 from allsource.storage.model.timers import PendingTimer
 from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres import timers
-from allsource.storage.postgres.appending import Appending, LongSearch, LostRace
+from allsource.storage.postgres.appending import Appending, LongSearch, LostRace, has_delay
 from allsource.storage.postgres.deleting import IS_LIVE, STREAM_STATES, state_in
 from allsource.storage.postgres.driver import IS_WRITABLE, NO_CHECKPOINTS, SILENCE_S
 from allsource.storage.postgres.failures import connection_errors, explain, is_transient
@@ -299,7 +299,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
             await self._transact(partial(allow_labels, target=self.target))
             self._has_label_tables = True
         appending.has_label_tables = self._has_label_tables
-        if request.timestamp_us is None and any(timer.is_delay for timer in request.timers):
+        if has_delay(request):
             appending.server_us = await self._server_us()
 
         async def run(connection: Any) -> AppendResult:
@@ -319,13 +319,15 @@ class PostgresEventStreamRepository(EventStreamRepository):
             except LongSearch:
                 await appending.catch_up(self._pool)
             else:
-                # The next poll finds a later timer in time, so that one needs no statement now.
-                if any(
-                    timer.due_us - (0 if timer.is_delay else self._clock_us()) < _DUE_SOON_US
-                    for timer in request.timers
-                ):
-                    self._firing.wake()
+                self._wake_firing_for(request)
                 return appended
+
+    def _wake_firing_for(self, stored: AppendRequest) -> None:
+        """The next poll finds a later timer in time, so only one that is due soon needs a statement now."""
+        for timer in stored.timers:
+            if timer.due_us - (0 if timer.is_delay else self._clock_us()) < _DUE_SOON_US:
+                self._firing.wake()
+                return
 
     async def _admit_on_replica(self, request: AppendRequest) -> None:
         """The application's append is a logical replica's switchover. A snapshot is refused instead,

@@ -24,13 +24,16 @@ MAY_FIRE = "has_table_privilege('events', 'INSERT')"
 EVER_USED = f"SELECT {HAS_LABELS} FROM store"
 """If it is false, the table is empty, or does not exist yet."""
 _OF_STREAMS = "SELECT record, append_position FROM timers WHERE stream_id = ANY ($1::text[])"
-_STORE = f"""
-    WITH raised AS ({RAISE_FORMAT_FOR_LABELS})
-    INSERT INTO timers (stream_id, queued_us, record, changed_us, append_position)
-    SELECT *, $4::bigint, $5::bigint FROM unnest($1::text[], $2::bigint[], $3::bytea[])
+INSERT = "INSERT INTO timers (stream_id, queued_us, record, changed_us, append_position)"
+OR_REPLACE = """
     ON CONFLICT (stream_id) DO UPDATE
     SET queued_us = excluded.queued_us, record = excluded.record, changed_us = excluded.changed_us,
         append_position = excluded.append_position
+"""
+_STORE = f"""
+    WITH raised AS ({RAISE_FORMAT_FOR_LABELS})
+    {INSERT} SELECT *, $4::bigint, $5::bigint FROM unnest($1::text[], $2::bigint[], $3::bytea[])
+    {OR_REPLACE}
 """
 _EARLIEST = "SELECT queued_us FROM timers WHERE queued_us IS NOT NULL ORDER BY queued_us LIMIT 1"
 _QUEUE = f"""

@@ -3,6 +3,8 @@
 import asyncio
 from collections import Counter
 from datetime import UTC, datetime
+from importlib import import_module
+from itertools import count
 from operator import methodcaller
 from random import Random
 
@@ -12,6 +14,7 @@ from allsource.client import AllsourceError, Client, Mark, Match, NewEvent, Time
 from allsource.database import pages
 from allsource.database.store import Store
 from allsource.storage.model.answers import removals_of
+from allsource.storage.model.appends.append import may_change_timers
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.testing.node import MemoryNode
@@ -139,6 +142,7 @@ async def outcome(call, client):
 @pytest.fixture(params=["whole pages", "short scans"])
 def _bounds(request, monkeypatch):
     if request.param == "short scans":
+        import_module("allsource.database.service")  # or its modules would keep the patched values
         monkeypatch.setattr(pages, "SCANNED_MAX", 5)
         monkeypatch.setattr(pages, "PAGE_BYTES", 50)
         monkeypatch.setattr(pages, "_statement", pages._statement.__wrapped__)
@@ -165,6 +169,14 @@ async def test_random_calls_have_the_outcomes_that_they_have_on_a_node(postgres_
 # -- concurrent calls
 
 SPREAD = [*STREAMS, "{u}a", "{u}b", "second", "third", "fourth"]
+SHARED_OUTCOMES = {
+    ("events", "AppendResult"),
+    ("events", "WrongExpectedVersion"),
+    ("timers", "AppendResult"),
+    ("marks", "AppendResult"),
+    ("marks", "MarkRefused"),
+    ("reads", "events"),
+}
 
 
 def small_append(random):
@@ -172,7 +184,16 @@ def small_append(random):
     events = [NewEvent.json("Red", n, id=random.randbytes(16)) for n in range(random.randint(1, 3))]
     expected = random.choice(["any", "any", "no_stream", "exists", random.randint(1, 6)])
     tag = {"expected_tag": random.randint(0, 6)} if "{" in stream and random.random() < 0.2 else {}
-    return lambda client: client.append(stream, events, expected, labels=labels, **tag)
+    timer = Timer(random.choice(LABELS), LATER, NewEvent.json("Due", id=random.randbytes(16)))
+    timers = random.choice([{}, {}, {}, {"timers": [timer]}, {"timers": [timer]}, {"cancel_timers": ["x"]}])
+    return lambda client: client.append(stream, events, expected, labels=labels, **tag, **timers)
+
+
+def timers_of(stream):
+    async def read(client):
+        return [(timer.name, timer.event.id) for timer in await client.timers(stream)]
+
+    return read
 
 
 def move_of_marks(random):
@@ -201,6 +222,7 @@ def shared(monkeypatch):
         verdicts = await append_all(store, appends, waits=waits)
         if len(appends) > 1:
             kind = "events" if appends[0].request.parts else "marks"
+            kind = "timers" if may_change_timers(appends[0].request) else kind
             counts.update((kind, type(each).__name__) for each in verdicts)
         return verdicts
 
@@ -219,7 +241,10 @@ async def test_concurrent_calls_have_the_outcomes_that_they_have_on_a_node(postg
     random, appends = Random(draw_seed()), []
     with MemoryNode() as node:
         async with node.client(timeout_s=60) as expected, Client(postgres_url, timeout_s=60) as actual:
-            for _ in range(5):
+            for rounds in count():
+                if rounds >= 5 and set(shared) >= SHARED_OUTCOMES:
+                    break
+                assert rounds < 50, shared
                 appends += [small_append(random) for _ in range(16)]
                 stream, version = random.choice(SPREAD), random.randint(1, 6)
                 for calls in (
@@ -232,13 +257,7 @@ async def test_concurrent_calls_have_the_outcomes_that_they_have_on_a_node(postg
                         )
                     ],
                     [one_page(random) for _ in range(16)] + [random_read(random)],
+                    [timers_of(each) for each in SPREAD],
                 ):
                     wanted = [await outcome(call, expected) for call in calls]
                     assert await asyncio.gather(*[outcome(call, actual) for call in calls]) == wanted
-    assert set(shared) >= {
-        ("events", "AppendResult"),
-        ("events", "WrongExpectedVersion"),
-        ("marks", "AppendResult"),
-        ("marks", "MarkRefused"),
-        ("reads", "events"),
-    }

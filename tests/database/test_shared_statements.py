@@ -1,12 +1,14 @@
 """Concurrent calls share statements, and one call's trouble does not affect the others."""
 
 import asyncio
+import threading
 from contextlib import ExitStack
+from datetime import timedelta
 
 import psycopg
 import pytest
 
-from allsource.client import Client, Mark, NewEvent, OutcomeUnknown, WrongExpectedVersion
+from allsource.client import Client, Mark, NewEvent, OutcomeUnknown, Timer, WrongExpectedVersion
 from allsource.client.client import without_maintenance
 from allsource.database.batches import STALLED_S, Batches
 from allsource.database.queues import Tasks
@@ -14,6 +16,7 @@ from allsource.database.store import Store
 from allsource.storage.model.appends.append import AppendRequest, append_part
 from allsource.storage.model.errors import StorageFault, Unavailable
 from allsource.storage.model.partition import partition_of
+from allsource.storage.postgres import timers
 from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.group_commit import ROWS_MAX, Deferred, store_all
 from allsource.storage.postgres.pool import Pool
@@ -79,6 +82,63 @@ async def test_a_statement_that_has_waited_sees_the_previous_writer(own_url):
         await other.close()
         numbers = [(each.version, each.position, each.tag_number) for each in await one.read_stream("{t}s")]
     assert numbers == [(1, 1, 1), (2, 2, 2), (3, 3, 3)]
+
+
+def timer(name):
+    return Timer(name, timedelta(days=1), NewEvent.json("Due"))
+
+
+async def test_changes_of_timers_need_no_transaction(own_url, monkeypatch):
+    async with Client(own_url, timeout_s=60) as client:
+        await client.append("first", NewEvent.json("T"), timers=[timer("raises the format")])
+        monkeypatch.delattr(Store, "appended")
+        await client.append("s", NewEvent.json("T"), timers=[timer("a")])
+        await client.append("s", NewEvent.json("T"), timers=[timer("b")], cancel_timers=["a"])
+        with pytest.raises(WrongExpectedVersion):
+            await client.append("s", NewEvent.json("T"), 1, timers=[timer("c")])
+        assert [each.name for each in await client.timers("s")] == ["b"]
+
+
+@pytest.mark.parametrize("first_stream", ["s", "another"])
+@pytest.mark.parametrize("is_in_snapshot", [False, True])
+async def test_a_timer_that_is_set_after_the_lookup_stays(
+    own_url, monkeypatch, first_stream, is_in_snapshot
+):
+    """The rival commits before the statement begins, or while the statement waits for the partition."""
+    has_written, may_commit, store = threading.Event(), threading.Event(), timers.store
+
+    async def store_and_wait(*arguments):
+        await store(*arguments)
+        has_written.set()
+        await asyncio.to_thread(may_commit.wait, DEADLINE_S)
+
+    async def after_the_rival(*arguments, waits):
+        may_commit.set()
+        await until(rival.done)
+        return await store_all(*arguments, waits=waits)
+
+    async with Client(own_url, timeout_s=60) as one, Client(own_url, timeout_s=60) as two:
+        await one.append(first_stream, NewEvent.json("T"), timers=[timer("first")])
+        monkeypatch.setattr(timers, "store", store_and_wait)
+        if is_in_snapshot:
+            monkeypatch.setattr("allsource.database.store.store_all", after_the_rival)
+        rival = asyncio.create_task(two.append("s", [], timers=[timer("rival")]))
+        await until(has_written.is_set)
+        late = asyncio.create_task(one.append("s", NewEvent.json("T"), timers=[timer("late")]))
+        if not is_in_snapshot:
+            await asyncio.to_thread(wait_for, own_url, "SELECT count(*) FROM pg_locks WHERE NOT granted", 1)
+            may_commit.set()
+        await asyncio.gather(rival, late)
+        assert {each.name for each in await one.timers("s")} - {"first"} == {"rival", "late"}
+
+
+async def test_a_delay_counts_from_an_event_whose_partition_is_ahead(own_url):
+    async with Client(own_url, timeout_s=60) as client:
+        first = await client.append("s", NewEvent.json("T"), timers=[timer("a")])
+        ahead_us = first.timestamp_us + 3600 * 10**6
+        sql(own_url, f"UPDATE partitions SET last_timestamp_us = {ahead_us}")
+        await client.append("s", NewEvent.json("T"), timers=[timer("a")])
+        assert [each.due_us for each in await client.timers("s")] == [ahead_us + 86400 * 10**6]
 
 
 async def test_only_the_caller_whose_event_the_server_refuses_gets_the_error(own_url):

@@ -23,10 +23,11 @@ from allsource.storage.model.partition import partition_of_tag
 from allsource.storage.model.reads.finding import FindEvents, Search
 from allsource.storage.model.reads.pages import ReadStream, ReadTag
 from allsource.storage.model.reads.subscriptions import EventSource
+from allsource.storage.model.timers import SetTimer
 from allsource.storage.model.times import as_datetime
 from allsource.storage.postgres import deleting, group_positions, log_indexes, log_tables, scavenging
 from allsource.storage.postgres.driver import connect
-from allsource.storage.postgres.group_commit import SmallAppend, store_all
+from allsource.storage.postgres.group_commit import SmallAppend, read_timers, store_all
 from allsource.storage.postgres.histories import Histories
 from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
 from allsource.storage.postgres.overlay import Layer, Rewritten
@@ -197,15 +198,23 @@ async def test_shared_statements(connection: Any, postgres_url: str, analyze: bo
 
     async def append(request: AppendRequest) -> None:
         small = SmallAppend(PARTITION, request, check_append(request, Limits()), 0)
-        assert isinstance((await store_all(connection, [small], 1, 0, waits=False))[0], AppendResult)
+        known = await read_timers(connection.fetch, [small], 0) if request.timers else None
+        (result,) = await store_all(connection, [small], 1 << 51, 0, known, waits=False)
+        assert isinstance(result, AppendResult)
+
+    def with_timer() -> AppendRequest:
+        part, due = (append_part("z{t}0", [NewEvent.json(each)], "any") for each in ("Rare", "Due"))
+        return AppendRequest((part,), timers=(SetTimer(part.stream, "t", 1, True, due.chunks, ()),))
 
     reads = [ReadStream(LONG, ROWS // 2, 3), ReadStream(LONG, 0, 3, forward=False), ReadStream("zz")]
     operations: Operations = {
         "events": lambda: append(AppendRequest((append_part("z{t}0", [NewEvent.json("Rare")], "any"),))),
         "marks": lambda: append(AppendRequest((), marks=(Mark("z", next(numbers), 1),))),
+        "timers": lambda: append(with_timer()),
         "reads": lambda: stream_ranges(store, reads),
     }
-    await check(connection, operations, GROW_EVENTS, "events, event_streams, marks", analyze=analyze)
+    grow = f"{GROW_EVENTS}; INSERT INTO timers SELECT {NAME}, n, '', n, n FROM generate_series(1, {ROWS}) n"
+    await check(connection, operations, grow, "events, event_streams, marks, timers", analyze=analyze)
 
 
 GROW_LABELS = f"""
