@@ -17,6 +17,9 @@ LOOKUPS_MAX = 1024
 """The size of a batch whose results are a few numbers each."""
 STALLED_S = 0.1
 """After this time, a statement no longer delays the next one, because its connection may hang."""
+_JOIN_ITERATIONS = 2
+"""The iterations of the event loop between two batches. An append that has waited for its predecessor in
+the first batch needs them to join the second."""
 
 _Item = TypeVar("_Item")
 _T = TypeVar("_T")
@@ -49,9 +52,11 @@ class Batches(Generic[_Item, _T]):
             self._newest = None
         if self._waiting and self._free and self._newest is None:
             self._free -= 1
-            self._newest = self._tasks.start(self._run_next())
+            self._newest = self._tasks.start(self._run_next(_JOIN_ITERATIONS if previous else 0))
 
-    async def _run_next(self) -> None:
+    async def _run_next(self, iterations: int) -> None:
+        for _ in range(iterations):
+            await asyncio.sleep(0)
         taken = [self._waiting.popitem(last=False) for _ in range(min(self._size, len(self._waiting)))]
         batch, task = {future: item for future, item in taken if not future.done()}, asyncio.current_task()
         stall = asyncio.get_running_loop().call_later(STALLED_S, self._start_after, task)

@@ -46,6 +46,22 @@ async def test_a_batch_is_bounded_and_omits_cancelled_calls():
     assert seen == [[0, 2], [3, 4]]
 
 
+async def test_a_call_that_waits_for_its_predecessor_joins_the_next_batch():
+    seen, turn = [], asyncio.Lock()
+
+    async def record(names):
+        seen.append(names)
+        return names
+
+    async def in_turn(name):
+        async with turn:
+            await batches.get(name)
+
+    batches = Batches(Tasks(), record, size=2, width=1)
+    await asyncio.gather(in_turn("a1"), in_turn("a2"), batches.get("b"), batches.get("c"))
+    assert seen == [["a1", "b"], ["c", "a2"]]
+
+
 @pytest.mark.parametrize("is_pooled", [False, True])
 async def test_one_commit_passes_over_a_conflict_and_a_lock(postgres_server, own_url, is_pooled):
     with ExitStack() as stack:
