@@ -35,7 +35,7 @@ _OMITTED = "\0"
 
 def find_config(*, example: bool = True) -> Path | None:
     """The default config file, or None. `example`: whether the example of a checkout counts. Raises
-    `UsageError` if the variable or `allsource.yaml` is present but is no file."""
+    `UsageError` if the variable or `allsource.yaml` is present but is not a file."""
     if named := os.environ.get(CONFIG_VARIABLE):
         path = Path(os.path.expanduser(named))
         if problem := _problem_with(path):

@@ -358,7 +358,7 @@ class NodeStatus:
 
     def waits_for_in_part(self) -> list[str]:
         """The reasons why this node cannot serve even some partitions. A partition that is corrupt or has
-        no quorum is no reason: it would take every node that has a replica out of a load balancer."""
+        no quorum does not count: it would take every node that has a replica out of a load balancer."""
         member = self._member()
         if member is None or member.service.is_leaving:
             return [_NOT_JOINED if member is None else _LEAVING]

@@ -308,7 +308,7 @@ async def _preview(
                 continue
             if "effects" in preview:
                 return preview
-            failures.append(f"{node.id}: its response is no preview")
+            failures.append(f"{node.id}: its response is not a preview")
     raise _NoPreview(
         f"no node can show what the change deletes ({'; '.join(failures)}); --yes proceeds without that"
     )

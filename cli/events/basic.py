@@ -480,7 +480,7 @@ def data_of(raw: bytes) -> bytes:
 
 
 def metadata_of(option: str | None) -> bytes:
-    """The bytes to store for `--metadata`. `null` is no metadata, as over HTTP."""
+    """The bytes to store for `--metadata`. `null` means no metadata, as over HTTP."""
     try:
         value = b"null" if option is None else value_of(os.fsencode(option), "--metadata")
     except InvalidRequest as error:

@@ -56,7 +56,7 @@ class Row(NamedTuple):
 
 
 def link_of(event: Event) -> Link | Gap | None:
-    """None if the event names no cause, and a gap if that name is no event id."""
+    """None if the event names no cause, and a gap if that name is not an event id."""
     members = members_of(event.metadata) or {}
     if bytes(members.get(CAUSATION_ID, b"null")) == b"null":
         return None

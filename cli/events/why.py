@@ -38,7 +38,7 @@ _REASONS: dict[Reason, str] = {
     "hidden": "is hidden by your grants",
     "replaced": "is now another event, as after a restore or an import",
     "unplaced": "has no recorded place; `allsource find --id` scans the store for it",
-    "invalid": f"has a {CAUSATION_ID} that is no event id",
+    "invalid": f"has a {CAUSATION_ID} that is not an event id",
     "cycle": "appears below, so the links form a cycle",
     "limit": "was not read; raise --limit to see more",
 }

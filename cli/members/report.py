@@ -205,7 +205,7 @@ class Degraded(click.ClickException):
 
 def check_health(now: ChangeProgress) -> None:
     """The test of `--check`. Raises `ClickException` if a partition accepts no writes, else `Degraded` if
-    there is any other problem. A membership change in progress is no problem."""
+    there is any other problem. A membership change in progress is not a problem."""
     if descriptions := problems(now):
         kind = click.ClickException if _outages(now) else Degraded
         raise kind(f"the cluster is not healthy: {'; '.join(descriptions)}")

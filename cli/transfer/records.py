@@ -34,8 +34,8 @@ class DeletionRecords(NamedTuple):
     records: list[DeletionRecord]
     version: int
     timer_removals: list[DeletionRecord]
-    """The newest timer barrier, and each stream's newest record that is no truncation of events. The data
-    of the timers that ended before such a record counts as deleted."""
+    """The newest timer barrier, and each stream's newest record that is not a truncation of events. The
+    data of the timers that ended before such a record counts as deleted."""
 
 
 async def read_records(

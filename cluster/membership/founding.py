@@ -55,7 +55,7 @@ def founding_id(first: ClusterMap) -> str:
     """The founding id, 32 hexadecimal digits, from the founding map as `with_replica_ids` returns it.
 
     Version 1 of the map gives the same result, even if it already holds a change: a member that the change
-    added is `joining`, and a founder that it removed is in `removed`. A node that is no founder can
+    added is `joining`, and a founder that it removed is in `removed`. A node that is not a founder can
     therefore compute the id from the first event of `$cluster`.
     """
     assert first.version <= 1, "later versions do not tell founders from other members"
@@ -153,7 +153,7 @@ def disagreement(node: str, ours: Mapping[str, str], peer: str, theirs: Mapping[
 def pending_agreement(node: str, ours: Mapping[str, str], peer: str, theirs: Mapping[str, str]) -> str:
     """Why two founders must not count on each other yet; empty if they leave out the same nodes.
 
-    This is no `disagreement`: the operator's command reaches the founders one after another.
+    This is not a `disagreement`: the operator's command reaches the founders one after another.
     """
     if ours.get(WITHOUT) == theirs.get(WITHOUT):
         return ""

@@ -157,7 +157,7 @@ tests:
           - {labels: '{alertname="AllsourceReloadFailed"}', value: 1}
           - {labels: '{alertname="AllsourceUsersDiffer"}', value: 1}
 
-  - name: a young short-lived certificate is no problem, and an expired spare CA is not critical
+  - name: a young short-lived certificate is not a problem, and an expired spare CA is not critical
     interval: 1m
     input_series:
       - series: 'up{job="allsource", instance="n1"}'

@@ -52,7 +52,7 @@ def test_the_dashboard_follows_the_death_of_each_node_beside_a_healthy_cluster(t
     queries = {title: target["expr"] for title, target in first.items()}
     queries["choices"] = f"count{variable['definition'].removeprefix('query_result')}"
     queries["rows"], queries["rows up"] = f"count({queries['Nodes']})", f"sum({queries['Nodes']})"
-    expected = {  # with 3, 2, 1 and 0 nodes; None is no data
+    expected = {  # with 3, 2, 1 and 0 nodes; None means no data
         "choices": [3, 3, 3, 3],
         "rows": [3, 3, 3, 3],
         "rows up": [3, 2, 1, 0],

@@ -98,8 +98,8 @@ class TrafficHistory:
     def add(self, node: str, values: Sequence[int]) -> None:
         """Put a member's sample into the next row, unless it was added before.
 
-        `values` are any unsigned integers from a peer (rule 38). Those that are no sample are ignored, and
-        so are further values from a later version.
+        `values` are any unsigned integers from a peer (rule 38). Those that are not samples are ignored,
+        and so are further values from a later version.
         """
         if len(values) < len(Sample._fields) or values[0] == self._numbers.get(node):
             return

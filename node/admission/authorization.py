@@ -257,7 +257,7 @@ def _read_deleted(rights: Rights, request: ReadDeleted) -> MissingGrant | None:
 
 
 def may_append(rights: Rights, stream: str) -> bool:
-    """Whether the user may append events to the stream, which is no system stream."""
+    """Whether the user may append events to the stream, which is not a system stream."""
     return stream[:1] != SYSTEM_PREFIX and _append_to(rights, stream) is None
 
 

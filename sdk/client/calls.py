@@ -123,7 +123,7 @@ class Call(msgspec.Struct, eq=False):
     deadline: float
     future: asyncio.Future[Any]
     waits: bool = False
-    """Whether it is a long poll, for which silence is no sign of a failed node."""
+    """Whether it is a long poll, for which silence does not indicate a failed node."""
     pinned: bool = False
     """Whether it is for one node only and must not be sent to another."""
     connection: Carrier | None = None

@@ -1,8 +1,8 @@
 """Keeps the monotonic clock running for allsource and asyncio while a test freezes time.
 
 Elections, deadlines and every `asyncio.sleep` need that clock. time-machine leaves it alone, but freezegun
-stops it. Its public remedy, the ignore list, is no use here: it applies to five frames of the stack, so it
-would also give the real date to a handler that allsource calls.
+stops it. Its public remedy, the ignore list, does not help here: it applies to five frames of the stack,
+so it would also give the real date to a handler that allsource calls.
 """
 
 from __future__ import annotations

@@ -135,7 +135,7 @@ class SnapshotStore(Generic[S]):
             self.stream_of(stream),
             self.stream_of(stream, other=True),
         )
-        with only(None):  # a snapshot is no effect of the command that happens to take it
+        with only(None):  # a snapshot is not an effect of the command that happens to take it
             try:
                 await append(self._base, [StreamAppend(first, event, number)], None, ())
             except AccessDenied:  # the user may read more than it may append to

@@ -95,7 +95,7 @@ class GroupSync:
             self._storage.sync()
         except Exception as error:
             self.failure = error
-        except BaseException:  # Ctrl-C is no failure of the disk, but the write still needs its sync
+        except BaseException:  # Ctrl-C is not a failure of the disk, but the write still needs its sync
             self.request(done)
             raise
         done.set()

@@ -1,4 +1,4 @@
--- Labels and timers. This is no migration, because older releases work beside these objects until their first use raises
+-- Labels and timers. This is not a migration, because older releases work beside these objects until their first use raises
 -- `store.log_format` (migrate.py). It rewrites no table, so its duration does not depend on their size.
 
 ALTER TABLE events ADD COLUMN labels text[];

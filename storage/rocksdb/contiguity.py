@@ -55,7 +55,7 @@ def find_holes(events: Rdict, count: KeyCount | None, last_indexes: Mapping[int,
 
 
 def _newest_hole(events: Rdict, partition: int, last: int, budget: float) -> int:
-    """0 if none is found. An unreadable block is no hole: reading it raises `Corrupt`."""
+    """0 if none is found. An unreadable block is not a hole: reading it raises `Corrupt`."""
     options = ReadOptions()
     options.fill_cache(False)  # type: ignore[call-arg]  # its stub lacks the argument
     cursor = events.iter(options)

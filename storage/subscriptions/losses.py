@@ -1,7 +1,7 @@
 """Tells whether the deleted positions of a partition can have held events that a subscriber wanted.
 
-Snapshots are a cache, so their removal is no loss. But scavenging leaves a gap without stream names, so the
-deletion records decide. A record follows the events that it deletes, and is only ever replaced by a later
+Snapshots are a cache, so their removal is not a loss. But scavenging leaves a gap without stream names, so
+the deletion records decide. A record follows the events that it deletes, and is only replaced by a later
 one of the same stream. Positions from `first` on have therefore lost wanted events only if a record from
 `first` on says that a wanted stream has lost some. Imports and restores write such records too.
 """

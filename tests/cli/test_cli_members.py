@@ -252,7 +252,7 @@ def test_apply_shows_the_plan_confirms_and_waits_for_all_moves(
     assert "nothing to change" in capsys.readouterr().out
 
 
-def test_a_file_that_matches_a_new_and_empty_cluster_is_no_success(
+def test_a_file_that_matches_a_new_and_empty_cluster_is_not_a_success(
     toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["cluster", "apply", str(file), "--yes"]) == 0

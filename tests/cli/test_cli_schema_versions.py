@@ -135,7 +135,7 @@ def test_a_field_that_no_event_has_is_reported(cli):
     assert cli.load(lines(event(0)), "--schema-version", 1, "--schema-version", 2)[0] == 2
 
 
-def test_null_in_the_metadata_is_no_version_and_other_values_are_rejected(cli):
+def test_null_in_the_metadata_is_not_a_version_and_other_values_are_rejected(cli):
     assert cli.load(lines(event(0, metadata={"schema_version": "3"})), "--schema-version", 2)[0] == 1
     assert (
         cli.load(lines(event(0, metadata={"a": 1, "schema_version": None})), "--schema-version", 2)[0] == 0

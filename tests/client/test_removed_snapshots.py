@@ -1,4 +1,4 @@
-"""The removal of snapshots is no loss of events, before or after scavenging. Every other deletion is."""
+"""The removal of snapshots is not a loss of events, before or after scavenging. Every other deletion is."""
 
 import asyncio
 import sqlite3

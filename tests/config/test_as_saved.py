@@ -129,7 +129,7 @@ def test_trusted_proxies_can_be_a_yaml_list(load):
     assert loaded.http.trusted_proxies == ("10.0.0.0/8", "::1")
 
 
-def test_a_placeholder_that_the_environment_overrides_is_no_error(load):
+def test_a_placeholder_that_the_environment_overrides_is_not_an_error(load):
     loaded = load(with_secret("${ALLSOURCE__SECRET}"), whole=True, env={"ALLSOURCE__SECRET": SECRET})
     assert (loaded.secret, loaded.warnings) == (SECRET, ())
 

@@ -121,7 +121,7 @@ def test_snapshots_are_used_in_every_copy_until_they_are_removed(how: str) -> No
     assert outcome.seen["removed event searched for"] > 2
 
 
-def test_removed_snapshots_are_no_deleted_events() -> None:
+def test_removed_snapshots_are_not_deleted_events() -> None:
     steps = """
         load_states('log-1', 2); remove_snapshots(0, 'discard'); set_policy('snapshots-', 'age', False);
         load_states('log-1', 2); pass_time(); pass_time(); subscribe('everything');

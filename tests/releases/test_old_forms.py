@@ -330,7 +330,7 @@ def test_the_command_of_103af6a_imports_an_export(node, tmp_path, monkeypatch):
         assert versions(client.read_stream("s")) == [1, 2, 3]
 
 
-async def test_an_applications_stream_with_the_name_of_a_group_is_no_group(node):
+async def test_an_applications_stream_with_the_name_of_a_group_is_not_a_group(node):
     async with node.client() as client:
         await client.append("$group/admins", NewEvent.json("MemberAdded"))
         await client.group("billing").pause()

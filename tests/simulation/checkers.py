@@ -250,7 +250,7 @@ def reads(evidence: Evidence) -> list[str]:
         stream = evidence.events_of(operation)
         expected = [seen and event_id for seen, event_id in zip(operation.ids, stream, strict=False)]
         if list(operation.ids) != expected:
-            complaints.append(f"{name_of(operation)} returned what is no prefix of {operation.stream}")
+            complaints.append(f"{name_of(operation)} returned what is not a prefix of {operation.stream}")
             continue
         if list(operation.numbers) != [evidence.numbers[one] if one else 0 for one in operation.ids]:
             complaints.append(f"{name_of(operation)} returned other numbers of its events")

@@ -14,7 +14,7 @@ from tests.simulation.shell import WorkRaised, _Work
 
 
 def test_all_leaderships_are_recorded_even_if_the_first_callback_raises() -> None:
-    """Messages of both leaderships were sent, so a follower of the second is no violation (seed 607411)."""
+    """Messages of both leaderships were sent, so a follower of the second is valid (seed 607411)."""
     led: list[tuple[int, int]] = []
     node = SimpleNamespace(
         work_raises=True,

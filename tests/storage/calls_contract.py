@@ -219,7 +219,7 @@ class CallsContract(OrderingContract, TimerContract):
                 assert [await anext(events) for _ in wanted] == wanted, prefixes
 
     async def test_type_filters_select_the_same_events_in_every_read(self, api: Any, names: Names) -> None:
-        """An empty list is no filter: a reader would otherwise skip every event without an error."""
+        """An empty list means no filter: a reader would otherwise skip every event without an error."""
         stored, partition, prefix = await fill(api, names), names.partition, names.prefix
         for chosen in TYPE_FILTERS:
             wanted = matching(stored, **chosen)

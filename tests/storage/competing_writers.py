@@ -99,7 +99,7 @@ class CompetingWriters:
             found = await self._events.read_stream(stream, limit=None)
             assert [(event.version, event.id) for event in found] == sorted(winners)
             assert [event.version for event in found] == list(range(1, len(winners) + 1))
-            assert len(winners) < len(attempts), "nobody lost: they were no rivals"
+            assert len(winners) < len(attempts), "nobody lost: they were not rivals"
 
 
 async def all_at_once(events: EventStreamRepository, streams: Sequence[str], rounds: int) -> None:

@@ -144,7 +144,7 @@ class ConditionContract:
         assert await first_matches() == [0, 0, 0, 0]
         assert (await events.append(A, new(), labels=["a"], fail_if=Condition([]))).tag_number == 7
 
-    async def test_a_search_of_many_steps_is_no_conflict(
+    async def test_a_search_of_many_steps_is_not_a_conflict(
         self, events: EventStreamRepository, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(conditions, "WORK_MAX", 20)

@@ -328,7 +328,9 @@ class DeletionContract:
         assert [event async for event in events.read_all()] == before
 
     @pytest.mark.parametrize("reused", [0, 1, 2])
-    async def test_a_deleted_id_with_another_type_is_no_duplicate(self, store: Store, reused: int) -> None:
+    async def test_a_deleted_id_with_another_type_is_not_a_duplicate(
+        self, store: Store, reused: int
+    ) -> None:
         events, sent = store.events, numbers(1, 3)
         for event in sent:
             await events.append(A, event)
@@ -535,7 +537,7 @@ class DeletionContract:
 
     # -- subscriptions
 
-    async def test_removed_snapshots_are_no_loss(self, store: Store) -> None:
+    async def test_removed_snapshots_are_not_a_loss(self, store: Store) -> None:
         events, snapshots = store.events, stream_of_snapshots(A, "State", is_scoped=False)
         await store.fill(A, 2)
         await store.fill(snapshots, 1, 1, 1)

@@ -54,7 +54,7 @@ class RepeatContract:
         assert await events.lookup("a", [sent[0].id]) == expected
 
     @pytest.mark.parametrize("ids", [bytes(16), None, [b"short"], [str(UUID(int=1))]])
-    async def test_a_lookup_rejects_what_is_no_list_of_ids(self, events, ids):
+    async def test_a_lookup_rejects_what_is_not_a_list_of_ids(self, events, ids):
         with pytest.raises(InvalidRequest):
             await events.lookup("a", ids)
 
@@ -123,13 +123,13 @@ class RepeatContract:
         assert [timer.name for timer in await events.timers("a")] == ["expiry"]
 
     @pytest.mark.parametrize("compare", ["all", "data"])
-    async def test_by_default_a_timer_that_gains_a_label_is_no_retry(self, events, compare):
+    async def test_by_default_a_timer_that_gains_a_label_is_not_a_retry(self, events, compare):
         timer = Timer("expiry", HOUR, *some(1))
         await events.append("a", [], timers=[timer], compare=compare)
         assert not (await events.append("a", [], timers=[timer._replace(labels=["x"])])).duplicate
         assert [timer.labels for timer in await events.timers("a")] == [("x",)]
 
-    async def test_a_timer_with_other_data_or_other_changes_is_no_retry(self, events):
+    async def test_a_timer_with_other_data_or_other_changes_is_not_a_retry(self, events):
         due, other = some(2)
         await events.append("a", [], timers=[Timer("other", HOUR, other)])
         await events.append("a", [], timers=reminder(due, 1))

@@ -310,7 +310,7 @@ class ScavengeContract(TimerLogContract):
         check_lookups(storage)
 
     @pytest.mark.parametrize("scavenges", [False, True])
-    def test_an_id_that_is_used_again_is_no_fault(self, storage, scavenges):
+    def test_an_id_that_is_used_again_is_not_a_fault(self, storage, scavenges):
         writer = Writer(storage)
         request = writer.request(A)
         writer.write(request)

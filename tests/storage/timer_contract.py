@@ -368,7 +368,9 @@ class TimerContract:
         assert seen[::2] == seen[1::2]
         assert seen[2].due >= seen[0].due + NEVER
 
-    async def test_stored_events_with_other_timer_changes_are_no_retry(self, api: Any, order: str) -> None:
+    async def test_stored_events_with_other_timer_changes_are_not_a_retry(
+        self, api: Any, order: str
+    ) -> None:
         placed, paid = event(), event("Paid")
         await api.append(order, placed, timers=[timer("a")])
         for changes in ({"cancel_timers": ["a"]}, {"timers": [timer("b")]}):

@@ -33,7 +33,7 @@ def open_rocks(path: Path, **changed: object) -> RocksStorage:
 
 
 def record_ends(file: Path) -> list[int]:
-    """0 and the end of each fragment in a write-ahead log or a MANIFEST. Padding is no fragment."""
+    """0 and the end of each fragment in a write-ahead log or a MANIFEST. Padding is not a fragment."""
     raw, ends = file.read_bytes(), [0]
     while True:
         left = -ends[-1] % BLOCK_BYTES

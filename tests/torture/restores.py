@@ -26,7 +26,7 @@ def judge_restore(backup: Backup, restored: Mapping[int, Log]) -> Iterator[Fault
     for partition, old in backup.logs.items():
         log = restored[partition]
         if list(log) != list(old[: len(log)]):
-            yield Fault("differ", f"partition {partition}: the restored log is no prefix of the old one")
+            yield Fault("differ", f"partition {partition}: the restored log is not a prefix of the old one")
     ids = _ids(restored)
     kept = [one for one in backup.history.attempts if one.events[0].id in ids]
     lost = [one for one in backup.history.attempts if _is_lost(one, ids)]

@@ -71,7 +71,7 @@ class Steps:
         first.write_text(yaml.safe_dump(settings))
         if checkpoints:
             restored = await _command("restore", *checkpoints, "--into", first)
-            assert restored.get("consistent_cut"), f"the restore is no consistent cut: {restored}"
+            assert restored.get("consistent_cut"), f"the restore is not a consistent cut: {restored}"
         whole = dict(cluster.nodes)
         for node_id in self.members:
             inside = ["ip", "netns", "exec", self._lan.namespace(node_id)]

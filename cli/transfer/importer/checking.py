@@ -155,7 +155,7 @@ class InputCheck:
             raise InvalidRequest(f"{problem}: correct the option, or drop it")
 
     def _add_other(self, record: Record, fields: Fields) -> bool:
-        """Take a line of an export that is no event. Returns False if the check ends before it."""
+        """Take a line of an export that is not an event. Returns False if the check ends before it."""
         reader, completeness = self._reader, self._completeness
         if self._rows is not None:
             self._rows.discard()

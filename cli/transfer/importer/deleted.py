@@ -8,7 +8,8 @@ good (`kept_ids`). Without any of these, `forgotten` decides.
 Versions are never reused, and the id would count as a retry. An event therefore comes back as a *copy*: at
 the end of its stream, with an id that is derived from the original one.
 
-A snapshot is a cache, and may hold data that was erased since. A deleted one is no loss, and stays deleted.
+A snapshot is a cache, and may hold data that was erased since. A deleted one is not a loss, and
+stays deleted.
 """
 
 from __future__ import annotations

@@ -83,7 +83,7 @@ _BUSY = "allsource: --undelete waits because stream {!r} keeps changing; pause i
 _SHARED_BYTES = 7
 """The ids that allsource generates together are UUIDs of version 7 that share this many bytes."""
 _GENERATED_MIN = 8
-"""So many such ids in a row are no coincidence, even if each is a hash with the same time before it."""
+"""So many such ids in a row are not a coincidence, even if each is a hash with the same time before it."""
 _NEW_ID = "Give this line a new id, and repeat the import"
 _REUSED_ID = (
     f"{_NEW_ID}. Or, if the source has deleted the other event and"

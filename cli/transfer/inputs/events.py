@@ -69,7 +69,7 @@ _LABELS_AS_DATA = (
     "the whole object is stored as the event's data, so 'labels' gives it no labels. To label it, name its"
     " fields stream, type and timestamp, and pass --keep-times in place of --stream, --type and --time"
 )
-_ID_NOT_STORED = "'id' is no UUID, so only its hash is stored. To keep it, copy it into 'metadata'"
+_ID_NOT_STORED = "'id' is not a UUID, so only its hash is stored. To keep it, copy it into 'metadata'"
 _NOT_AGAIN = "Do that only for other events or another store: this one could store the edited events twice"
 
 
@@ -212,7 +212,7 @@ class EventReader:
         event = laid_out_event(
             _with_erasure(fields), id_ or self._derived_id(stream, for_id), was_stored=in_export
         )
-        # The schema version is no part of a derived id, so a repeat that adds it stores nothing twice.
+        # The schema version is not part of a derived id, so a repeat that adds it stores nothing twice.
         if fields.get("erased") != b"true":
             event = versions.applied(event, given, record.place, is_wrapped=is_wrapped)
         parsed = Stored(stream, _version(fields), event, record.place, self._time_in(fields, "timestamp"))

@@ -56,7 +56,7 @@ class FieldOptions(NamedTuple):
 
     @property
     def version_field(self) -> str | None:
-        """The value of `--schema-version` that is no number."""
+        """The value of `--schema-version` that is not a number."""
         return next(filterfalse(_NUMBER.fullmatch, self.schema_version), None)
 
     def names(self, has_times: bool) -> FieldNames | None:

@@ -2,7 +2,7 @@
 
 Whether two equal rows without an id are one event cannot be decided. These checks guess, and are best
 effort. They stay because released programs rely on their rejections. **They get no new rules**: a row that
-they miss, or reject in error, is no fault. The remedy is `--id`.
+they miss, or reject in error, is not a fault. The remedy is `--id`.
 
 The import uses them only through `interface`.
 

@@ -47,7 +47,7 @@ named without these, so this must not change."""
 _NOT_COMPARED = bytes(range(128, 256)) + b"@"
 """The bytes that are not ASCII, and the second byte of an ideographic space in Shift JIS and Big5."""
 _CONVINCING_ROWS = 3
-"""So many equal rows are no coincidence, even in streams whose names differ in one letter."""
+"""So many equal rows are not a coincidence, even in streams whose names differ in one letter."""
 _ROW = struct.Struct("<16s5q")
 """An id, the hashes of the whole row, of its `data` and of its own `id`, and a place."""
 _NO_OWN_ID = hash(None)

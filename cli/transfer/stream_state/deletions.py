@@ -99,7 +99,7 @@ async def stream_mark(destination: Destination, kind: _MarkKind, stream: str) ->
     """A mark in which an import records a version of the stream for later ones:
 
     - `kept`, `spared`: the last that `--behind` has kept or `--undelete` has spared, although the input
-      deletes it. A kept event is no copy, which an import without `--behind` must know.
+      deletes it. A kept event is not a copy, which an import without `--behind` must know.
     - `erased`: the last deleted one that an imported erasure may concern (`ERASURE_MARKS`).
     """
     name = f"import:{kind}/{blake2b(stream.encode(), digest_size=12).hexdigest()}"

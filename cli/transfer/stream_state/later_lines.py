@@ -20,7 +20,7 @@ from allsource.storage.model.deletion.deletions import INTACT, DeletionState
 from allsource.storage.model.errors import InvalidRequest
 
 _KEY_WITHIN = 128
-"""The key of a line that is no event is among its first bytes, also if `jq` has indented it."""
+"""The key of a line that is not an event is among its first bytes, also if `jq` has indented it."""
 
 
 class LaterLines:

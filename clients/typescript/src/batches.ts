@@ -47,7 +47,7 @@ interface Waiting extends Attempt {
 }
 
 interface Batch {
-  /** A response that is no success applies to all attempts. */
+  /** A response that is not a success applies to all attempts. */
   reply: Promise<Schemas["AppendOutcome"][] | BatchResponse>;
   controller: AbortController;
   waiting: number;

@@ -48,7 +48,7 @@ export type RecordedEvent<E extends EventType = EventType> = Envelope &
 export type Time = Date | string;
 
 export interface TypeFilter {
-  /** Only events of these types. An empty list is no filter. */
+  /** Only events of these types. An empty list means no filter. */
   types?: readonly string[] | undefined;
   /** No events of these types. */
   notTypes?: readonly string[] | undefined;

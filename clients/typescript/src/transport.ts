@@ -405,7 +405,7 @@ export class Transport {
     return headers;
   }
 
-  /** Also checks the other header that the options supply, so that a bad one is no network failure. */
+  /** Also checks the other header that the options supply, so that a bad one is not a network failure. */
   async #authorization(limitMs: number, signal: AbortSignal | undefined): Promise<string | undefined> {
     const { token, foundingId } = this.#options;
     if (foundingId !== undefined) headerValue("foundingId", foundingId);

@@ -68,7 +68,7 @@ def cloud_event(event: Event) -> bytes:
     attributes["type"] = _as_attribute(event.type)
     if event.erased:
         attributes["erased"] = True
-    attributes.pop(LABELS, None)  # an entry of the metadata is no label
+    attributes.pop(LABELS, None)  # an entry of the metadata is not a label
     if event.labels:
         attributes[LABELS] = json.dumps(event.labels, separators=(",", ":"))
     head = json.dumps(attributes, separators=(",", ":"), ensure_ascii=False).encode()

@@ -22,7 +22,7 @@ stopping          ends a partition's work at a failure, after the earlier events
 failures          records why a member stopped; log has its logger
 retry_reports     records the retry that a partition is in, which a successor continues
 database_errors   classifies the errors of the store and of the user's database
-outages           decides which of them are no attempt, and waits out an outage
+outages           decides which of them do not count as attempts, and waits out an outage
 overload          tells an outage of the store from the load of a handler
 shared_state      logs outages of the cluster and partitions without progress, and bounds early saves
 waiting           waits until a group has handled an append; catching_up, everything stored so far

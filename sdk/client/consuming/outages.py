@@ -1,4 +1,4 @@
-"""Decides which failures are no attempt, because the store or the database could not take the write.
+"""Decides which failures do not count as attempts, because the store or database could not take the write.
 
 `wait_out` makes that decision for a handler. The store's errors say themselves whether they are temporary,
 and so does a conflict with another transaction. Such a call is repeated without a limit, unless the

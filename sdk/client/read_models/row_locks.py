@@ -12,8 +12,8 @@ current role is another one, so the claim also tries as the role with which it h
 
 The claim needs a connection, and the successor's own handlers may hold all of them while they wait for the
 frozen member's locks. So an advance bounds the lock waits of its transaction. The bound is short while a
-claim is in progress, because all waiting handlers can be before it in the pool's queue. A lock timeout is
-no attempt.
+claim is in progress, because all waiting handlers can be before it in the pool's queue. A lock timeout
+does not count as an attempt.
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ NO_CONTEXT = AppendContext()
 
 
 def context_of(metadata: Mapping[str, Any], labels: Iterable[str] = ()) -> AppendContext:
-    """Raises `InvalidRequest` for a value that is no JSON, and for an invalid label."""
+    """Raises `InvalidRequest` for a value that is not JSON, and for an invalid label."""
     members = _decode_members(json_of(dict(metadata), "metadata"))
     return AppendContext({key: bytes(raw) for key, raw in members.items()}, labels_of("labels", labels))
 
@@ -89,7 +89,7 @@ def caused_by(event: Event) -> AppendContext:
 
 
 def members_of(metadata: bytes) -> dict[str, msgspec.Raw] | None:
-    """None if the metadata is no JSON object."""
+    """None if the metadata is not a JSON object."""
     try:
         return _decode_members(metadata) if metadata and metadata != b"null" else {}
     except (ValueError, RecursionError):

@@ -4,7 +4,7 @@ A *check* is an expected version of another stream. A *condition* fails if an ev
 matches its query (`matching`) and has a number above `after`. `decision.decide` applies both.
 
 The search for a matching event is done in steps of bounded work, so that a condition far behind the tag's
-end does not stop a node. A step that ends early is no conflict: it reports how far it got (`Unfinished`),
+end does not stop a node. A step that ends early is not a conflict: it reports its progress (`Unfinished`),
 and the caller decides the append again from there. That is equivalent to one long search, because an event
 that does not match never starts to. Only the last step, which reaches the tag's end, accepts the append.
 """

@@ -54,7 +54,7 @@ def is_record(event: Event) -> bool:
 
 def loss_in(record: Event, prefix: Prefix) -> Notice | None:
     """The record's notice, if it says that a stream with this prefix has lost events. Snapshots are a
-    cache, so their removal is no loss."""
+    cache, so their removal is not a loss."""
     notice = Notice.of(record)
     if notice is None or notice.first_version == 1 or not notice.stream.startswith(prefix):
         return None

@@ -201,7 +201,7 @@ def _with_metadata(timer: SetTimer, metadata: bytes, labels: tuple[str, ...]) ->
 
 
 def _overlap(stream: str, name: str) -> InvalidRequest:
-    """It is no `EventIdConflict`, which a handler may take to mean that the event is handled."""
+    """It is not an `EventIdConflict`, which a handler may take to mean that the event is handled."""
     return InvalidRequest(
         f"another batch may have changed timer {name!r} of stream {stream!r}. Let this error leave the"
         " handler, which then gets the events one at a time",

@@ -212,7 +212,7 @@ def test_an_upload_over_tls_has_no_checksum_but_md5(s3, monkeypatch, tmp_path):
     assert [word for word in ("checksum", "trailer", "chunked") if word in headers] == []
 
 
-def test_removing_a_missing_object_is_no_error(s3, store):
+def test_removing_a_missing_object_is_not_an_error(s3, store):
     s3.fail("DeleteObject", error(404, "NoSuchKey"))
     store.remove("segments/b")
     assert len(s3.requests) == 1

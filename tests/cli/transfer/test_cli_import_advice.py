@@ -72,7 +72,7 @@ def test_rows_with_ids_get_the_warning_only_if_none_was_known(cli):
     assert "joined" not in cli.load(table(1, 5, streams="s"), *BY_NUMBER, "--skip-deleted")[1]
 
 
-def test_the_events_of_applications_are_no_other_input(cli):
+def test_the_events_of_applications_are_not_another_input(cli):
     with cli.node.blocking_client() as client:
         client.append("s", NewEvent.json("T", 1))
     assert cli.load(table(1), *NAMED) == (0, "2 events imported\n")

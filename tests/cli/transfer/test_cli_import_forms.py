@@ -111,7 +111,7 @@ def test_events_without_a_stream_go_into_the_named_one(cli):
 
 
 @pytest.mark.parametrize("index", [("", "0", "1"), ('""', '"1"', '"2"'), (",", "0,5", "1,5")])
-def test_row_numbers_are_no_part_of_an_event(cli, index):
+def test_row_numbers_are_not_part_of_an_event(cli, index):
     status, printed = cli.load("{},stream,type,data\n{},s,T,a\n{},s,T,b\n".format(*index).encode())
     assert (status, "row numbers" in printed) == (0, True)
     assert cli.load(b"stream,type,data\ns,T,a\ns,T,b\ns,T,c\n")[0] == 0

@@ -1,4 +1,4 @@
-"""A deleted snapshot is no loss, and no import brings it back."""
+"""A deleted snapshot is not a loss, and no import brings it back."""
 
 from __future__ import annotations
 

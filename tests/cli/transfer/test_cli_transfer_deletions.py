@@ -190,7 +190,7 @@ def test_an_export_of_74fe1e89_keeps_its_versions_and_gets_its_deletions_when_co
 
 
 @pytest.mark.parametrize("removed", ['"version":2', '"deletion":'])
-def test_a_removed_line_is_no_deletion(source, target, removed):
+def test_a_removed_line_is_not_a_deletion(source, target, removed):
     source.add("s", 1)
     source.export()
     target.load()

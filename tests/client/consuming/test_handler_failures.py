@@ -106,7 +106,7 @@ async def test_a_handler_that_fails_for_its_own_reason_after_an_outage_uses_its_
     ],
     ids=repr,
 )
-def test_an_error_that_waiting_does_not_end_is_no_outage(error):
+def test_an_error_that_waiting_does_not_end_is_not_an_outage(error):
     assert store_outage_in(error) is None
 
 
@@ -137,7 +137,7 @@ def test_an_outage_before_the_event_loop_began_does_not_explain_later_failures(n
             asyncio.run(main())
 
 
-# 2. What is no attempt. 3. The call is repeated without a limit.
+# 2. What does not count as an attempt. 3. The call is repeated without a limit.
 
 TEMPORARY = [
     *(kind("now") for kind in (NoOwner, errors.NoMajority, errors.QueueFull, errors.DiskFull)),
@@ -153,7 +153,7 @@ TEMPORARY = [
 
 
 @pytest.mark.parametrize("options", [{}, {"batch": 9}, {"batch": 9, "ordered": True}, {"concurrency": 4}])
-async def test_temporary_errors_are_no_attempts(client, options):
+async def test_temporary_errors_do_not_count_as_attempts(client, options):
     handler = Handler(*TEMPORARY)
     async with running(handler.member(client, **options)):
         await caught_up(client)
@@ -333,7 +333,9 @@ async def test_a_task_group_may_fail_after_one_whose_failure_was_caught(client, 
 
 @pytest.mark.parametrize("options", [{}, {"ordered": True}, {"concurrency": 2}])
 @pytest.mark.parametrize("error", [asyncio.CancelledError, TimeoutError, KeyError])
-async def test_cancelling_the_run_is_no_attempt_whatever_the_handler_raises(client, options, error, caplog):
+async def test_cancelling_the_run_does_not_count_as_an_attempt_whatever_the_handler_raises(
+    client, options, error, caplog
+):
     waits = asyncio.Event()
 
     @client.consumer("g", retry=ONCE, poison="park", **options)

@@ -235,7 +235,7 @@ async def test_read_only_sessions_that_no_probe_meets_are_replaced(view, clients
 
 
 @on_postgres
-async def test_a_read_only_mode_that_the_connection_has_chosen_is_no_outage(view, monkeypatch):
+async def test_a_read_only_mode_that_the_connection_has_chosen_is_not_an_outage(view, monkeypatch):
     transact = view.table._sql_transact
 
     def in_read_only_session(*statement):
@@ -280,7 +280,7 @@ async def test_the_tables_of_a_pool_share_a_backoff_for_its_replacement(monkeypa
 
 
 @on_postgres
-async def test_a_lock_timeout_is_no_attempt(view, clients, server, monkeypatch):
+async def test_a_lock_timeout_does_not_count_as_an_attempt(view, clients, server, monkeypatch):
     monkeypatch.setattr(tables, "BOUNDS_WAITS", row_locks.YIELDS_TO_CLAIMS)
     view.query("INSERT INTO applied VALUES (0)")
 
@@ -528,7 +528,7 @@ async def test_a_commit_with_an_unknown_outcome_takes_effect_once(view, clients)
 
 
 @on_postgres
-async def test_an_event_that_ends_its_own_connection_is_no_outage(view, clients, monkeypatch):
+async def test_an_event_that_ends_its_own_connection_is_not_an_outage(view, clients, monkeypatch):
     monkeypatch.setattr(outages, "FREE_ATTEMPTS", 3)
     view.inside = lambda numbers, execute: execute("SELECT pg_terminate_backend(pg_backend_pid())")
     await append(clients, [0])
@@ -539,7 +539,9 @@ async def test_an_event_that_ends_its_own_connection_is_no_outage(view, clients,
 
 @pytest.mark.postgres
 @pytest.mark.parametrize("view", ["psycopg"], indirect=True)
-async def test_an_error_that_hides_its_cause_is_no_attempt_after_a_restart(view, clients, server):
+async def test_an_error_that_hides_its_cause_does_not_count_as_an_attempt_after_a_restart(
+    view, clients, server
+):
     loop = asyncio.get_running_loop()
 
     async def restart_server():  # a server ends with the thread that has started it
@@ -678,7 +680,7 @@ IN_BOTH_PARTITIONS = [next(f"s-{n}" for n in range(9) if partition_of(f"s-{n}", 
 
 @on_postgres
 @pytest.mark.parametrize("isolation", LEVELS, indirect=True)
-async def test_partitions_do_not_conflict_and_conflicts_are_no_attempts(isolation, view, clients):
+async def test_partitions_do_not_conflict_and_conflicts_do_not_count_as_attempts(isolation, view, clients):
     async def handle_together(first, then=None):
         view.inside, view.attempts = meeting(view, then), []
         await asyncio.gather(*(handled(clients, first + n, IN_BOTH_PARTITIONS[n]) for n in (0, 1)))
@@ -695,7 +697,7 @@ async def test_partitions_do_not_conflict_and_conflicts_are_no_attempts(isolatio
 
 
 @pytest.mark.parametrize("error", [psycopg.errors.DeadlockDetected, psycopg.errors.SerializationFailure])
-async def test_a_conflict_is_no_attempt_without_a_table_either(clients, error):
+async def test_a_conflict_does_not_count_as_an_attempt_without_a_table_either(clients, error):
     attempts = []
 
     @clients[0].consumer("g", retry=Backoff(1))
@@ -876,7 +878,7 @@ async def test_an_idle_member_keeps_no_lock_on_sqlite(view, clients):
 
 
 @pytest.mark.parametrize("error", [KeyError("DATABASE_URL"), RuntimeError("not configured")])
-async def test_an_error_in_the_applications_code_is_no_outage(clients, caplog, error):
+async def test_an_error_in_the_applications_code_is_not_an_outage(clients, caplog, error):
     def connect():
         raise error
 

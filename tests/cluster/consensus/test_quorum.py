@@ -19,7 +19,7 @@ def test_the_median_match_index_is_stored_by_a_majority() -> None:
     assert stored_by_majority(three, {"a": 9, "b": 5, "c": 1}) == 5
     assert stored_by_majority(three, {"a": 9}) == 0
     four = Configuration(("a", "b", "c", "d"))
-    assert stored_by_majority(four, {"a": 9, "b": 9, "c": 3, "d": 1}) == 3, "two of four are no majority"
+    assert stored_by_majority(four, {"a": 9, "b": 9, "c": 3, "d": 1}) == 3, "two of four are not a majority"
     two = Configuration(("a", "b"))
     assert stored_by_majority(two, {"a": 9, "b": 4}) == 4
 
@@ -58,7 +58,7 @@ def test_stored_by_majority_agrees_with_counting(
 
 
 @given(voter_sets, st.sets(st.sampled_from(NODES)))
-def test_cannot_win_means_that_the_remaining_voters_are_no_majority(
+def test_cannot_win_means_that_the_remaining_voters_are_not_a_majority(
     voters: tuple[str, ...], refused: set[str]
 ) -> None:
     configuration = Configuration(voters)

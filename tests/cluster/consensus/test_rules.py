@@ -54,7 +54,7 @@ def test_rule_1_the_leader_counts_itself_only_when_its_own_disk_has_the_entry() 
     assert bench.group.commit == 2
     bench.group.propose(one_append(), 0)
     bench.accept("b", 3)
-    assert bench.group.commit == 2, "one follower and an unsynced leader are no majority"
+    assert bench.group.commit == 2, "one follower and an unsynced leader are not a majority"
     bench.sync()
     assert bench.group.commit == 3
 

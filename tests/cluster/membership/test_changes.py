@@ -109,7 +109,7 @@ def test_nodes_named_in_one_file_get_their_partitions_together() -> None:
         "n3": MEMBER,
         "n4": JOINING,
         "n5": MEMBER,
-    }, "who is only awaited is no member yet"
+    }, "who is only awaited is not a member yet"
 
 
 def test_one_node_grows_to_three_with_their_factor() -> None:

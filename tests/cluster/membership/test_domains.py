@@ -161,6 +161,6 @@ def test_a_leaving_node_is_in_the_new_zone_of_its_machine() -> None:
 
 
 def test_three_voters_grow_to_seven() -> None:
-    """Three are no majority of seven, so it takes two steps."""
+    """Three are not a majority of seven, so it takes two steps."""
     *_, last = steps(("a", "b", "c"), "abcdefg", "abcdefg", FailureDomains())
     assert last == tuple("abcdefg")

@@ -134,7 +134,7 @@ def test_a_peer_silent_before_a_local_pause_is_not_declared_dead_right_after_it(
     assert run_until(d, woke + 249 * MS, woke + 1000 * MS) == [(2250, "a", DOWN)]
 
 
-def test_a_gap_of_half_the_suspicion_timeout_is_no_stall() -> None:
+def test_a_gap_of_half_the_suspicion_timeout_is_not_a_stall() -> None:
     d = detector()
     d.tick(250 * MS)
     assert not d.distrusts_itself(250 * MS)

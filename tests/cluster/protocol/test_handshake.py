@@ -443,11 +443,11 @@ def test_a_proof_cannot_be_reflected() -> None:
     challenge, _ = mirror.receive(one.start())
     proof, _ = one.receive(challenge)
     assert proof is not None
-    assert refused(lambda: one.receive(proof)) == "malformed", "our own proof is no WELCOME"
+    assert refused(lambda: one.receive(proof)) == "malformed", "our own proof is not a WELCOME"
     welcome, _ = mirror.receive(proof)
     again = AcceptorHandshake(acceptor(), NONCE_2)
     again.receive(one.start())
-    assert refused(lambda: again.receive(welcome)) == "malformed", "its own WELCOME is no PROOF"
+    assert refused(lambda: again.receive(welcome)) == "malformed", "its own WELCOME is not a PROOF"
     as_proof = msgpack.packb([Kind.PROOF, *msgpack.unpackb(welcome)[1:]])
     assert refused(lambda: again.receive(as_proof)) == "wrong_secret", "the kind is inside the seal"
 

@@ -67,7 +67,7 @@ async def append_at(*addresses, secret=SECRET):
 # -- the client
 
 
-async def test_a_client_waits_for_a_slow_lookup_although_another_seed_is_no_node(names, impostors, port):
+async def test_a_client_waits_for_a_slow_lookup_although_another_seed_is_not_a_node(names, impostors, port):
     names.addresses["a.test"] = ["127.0.0.1"]
     names.hold()
     other = await impostors.garbage("127.0.0.1")

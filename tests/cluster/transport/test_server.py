@@ -459,7 +459,7 @@ async def test_a_client_that_does_not_read_is_not_read_either(handler: Recorder)
 async def test_pages_for_a_client_with_a_large_backlog_are_rejected(
     handler: Recorder, page: PartitionPage | TagPage
 ) -> None:
-    """Other nodes deliver these pages at any time, so they are no reason to disconnect the client."""
+    """Other nodes deliver these pages at any time, so they are not a reason to disconnect the client."""
     page = page._replace(slices=(RUN._replace(chunk=Chunk(1, 1_000_000, PLAIN, b"x" * 1_000_000)),))
     handler.answer = lambda _: None
     server = await serve(handler, outgoing_bytes_max=8 << 20)

@@ -58,7 +58,7 @@ class View:
         ]
 
 
-def test_the_start_of_this_node_is_no_outage() -> None:
+def test_the_start_of_this_node_is_not_an_outage() -> None:
     timeline = View().watch.timeline
     assert timeline.after(0) == (["b"], {"a": "up", "b": "up", "c": "up"}, [])
     assert timeline.since == 200 * MS

@@ -13,7 +13,7 @@ def beat(lag: ReplicaLag, node: str, at: int, index: int) -> None:
 
 
 @pytest.mark.parametrize("behind", [0, 5000])
-def test_the_age_of_a_heartbeat_is_no_lag(behind: int) -> None:
+def test_the_age_of_a_heartbeat_does_not_count_as_lag(behind: int) -> None:
     """The leader commits ten entries per unit of time, and the follower's heartbeats are 10 units later."""
     lag = ReplicaLag()
     beat(lag, "a", 900, 9000)

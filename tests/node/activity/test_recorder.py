@@ -84,7 +84,7 @@ async def test_every_node_has_the_traffic_of_the_node_that_served_it() -> None:
             assert 0 < one.read_p50_ms <= one.read_p99_ms
 
 
-async def test_the_clusters_own_reads_are_no_traffic() -> None:
+async def test_the_clusters_own_reads_do_not_count_as_traffic() -> None:
     async with Cluster(1) as cluster:
         for request in (ReadStream("$retention"), ReadMark(0, "billing"), GroupHeartbeat("billing")):
             await cluster.ask("n1", request)
@@ -96,7 +96,7 @@ async def test_the_clusters_own_reads_are_no_traffic() -> None:
         assert {sample.nodes["n1"].reads_per_s for sample in report(cluster).samples} == {0}
 
 
-async def test_a_move_of_a_mark_is_no_append() -> None:
+async def test_a_move_of_a_mark_is_not_an_append() -> None:
     async with Cluster(1) as cluster:
         [stream] = streams_in(0, 1)
         await cluster.ask("n1", append((stream, events(1))))

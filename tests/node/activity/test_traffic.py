@@ -51,7 +51,7 @@ def test_a_sample_that_every_heartbeat_repeats_is_in_one_row() -> None:
 
 
 @pytest.mark.parametrize("values", [(), IDLE[:-1], IDLE._replace(duration_us=0)])
-def test_values_that_are_no_sample_are_ignored(values: tuple[int, ...]) -> None:
+def test_values_that_are_not_samples_are_ignored(values: tuple[int, ...]) -> None:
     history = TrafficHistory(60 * SECOND, 10)
     history.add("n2", values)
     history.close_row(0)

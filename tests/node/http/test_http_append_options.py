@@ -149,7 +149,7 @@ def test_an_error_names_the_field_of_a_condition(form: str, fail_if: Any, field:
     assert raised.value.message.startswith((f"{field}:", f"{field} must"))
 
 
-def test_checks_alone_are_no_append(form: str) -> None:
+def test_checks_alone_are_not_an_append(form: str) -> None:
     with pytest.raises(InvalidRequest, match="'events' is missing"):
         built(form, {"streams": [{"stream": "a", "expected_version": 1}]})
 

@@ -545,7 +545,7 @@ async def test_a_copy_of_a_join_names_a_member_of_another_node(monkeypatch):
 
 
 @pytest.mark.parametrize("events", [0, 1])
-async def test_an_erasure_by_label_has_a_receipt_that_is_no_event(scene, without_memory, events):
+async def test_an_erasure_by_label_has_a_receipt_that_is_not_an_event(scene, without_memory, events):
     body = {"labels": [scene.name]}
     await scene.ask("POST", "/v1/erasures", body)  # it stores the barriers for the timers of other tests
     if events:

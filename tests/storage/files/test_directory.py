@@ -157,7 +157,7 @@ def test_the_lock_excludes_other_processes_until_its_holder_dies(tmp_path: Path)
     claim(tmp_path).release()
 
 
-def test_a_path_that_is_no_directory_is_explained(tmp_path: Path) -> None:
+def test_a_path_that_is_not_a_directory_is_explained(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_text("x")
     for path in (file, file / "below"):

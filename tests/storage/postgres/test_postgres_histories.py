@@ -147,7 +147,7 @@ async def test_cursors_stay_valid_when_the_events_around_their_forks_are_deleted
 
 
 async def test_a_crash_starts_a_history_and_a_clean_restart_does_not(server, schema, url):
-    """The role is no superuser, and the server hides its timeline."""
+    """The role is not a superuser, and the server hides its timeline."""
     server.psql(
         f"CREATE ROLE plain LOGIN; CREATE SCHEMA {schema} AUTHORIZATION plain;"
         " REVOKE EXECUTE ON FUNCTION pg_walfile_name FROM PUBLIC"
@@ -220,7 +220,7 @@ async def test_a_dump_is_recognized_on_a_new_server_that_assigns_the_same_object
     assert len(object_ids) == 1
 
 
-def test_a_major_upgrade_or_a_hidden_identifier_is_no_restore():
+def test_a_major_upgrade_or_a_hidden_identifier_is_not_a_restore():
     def identity(system, catalog):
         return DataIdentity("5/16400", "", "", "", system, catalog)
 

@@ -299,7 +299,7 @@ async def test_a_purge_names_a_standby_and_its_slot(server):
     assert files_with(server, marker) == set()
 
 
-async def test_a_rewrite_that_kept_deleted_rows_is_no_success(server, monkeypatch):
+async def test_a_rewrite_that_kept_deleted_rows_is_not_a_success(server, monkeypatch):
     """The horizon can move back after the wait."""
 
     async def no_wait(purge):

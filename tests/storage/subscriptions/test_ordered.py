@@ -157,7 +157,7 @@ async def test_a_restore_that_loses_delivered_events_raises_with_a_cursor(store)
         assert numbers_in(await take(events, 2)) == [7, 8]
 
 
-async def test_a_restore_that_loses_only_a_fetched_event_is_no_error(store, monkeypatch) -> None:
+async def test_a_restore_that_loses_only_a_fetched_event_is_not_an_error(store, monkeypatch) -> None:
     follow = store.follow
 
     async def restoring(*arguments, **options) -> Span:

@@ -49,7 +49,7 @@ test("any other unknown key gives one warning, and the call works", async (t) =>
   assert.equal(warn.mock.callCount(), 10);
 });
 
-test("options that a program shares between calls are no error", (t) => {
+test("options that a program shares between calls are not an error", (t) => {
   const warn = t.mock.method(console, "warn", () => {});
   const { client } = scripted([]);
   client.readAll({ prefix: "a", notices: true, follow: true, after: "c" } as never);

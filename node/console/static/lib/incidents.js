@@ -60,7 +60,7 @@ export function incidentsOf(history) {
 
   assign("outages", (outage) =>
     losses.find((loss) => lostLeader(loss, outage)) ?? losses.findLast((loss) => lostQuorum(loss, outage)));
-  // A node that was only suspected for a moment, without consequences, is no incident.
+  // A node that was only suspected for a moment, without consequences, is not an incident.
   const noticed = losses.filter((loss) => loss.isDown || loss.outages.length);
   const returns = [...noticed, ...absences.filter((one) => !one.wasUp && one.isDown)]
     .filter((one) => one.next === "up")

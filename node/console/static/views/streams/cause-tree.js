@@ -25,7 +25,7 @@ export function metadataOf(event) {
   return event.erased || event.metadata_encoding === "base64" ? new Map() : members(event.metadata);
 }
 
-/** @returns {?(Link|Gap)} Null if the event names no cause, and a gap if that name is no event id. */
+/** @returns {?(Link|Gap)} Null if the event names no cause, and a gap if that name is not an event id. */
 export function linkOf(event) {
   const metadata = metadataOf(event);
   if ((metadata.get("causation_id") ?? "null") === "null") return null;

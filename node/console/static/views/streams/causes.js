@@ -16,7 +16,7 @@ const REASONS = {
   hidden: "is hidden by your grants.",
   replaced: "is now another event, as after a restore or an import.",
   unplaced: "has no recorded place.",
-  invalid: "has a causation_id that is no event id.",
+  invalid: "has a causation_id that is not an event id.",
   cycle: "appears below, so the links form a cycle.",
   limit: "was not read, because the chain is too long for one page.",
 };
