@@ -143,6 +143,8 @@ class PostgresServer:
         return len(lines) >= 8 and lines[0] == str(self._process.pid) and lines[7].strip() == "ready"
 
     def _run(self, program: str, *arguments: str, stdin: str = "") -> str:
+        # To change the user, `subprocess` must fork the large test process. psql can run as root.
+        identity = {} if program == "psql" else self._identity
         done = subprocess.run(
             [self._bin / program, *arguments],
             cwd=self.directory,
@@ -150,7 +152,7 @@ class PostgresServer:
             capture_output=True,
             text=True,
             check=False,
-            **self._identity,
+            **identity,
         )
         assert done.returncode == 0, done.stderr
         return done.stdout
