@@ -15,6 +15,9 @@ from allsource.client.consuming.retry import aligned
 from allsource.client.feed import ClientFeed
 from allsource.client.read_models import retrying_table
 from tests.client.consuming.members import caught_up, running
+from tests.simulation.plan import SECOND
+from tests.simulation.process import ProcessLoop
+from tests.simulation.world import World
 from tests.support.stores import on_a_node
 from tests.waiting import DEADLINE_S, until
 
@@ -42,7 +45,7 @@ async def test_the_first_reads_of_a_new_group_name_the_history_of_its_store(clie
     assert all(history == histories[source, True] for (source, _), history in histories.items())
 
 
-async def test_claims_share_only_a_probe_that_begins_after_them():
+def test_claims_share_only_a_probe_that_begins_after_them():
     probes, may_end = [], asyncio.Event()
 
     class Table:
@@ -53,12 +56,18 @@ async def test_claims_share_only_a_probe_that_begins_after_them():
     def claims():
         return asyncio.gather(*[database.wait(print, asyncio.Event(), shares=True) for _ in range(8)])
 
-    database = Database(Table(), "g")
-    early = claims()
-    await until(lambda: probes)
-    late = claims()
-    may_end.set()
-    await asyncio.gather(early, late)
+    async def claim_before_and_during_a_probe():
+        early = claims()
+        await until(lambda: probes)
+        late = claims()
+        may_end.set()
+        await asyncio.gather(early, late)
+
+    database, world = Database(Table(), "g"), World(seed=0)
+    loop = ProcessLoop(world, lambda context: pytest.fail(repr(context)))
+    task = loop.create_task(claim_before_and_during_a_probe())
+    world.run_until(SECOND)
+    task.result()
     assert len(probes) == 2
 
 
