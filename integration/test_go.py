@@ -21,9 +21,9 @@ pytestmark = [pytest.mark.tooling, needs_curl]
 
 FILES = Path(__file__).with_name("go")
 GUIDE = page("guides/go")
-FAST_BUILD = {"GOFLAGS": "-buildvcs=false -trimpath '-gcflags=all=-N -l -dwarf=false'", "GOGC": "400"}
+FAST_BUILD = {"GOFLAGS": (FILES / "goflags").read_text().strip(), "GOGC": "400"}
 """A first run compiles the standard library and the generator, which is faster without optimization.
-`-trimpath` lets tests in different directories share the compiled client."""
+`-trimpath` lets tests in different directories share the build cache, which `.ci/run` fills."""
 
 
 @pytest.fixture
