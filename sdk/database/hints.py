@@ -19,7 +19,7 @@ from allsource.database.store import Store
 from allsource.storage.model.backoff import poll_interval_s
 from allsource.storage.postgres.failures import all_errors
 
-_SEND_EVERY_S = 0.02
+_SEND_EVERY_S = 0.01
 _RETRY_S = 5.0
 _LATE_S = 0.05
 """A hint can arrive this long after a poll has found its events."""
