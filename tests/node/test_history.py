@@ -343,7 +343,8 @@ async def test_the_progress_of_an_import_ends_with_the_recovery_of_any_partition
 
 
 class Delay:
-    """Holds back a client's writes that have a chosen mark, as an outage would."""
+    """Holds back a client's writes that have a chosen mark, as an outage would. They arrive even if their
+    sender has given up, as a member does when another of its writes meets the new history first."""
 
     def __init__(self, client, is_chosen):
         self.began, self._ends, self._arrived = asyncio.Event(), asyncio.Event(), asyncio.Event()
@@ -353,9 +354,14 @@ class Delay:
             if self._ends.is_set() or not any(map(is_chosen, request.marks)):
                 return await send(dispatcher, request, *rest, **named)
             self.began.set()
+            sending = asyncio.create_task(late(dispatcher, request, *rest, **named))
+            await asyncio.shield(asyncio.gather(sending, return_exceptions=True))
+            return sending.result()
+
+        async def late(*given, **named):
             await self._ends.wait()
             try:
-                return await send(dispatcher, request, *rest, **named)
+                return await send(*given, **named)
             finally:
                 self._arrived.set()
 
