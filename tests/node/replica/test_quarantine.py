@@ -20,6 +20,7 @@ from allsource.cluster.consensus.messages import (
     VoteReply,
 )
 from allsource.cluster.protocol.requests import AppendResult, ReadPartition, ReadStream, StreamPage
+from allsource.node.reconcile.reconciler import Reconciler
 from allsource.node.replica import exit as ending
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.model.entry import Entry
@@ -271,7 +272,8 @@ async def test_a_leader_names_its_successor_before_it_goes_silent() -> None:
 
 
 @pytest.mark.long
-async def test_a_corrupt_record_on_disk(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_a_corrupt_record_on_disk(tmp_path: Path, capsys, monkeypatch) -> None:
+    monkeypatch.setattr(Reconciler, "unused", lambda _: {})  # or the node would replace the replica
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     nodes = Nodes(settings_in(tmp_path, 3))
     stream = streams_in(P, 1)[0]
