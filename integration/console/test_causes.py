@@ -84,7 +84,7 @@ def test_junk_and_cycles_end_the_chain(page, cluster):
     other = effect(cluster, "junk", "Other")
     place = {"causation_stream": "junk", "causation_version": 1}
     cases = {
-        "no event id": {"causation_id": [1], "correlation_id": "x" * 200},
+        "not an event id": {"causation_id": [1], "correlation_id": "x" * 200},
         "no recorded place": {"causation_id": str(uuid4()), **place, "causation_version": 1e300},
         "now another event": {"causation_id": str(uuid4()), **place},
         "form a cycle": {"id": own, "causation_id": own, "correlation_id": other},
