@@ -169,6 +169,10 @@ class SmallAppend(NamedTuple):
             return _MARKS
         return _EVENTS_AND_TIMERS if may_change_timers(self.request) else _EVENTS
 
+    def earliest_us(self, now_us: int) -> int:
+        """Its timestamp, unless its partition has a later one."""
+        return max(now_us, self.after_us + 1)
+
 
 class KnownTimers(NamedTuple):
     """What a decision on timers needs to know."""
@@ -236,8 +240,9 @@ def _arguments(appends: Sequence[SmallAppend], now_us: int) -> list[Sequence[Any
     """The columns of the appends, and then those of their events or marks."""
     headers: list[tuple[Any, ...]] = []
     items: list[tuple[Any, ...]] = []
-    for number, (partition, request, checked, after_us) in enumerate(appends, 1):
-        common = partition, max(now_us, after_us + 1)
+    for number, append in enumerate(appends, 1):
+        partition, request, checked, _ = append
+        common = partition, append.earliest_us(now_us)
         if request.parts:
             (stream, expected, chunks), (count, first_id, _) = request.parts[0], checked[0]
             labels = "\n".join(request.labels[0]) if request.labels else ""
@@ -266,7 +271,7 @@ def _timer_change(append: SmallAppend, known: KnownTimers, now_us: int) -> _Time
         if old_record is None:
             return _TimerChange()
         state.timer_records[stream] = timers_in(old_record), Place(position, 0)
-    now_us = max(now_us, append.after_us + 1, known.server_us if has_delay(request) else 0)
+    now_us = max(append.earliest_us(now_us), known.server_us if has_delay(request) else 0)
     decision = with_timers(request, NewAppend(Append(()), ()), state, now_us, sys.maxsize)
     if not (isinstance(decision, NewAppend) and decision.append.timers):
         return _TimerChange()
