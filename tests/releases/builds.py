@@ -38,13 +38,17 @@ RELEASE_0_6 = "f6e622ea"
 """The second release with log format 5 and protocol 3."""
 RELEASE_0_7 = "dcec6c95"
 """The first release whose client runs on one database."""
-RELEASES = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, RELEASE_0_6, RELEASE_0_7)
+RELEASE_0_8 = "95ad15bc"
+"""The first release that has cordons."""
+RELEASES = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, RELEASE_0_6, RELEASE_0_7, RELEASE_0_8)
 WITH_TABLES = RELEASES[RELEASES.index(FORMAT_5) :]
 """The releases that have an outbox."""
 WITH_COMMANDS = RELEASES[RELEASES.index(RELEASE_0_6) :]
 """The releases that have idempotency keys and contexts."""
 WITH_DATABASE = RELEASES[RELEASES.index(RELEASE_0_7) :]
 """The releases whose client runs on one database."""
+WITH_CORDONS = RELEASES[RELEASES.index(RELEASE_0_8) :]
+"""The releases that have cordons, and keep deleted events for the next backup."""
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = Path(__file__).with_name("programs")

@@ -25,6 +25,11 @@ Since release 0.7, it also holds:
 
     database.sql     a dump of one database that both programs used as their store: with groups, parked
                      events, an outbox, timers and snapshots
+
+Since release 0.8, it also holds:
+
+    operated/NODE/, operated/backup/     three nodes, of which one is cordoned, and their backup. A stream was
+                                         written and deleted after that backup.
 """
 
 from __future__ import annotations
@@ -46,6 +51,7 @@ from tests.releases.builds import (
     PROGRAMS,
     ROOT,
     WITH_COMMANDS,
+    WITH_CORDONS,
     WITH_DATABASE,
     WITH_TABLES,
     Build,
@@ -87,6 +93,29 @@ async def make(build: Build, out: Path) -> None:
             await make_commands(build, server, out)
     if build.commit in WITH_DATABASE:
         make_database(build, out)
+    if build.commit in WITH_CORDONS:
+        await make_operated(build, out / "operated")
+
+
+async def make_operated(build: Build, out: Path) -> None:
+    with tempfile.TemporaryDirectory() as scratch:
+        config = write_config(Path(scratch), CLUSTERS[3], **SETTINGS, suspicion_timeout="3s")
+        async with ClusterProcess(config) as cluster:
+            build.put_into(cluster)
+            cluster.start()
+            await cluster.ready(timeout_s=120)
+            for words in (
+                ["append", "kept", "1", "--type", "Noted"],
+                ["cluster", "cordon", "b"],
+                ["backup", Path(scratch, "backup")],
+                ["append", "deleted", "2", "--type", "Noted"],
+                ["delete", "deleted", "--yes"],
+            ):
+                build.allsource(*words, "--config", config)
+            await asyncio.sleep(1)  # for the followers to learn the commit indexes
+            cluster.kill()
+        for name in (*CLUSTERS[3], "backup"):
+            shutil.move(Path(scratch, name), out / name)
 
 
 def make_database(build: Build, out: Path) -> None:
