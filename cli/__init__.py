@@ -37,10 +37,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command line and exit with its status. `arguments` defaults to `sys.argv`."""
     try:
         fill_standard_streams()
-        if arguments is None and sys.argv[1:2] == ["node"]:  # before any compiled module is imported
-            from allsource.node.compiled import loading
-
-            loading.use()
+        if arguments is None and sys.argv[1:]:
+            _import_command(sys.argv[1])
         from allsource.cli.app import run
 
         status = run(arguments)
@@ -49,6 +47,23 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if arguments is None:  # the process ends; collecting its modules would add a fifth to a short command
         gc.freeze()
     raise SystemExit(status)
+
+
+def _import_command(name: str) -> None:
+    """Import a command while the garbage collector is paused. Modules live as long as the process does, so
+    collections would only delay its start."""
+    gc.disable()
+    try:
+        if name == "node":  # before any compiled module is imported
+            from allsource.node.compiled import loading
+
+            loading.use()
+        from allsource.cli.app import preload
+
+        preload(name)
+        gc.freeze()
+    finally:
+        gc.enable()
 
 
 def fill_standard_streams() -> None:

@@ -36,61 +36,71 @@ _NO_CRYPTOGRAPHY = (
 
 _SECTIONS = {
     "Run a cluster": {
-        "init": "init.command:init",
-        "launch": "launch.command:launch",
-        "node": "nodes.node:node",
-        "status": "nodes.status:status",
-        "cluster": "members.command:cluster",
+        "init": ("init.command:init", "Create the config file of a new cluster."),
+        "launch": ("launch.command:launch", "Run every node of FILE on this machine until Ctrl-C."),
+        "node": ("nodes.node:node", "Run one node of FILE in the foreground."),
+        "status": ("nodes.status:status", "Show nodes, partitions and consumer group lag."),
+        "cluster": ("members.command:cluster", "Found a cluster, and add, remove and replace its members."),
     },
     "Write and read events": {
-        "append": "events.basic:append",
-        "read": "events.basic:read",
-        "find": "events.find:find",
-        "why": "events.why:why",
-        "streams": "events.streams:streams",
-        "timers": "events.timers:timers",
-        "tail": "transfer.exporter.tail:tail",
-        "groups": "consumers.groups:groups",
+        "append": ("events.basic:append", "Append an event to STREAM."),
+        "read": ("events.basic:read", "Print the events of a stream, partition, tag or prefix."),
+        "find": ("events.find:find", "Print the events that have labels, in timestamp order."),
+        "why": ("events.why:why", "Print an event's chain of causes and its tree of effects."),
+        "streams": ("events.streams:streams", "List streams, sorted by name."),
+        "timers": ("events.timers:timers", "List pending timers."),
+        "tail": ("transfer.exporter.tail:tail", "Print the latest events, or follow new ones."),
+        "groups": ("consumers.groups:groups", "Inspect and control consumer groups."),
     },
     "Run consumers and relays": {
-        "worker": "consumers.worker:worker",
-        "rebuild": "consumers.rebuild:rebuild",
-        "relay": "consumers.outbox:relay",
-        "outbox": "consumers.outbox:outbox",
+        "worker": ("consumers.worker:worker", "Run an application's consumers."),
+        "rebuild": ("consumers.rebuild:rebuild", "Empty a read model, and build it again."),
+        "relay": ("consumers.outbox:relay", "Move the rows of an outbox into the store."),
+        "outbox": ("consumers.outbox:outbox", "List and resolve the held rows of an outbox."),
     },
     "Export and import": {
-        "export": "transfer.exporter.export:export",
-        "import": "transfer.importer.load:load",
-        "move": "transfer.move.command:move",
+        "export": ("transfer.exporter.export:export", "Export events to FILE as JSON lines or Parquet."),
+        "import": ("transfer.importer.load:load", "Import events from an export, other JSON, or CSV."),
+        "move": ("transfer.move.command:move", "Move a database's store to an empty cluster."),
     },
     "Delete events": {
-        "truncate": "deletion.remove:truncate",
-        "delete": "deletion.remove:delete",
-        "erase": "deletion.remove:erase",
-        "retention": "deletion.retention:retention",
-        "scavenge": "deletion.scavenge:scavenge",
+        "truncate": ("deletion.remove:truncate", "Delete the events of streams below a version."),
+        "delete": ("deletion.remove:delete", "Delete all events of streams."),
+        "erase": ("deletion.remove:erase", "Erase the data, metadata and labels of events."),
+        "retention": (
+            "deletion.retention:retention",
+            "List and change the policies that delete old events.",
+        ),
+        "scavenge": ("deletion.scavenge:scavenge", "Remove deleted and erased data from the nodes' files."),
     },
     "Configure and secure": {
-        "config": "nodes.configure:config",
-        "certs": "certs.command:certs",
-        "users": "users.command:users",
+        "config": ("nodes.configure:config", "Check config files and generate secrets."),
+        "certs": ("certs.command:certs", "Create, renew and check TLS certificates."),
+        "users": ("users.command:users", "Manage users, their access tokens and grants."),
     },
     "Back up and repair": {
-        "backup": "backup.command:backup",
-        "checkpoint": "recovery.checkpoint:checkpoint",
-        "restore": "recovery.restore:restore",
-        "verify": "recovery.verify:verify",
-        "unsafe-recover": "recovery.recover:unsafe_recover",
+        "backup": ("backup.command:backup", "Back up a running cluster to a directory or to S3."),
+        "checkpoint": (
+            "recovery.checkpoint:checkpoint",
+            "Create, list or remove checkpoints on the nodes' disks.",
+        ),
+        "restore": ("recovery.restore:restore", "Restore a backup or checkpoints into a new cluster."),
+        "verify": ("recovery.verify:verify", "Check stored data for corruption."),
+        "unsafe-recover": (
+            "recovery.recover:unsafe_recover",
+            "Recover partitions that have lost their quorum.",
+        ),
     },
     "Test and tune": {
-        "drill": "drill.command:drill",
-        "bench": "bench.command:bench",
-        "compile": "nodes.compile:compile_nodes",
+        "drill": ("drill.command:drill", "Inject faults under load and check for lost writes."),
+        "bench": ("bench.command:bench", "Measure a cluster's throughput, latency and CPU time."),
+        "compile": ("nodes.compile:compile_nodes", "Compile this installation for faster nodes."),
     },
 }
-"""The headings of `--help`, each with its commands and their places below `allsource.cli`."""
+"""The headings of `--help`, each with its commands: the place below `allsource.cli`, and the first sentence
+of the command's own help. Reading those sentences from the commands would import all of them."""
 
-_COMMANDS = {name: place for section in _SECTIONS.values() for name, place in section.items()}
+_COMMANDS = {name: place for section in _SECTIONS.values() for name, (place, _) in section.items()}
 
 
 class _LazyGroup(click.Group):
@@ -111,18 +121,21 @@ class _LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, _COMMANDS))
-        limit = formatter.width - width - 6
-        for heading, names in _SECTIONS.items():
+        for heading, commands in _SECTIONS.items():
             with formatter.section(heading):
-                formatter.write_dl(
-                    [(name.ljust(width), _load(name).get_short_help_str(limit)) for name in names]
-                )
+                formatter.write_dl([(name.ljust(width), text) for name, (_, text) in commands.items()])
 
 
 def _load(name: str) -> click.Command:
     module, _, attribute = _COMMANDS[name].partition(":")
     command: click.Command = getattr(importlib.import_module(f"allsource.cli.{module}"), attribute)
     return command
+
+
+def preload(name: str) -> None:
+    """Import the command with this name, if there is one. `run` reports a failure, when it tries again."""
+    with contextlib.suppress(Exception):
+        _load(name)
 
 
 def _show_version(context: click.Context, _: click.Parameter, is_asked: bool) -> None:

@@ -6,20 +6,19 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, NamedTuple
-
-import aiohttp
-from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from allsource.client import tls_context
 from allsource.cluster.protocol.user_proof import read_access_token
-from allsource.cluster.sockets.http import connector
 from allsource.config.admin_key import SIGNATURE_HEADER, signature
 from allsource.config.schema import Settings
 from allsource.config.values import file_of
 
-NO_TIMEOUT = aiohttp.ClientTimeout()
-"""No timeout, for requests that set their own."""
+if (
+    TYPE_CHECKING
+):  # the commands for events and groups use only the native port, and aiohttp is slow to import
+    import aiohttp
+    from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
 
 
 class Web(NamedTuple):
@@ -48,13 +47,17 @@ class Web(NamedTuple):
         """The URL of `path` on the HTTP listener at `host:port`."""
         return f"{'http' if self.tls is None else 'https'}://{address}{path}"
 
-    def session(self, timeout: aiohttp.ClientTimeout = NO_TIMEOUT) -> aiohttp.ClientSession:
-        """A new session. Commands use it through `admin.AdminClient`."""
+    def session(self, timeout: aiohttp.ClientTimeout | None = None) -> aiohttp.ClientSession:
+        """A new session, by default without a timeout. Commands use it through `admin.AdminClient`."""
+        import aiohttp
+
+        from allsource.cluster.sockets.http import connector
+
         return aiohttp.ClientSession(
             connector=connector(lambda: self.tls),
             headers={"Authorization": f"Bearer {self.token}"} if self.token else {},
             middlewares=(self._sign,) if self.secret else (),
-            timeout=timeout,
+            timeout=timeout or aiohttp.ClientTimeout(),
         )
 
     async def _sign(self, request: ClientRequest, send: ClientHandlerType) -> ClientResponse:
@@ -64,8 +67,10 @@ class Web(NamedTuple):
         )
         response = await send(request)
         if response.status in _REDIRECTS:  # following it would sign a request that the server chose
+            from aiohttp import ClientConnectionError
+
             response.close()
-            raise aiohttp.ClientConnectionError(
+            raise ClientConnectionError(
                 f"{request.url.host} responded with a redirect, so it is not a node"
             )
         return response

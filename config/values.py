@@ -136,7 +136,6 @@ class Duration:
         return written_duration(value)
 
 
-@dataclass(frozen=True)
 class Period(Duration):
     """A `Duration` that may also be given in hours or days: `12h`, `7d`."""
 
@@ -211,7 +210,6 @@ class Choice(_Verbatim):
         return word
 
 
-@dataclass(frozen=True)
 class Boolean:
     """A boolean, in any case."""
 
@@ -226,7 +224,6 @@ class Boolean:
         return "true" if value else "false"
 
 
-@dataclass(frozen=True)
 class Name(_Verbatim):
     """A name that is safe as a directory name and in a log line."""
 
@@ -238,7 +235,6 @@ class Name(_Verbatim):
         return text
 
 
-@dataclass(frozen=True)
 class Uuid(_Verbatim):
     """A UUID, stored in canonical form."""
 
@@ -248,7 +244,6 @@ class Uuid(_Verbatim):
         return str(UUID(text))
 
 
-@dataclass(frozen=True)
 class Host(_Verbatim):
     """A host name or an IP address."""
 
@@ -262,7 +257,6 @@ class Host(_Verbatim):
         return text
 
 
-@dataclass(frozen=True)
 class ListenHost(_Verbatim):
     """A host to listen on. An IPv6 address may be in brackets."""
 
@@ -275,7 +269,6 @@ class ListenHost(_Verbatim):
         return host
 
 
-@dataclass(frozen=True)
 class ListenAddress(_Verbatim):
     """A host to listen on, a port, or both. `split_listen_address` separates them."""
 
@@ -298,7 +291,6 @@ def split_listen_address(text: str) -> tuple[str, int]:
     return host and Host().parse(host), 0 if port is None else Count(1, 65535).parse(port)
 
 
-@dataclass(frozen=True)
 class HostNames:
     """A list of host names. `*.name` matches every subdomain of a name, and `*` matches any name."""
 
@@ -314,7 +306,6 @@ class HostNames:
         return ", ".join(value)
 
 
-@dataclass(frozen=True)
 class Origins:
     """A list of web origins. Each becomes the text that a browser sends in `Origin` (RFC 6454 §6.2)."""
 
@@ -337,7 +328,6 @@ class Origins:
         return ", ".join(value)
 
 
-@dataclass(frozen=True)
 class Networks:
     """A list of IP addresses and networks in CIDR notation. `*` matches any address."""
 
@@ -354,7 +344,6 @@ class Networks:
         return ", ".join(value)
 
 
-@dataclass(frozen=True)
 class Directory:
     """A directory path. `~` is expanded; the loader resolves a relative path."""
 
@@ -372,7 +361,6 @@ class Directory:
         return str(value)
 
 
-@dataclass(frozen=True)
 class File(_Verbatim):
     """A file path. `~` is expanded; the loader resolves a relative path. `file_of` replaces `{node}` with
     the id of the node that reads the file."""
@@ -419,7 +407,6 @@ class Secret:
         return bool(value) and not value.startswith(EXAMPLE_SECRET)
 
 
-@dataclass(frozen=True)
 class Dsn(Secret):
     """A PostgreSQL connection string in either of libpq's forms. It may contain a password."""
 

@@ -32,7 +32,9 @@ def import_node() -> None:
 def import_commands() -> None:
     from allsource.cli.app import cli
 
-    cli.get_help(cli.context_class(cli))  # the help page needs every command
+    context = cli.context_class(cli)
+    for name in cli.list_commands(context):
+        cli.get_command(context, name)
 
 
 def serve(channel: socket.socket) -> tuple[dict[str, Any], list[int]]:

@@ -161,7 +161,11 @@ def test_commands_that_connect_to_a_cluster_work(run, node):
 
 
 def test_help_lists_every_command(run):
-    assert "unsafe-recover" in run(NO_POSIX, COMMAND, "--help").stdout
+    helps = (
+        "from allsource.cli.app import cli, run;"
+        " sys.exit(any(run([name, '--help']) for name in cli.list_commands(None)))"
+    )
+    assert "allsource unsafe-recover" in run(NO_POSIX, helps).stdout
 
 
 @either_platform

@@ -27,7 +27,7 @@ from allsource.node.compiled import loading
 from allsource.node.compiled.lowering import lowered
 from allsource.node.compiled.modules import LIBRARY, MODULES
 
-with suppress(ImportError):  # `allsource --help` imports this module on Windows too
+with suppress(ImportError):  # `allsource compile --help` imports this module on Windows too
     import fcntl
 
 FAILED, NO_TOOLS = 1, 3

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import json
+import subprocess
+import sys
+from collections.abc import Iterable
 from pathlib import Path
 
 import click
@@ -88,6 +92,39 @@ def test_every_command_exists_and_explains_itself(capsys: pytest.CaptureFixture[
         assert app.run([name, "--help"]) == 0
         assert len(capsys.readouterr().out.splitlines()) > 3
         assert f"  {name} " in page
+
+
+def test_the_list_of_commands_has_the_first_sentence_of_each() -> None:
+    for commands in app._SECTIONS.values():
+        for name, (_, sentence) in commands.items():
+            assert sentence == app._load(name).get_short_help_str(200)
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("commands", "unused"),
+    [
+        (["--help"], {"aiohttp", "allsource.client", "asyncio"}),
+        (app._SECTIONS["Write and read events"], {"aiohttp", "asyncpg", "rich", "rocksdict", "structlog"}),
+    ],
+    ids=["help", "events and groups"],
+)
+def test_a_command_imports_only_what_it_uses(commands: Iterable[str], unused: set[str]) -> None:
+    program = (
+        "import sys; from allsource.cli.app import run;"
+        " assert not any(run([name, '--help']) for name in sys.argv[1:]); print(*sys.modules)"
+    )
+    loaded = subprocess.check_output([sys.executable, "-c", program, *commands], text=True).splitlines()[-1]
+    assert {"click", *unused} & set(loaded.split()) == {"click"}
+
+
+def test_a_command_runs_with_the_garbage_collector(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is paused during the imports. A worker or a node would otherwise leak."""
+    monkeypatch.setattr(gc, "freeze", lambda: None)
+    monkeypatch.setattr(sys, "argv", ["allsource", "status"])
+    monkeypatch.setattr(app, "run", lambda _: int(gc.isenabled()))
+    with pytest.raises(SystemExit, match="1"):
+        main()
 
 
 def test_no_arguments_show_the_help_and_fail(capsys: pytest.CaptureFixture[str]) -> None:

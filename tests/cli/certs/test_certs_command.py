@@ -11,11 +11,12 @@ pytestmark = pytest.mark.process
 
 
 def test_no_other_command_loads_cryptography() -> None:
-    """Not even the help, for which every command is imported."""
+    """Not even the help of `certs`."""
     line = (
-        "import sys; from allsource.cli.app import run; status = run(['--help']);"
-        " sys.exit(status or 'cryptography' in sys.modules)"
+        "import sys; from allsource.cli.app import cli, run;"
+        " failed = any(run([name, '--help']) for name in cli.list_commands(None));"
+        " sys.exit(failed or 'cryptography' in sys.modules)"
     )
     done = subprocess.run([sys.executable, "-c", line], capture_output=True, text=True, check=False)
-    assert "  certs " in done.stdout
+    assert "allsource certs " in done.stdout
     assert done.returncode == 0, done.stderr
