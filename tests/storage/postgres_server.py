@@ -10,9 +10,11 @@ PostgreSQL refuses to run as root. Under root it runs as `nobody`, who must be a
 from __future__ import annotations
 
 import asyncio
+import atexit
 import copy
 import ctypes
 import os
+import secrets
 import shutil
 import signal
 import stat
@@ -40,6 +42,8 @@ _SETTINGS = {
     "deadlock_timeout": "30ms",
     "log_line_prefix": "%m [%p] ",
 }
+_TEMPLATES: dict[Path, Path] = {}
+"""The result of this process's `initdb`, by the directory of the programs."""
 
 
 class PostgresServer:
@@ -49,13 +53,26 @@ class PostgresServer:
         """`settings` override the defaults for tests."""
         self._settings = {**_SETTINGS, **settings}
         self._bin = find_binaries()
-        # Not pytest's tmp_path: other users cannot access it, and a socket's path must be short.
-        self.directory = Path(tempfile.mkdtemp(prefix="allsource-pg-"))
+        self.directory = _new_directory()
         self._identity = _unprivileged()
-        if self._identity:
-            os.chown(self.directory, self._identity["user"], self._identity["group"])
         self._process: subprocess.Popen[bytes] | None = None
-        self._run("initdb", "-D", "data", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C", "-N")
+        self._create_data()
+
+    def _create_data(self) -> None:
+        """Copy the result of one `initdb`, which is much cheaper than another. The copy gets a system
+        identifier of its own, because a store tells servers apart by it (`storage.postgres.histories`)."""
+        if self._bin not in _TEMPLATES:
+            template = _new_directory()
+            atexit.register(shutil.rmtree, template, ignore_errors=True)
+            options = ("-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C", "-N")
+            self._run("initdb", "-D", str(template), *options)
+            for segment in template.glob("pg_wal/0*"):  # pg_resetwal replaces it
+                segment.unlink()
+            _TEMPLATES[self._bin] = template
+        subprocess.run(["cp", "-a", _TEMPLATES[self._bin], self.directory / "data"], check=True)
+        with (self.directory / "data/global/pg_control").open("r+b") as control:
+            control.write(secrets.randbits(63).to_bytes(8, sys.byteorder))  # the first field
+        self._run("pg_resetwal", "--force", "data")  # writes the checksum, and a log with that identifier
 
     @property
     def dsn(self) -> str:
@@ -108,9 +125,7 @@ class PostgresServer:
         """A physical standby of this server, which is not started yet."""
         standby = copy.copy(self)
         standby._settings, standby._process = {**self._settings, **settings}, None
-        standby.directory = Path(tempfile.mkdtemp(prefix="allsource-pg-"))
-        if self._identity:
-            os.chown(standby.directory, self._identity["user"], self._identity["group"])
+        standby.directory = _new_directory()
         standby._run("pg_basebackup", "-d", self.dsn, "-D", "data", "-R", "-N", "-c", "fast")
         return standby
 
@@ -218,6 +233,14 @@ class LossyProxy:
         while data := await reader.read(1 << 16):
             writer.write(data)
         writer.close()
+
+
+def _new_directory() -> Path:
+    """Not pytest's tmp_path: other users cannot access it, and a socket's path must be short."""
+    directory = Path(tempfile.mkdtemp(prefix="allsource-pg-"))
+    if identity := _unprivileged():
+        os.chown(directory, identity["user"], identity["group"])
+    return directory
 
 
 def _die_with_parent() -> None:

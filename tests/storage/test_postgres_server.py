@@ -89,3 +89,15 @@ def test_a_missing_server_skips_a_test_but_fails_it_in_ci(machine, monkeypatch, 
         PostgresServer()
     assert raised.type is outcome.Exception
     assert list(machine.iterdir()) == []
+
+
+@pytest.mark.postgres
+def test_each_server_has_its_own_system_identifier_and_data():
+    question = "SELECT system_identifier FROM pg_control_system()"
+    with PostgresServer() as first:
+        first.psql("CREATE TABLE only_here ()")
+        first.restart()  # crash recovery reads the new log
+        with PostgresServer() as second:
+            assert first.psql(question) != second.psql(question)
+            found = [server.psql("SELECT to_regclass('only_here')").strip() for server in (first, second)]
+            assert found == ["only_here", ""]
