@@ -158,9 +158,9 @@ def stages(markers: str = "not slow") -> dict[str, str]:
         "lint/format": CHECKS[0],
         "lint/rules": CHECKS[1],
         "types": "mypy ",
-        "unit": f"{workers} tests --ignore tests/simulation",
-        "newest": f"pytest -m ({markers}) and {PLAIN} --selection newest -n 3",
         "compiled": f"{workers} {COMPILED} --selection compiled",
+        "newest": f"pytest -m ({markers}) and {PLAIN} --selection newest -n 3",
+        "unit": f"{workers} tests --ignore tests/simulation",
         "integration/shared": f"pytest -m ({markers}) and not alone -n 3 --maxschedchunk 1 integration",
         "integration/alone": f"pytest -m ({markers}) and alone integration",
         "simulation": f"{patient} tests/simulation",
@@ -174,7 +174,7 @@ def commands(done: subprocess.CompletedProcess[str]) -> list[str]:
 
 def results(done: subprocess.CompletedProcess[str]) -> dict[str, str]:
     """The result of each stage in the summary."""
-    return dict(re.findall(r"^(\S+) +\d+:\d\d  (.+)$", done.stderr, re.MULTILINE))
+    return dict(re.findall(r"^(\S+) +\d+:\d\d +\d+  (.+)$", done.stderr, re.MULTILINE))
 
 
 @pytest.mark.parametrize(
@@ -232,9 +232,13 @@ def test_a_full_run_reports_its_costs_and_only_all_ends_the_sampling(
     python = checkout.python()
     checkout.run("tool", python, "ruff")
     with (checkout.root / ".venv/bin/pytest").open("a") as script:
-        script.write(f'echo costs >>"${{1#*=}}"; echo "all=${ALL_VARIABLE}."\n')
+        script.write(
+            f'echo "all=${ALL_VARIABLE}."; [ "$1" = --collect-only ] || echo costs >>"${{1#*=}}"\n'
+        )
     assert f"all={everything}." in checkout.run("test", python, option).stdout
-    assert checkout.calls()[-1].startswith("-m tests.costs ")
+    assert checkout.calls()[-1] == "-m tests.costs build/costs.tsv"
+    checkout.run("test", python, "--stage", "unit")
+    assert (checkout.root / "build/costs.tsv").read_text() == "costs\n", "it is that of the last run"
 
 
 @pytest.mark.parametrize(("option", "markers"), [("--full", "not slow"), ("--all", ANY)])
@@ -258,19 +262,66 @@ def test_a_missing_compiler_is_not_an_error_but_a_failed_build_is(
     assert results(done)["compiled"] == "skipped: there is no build"
 
 
+def add_to_stage(checkout: Checkout, stage: str, commands: str) -> None:
+    """Make the fake tool of a stage run these shell commands."""
+    tool, _, arguments = stages()[stage].partition(" ")
+    environment = ".venv-newest" if stage == "newest" else ".venv"
+    with (checkout.root / environment / "bin" / tool).open("a") as script:
+        script.write("case $1 in --costs=*) shift ;; esac\n")
+        script.write(f'[ "$*" != "{arguments}" ] || {{ {commands}; }}\n')
+
+
+FAIL = 'echo "FAILED a.py::test[b c] - why"; exit 1'
+NOT_RUN = "skipped: another stage has failed"
+
+
 @pytest.mark.parametrize("failing", stages())
 def test_each_stage_can_fail_a_full_run_and_the_others_still_run(checkout: Checkout, failing: str) -> None:
     python = checkout.python()
     checkout.run("test", python, "--stage", "newest")
-    tool, _, arguments = stages()[failing].partition(" ")
-    environment = ".venv-newest" if failing == "newest" else ".venv"
-    with (checkout.root / environment / "bin" / tool).open("a") as script:
-        script.write("case $1 in --costs=*) shift ;; esac\n")
-        script.write(f'[ "$*" != "{arguments}" ] || {{ echo "FAILED a.py::test[b c] - why"; exit 1; }}\n')
+    add_to_stage(checkout, failing, FAIL)
     done = checkout.run("test", python, "--full")
     assert (done.returncode, commands(done)) == (1, list(stages().values()))
     assert [stage for stage, result in results(done).items() if result != "passed"] == [failing]
     assert "FAILED\n    a.py::test[b c]\n" in done.stderr
+
+
+@pytest.mark.parametrize("failing", ["lint/format", "types", "newest", "integration/shared"])
+def test_ci_ends_at_the_first_failed_stage(checkout: Checkout, failing: str) -> None:
+    """The simulation would run for ten minutes, and the check for leaked processes would find it."""
+    python = checkout.python()
+    checkout.run("test", python, "--stage", "newest")
+    add_to_stage(checkout, "simulation", "exec sleep 600")
+    add_to_stage(checkout, failing, FAIL)
+    done = checkout.run("test", python, "--fail-fast")
+    names = list(stages())
+    count = names.index(failing) + 1
+    assert (done.returncode, commands(done)) == (1, list(stages().values())[:count])
+    found = [results(done)[name] for name in names]
+    assert found == [*["passed"] * (count - 1), "FAILED", *[NOT_RUN] * (len(names) - count)]
+
+
+def test_ci_also_ends_after_a_failure_in_the_background(checkout: Checkout) -> None:
+    python = checkout.python()
+    checkout.run("test", python, "--stage", "newest")
+    add_to_stage(checkout, "simulation", FAIL)
+    add_to_stage(checkout, "integration/shared", 'until [ -e "$TMPDIR"/*/failed ]; do sleep 0.01; done')
+    done = checkout.run("test", python, "--fail-fast")
+    found = results(done)
+    assert (done.returncode, found["simulation"], found["integration/alone"]) == (1, "FAILED", NOT_RUN)
+
+
+def test_the_summary_gives_each_stage_its_own_cpu_time(checkout: Checkout) -> None:
+    python = checkout.python()
+    checkout.run("tool", python, "ruff")
+    burn = f"{sys.executable} -c 'import time\nwhile time.process_time() < 0.6: pass'"
+    add_to_stage(checkout, "simulation", burn)
+    add_to_stage(checkout, "unit", burn)
+    done = checkout.run(
+        "test", python, "--stage", "unit", "--stage", "integration", "--stage", "simulation"
+    )
+    seconds = {name: int(cpu) for name, cpu in re.findall(r"^(\S+) +\d+:\d\d +(\d+)", done.stderr, re.M)}
+    assert {name for name, cpu in seconds.items() if cpu} == {"unit", "simulation", "total"}
 
 
 def test_the_summary_counts_the_skipped_tests_by_reason(checkout: Checkout) -> None:
@@ -315,6 +366,7 @@ def test_a_wrong_stage_is_refused(checkout: Checkout, arguments: list[str]) -> N
     assert done.stderr.startswith("test: --stage ")
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_an_interrupted_run_ends_the_tests_in_the_background(checkout: Checkout) -> None:
     """Those would run for ten minutes, and the check for leaked processes would find them."""
     python = checkout.python()
@@ -323,7 +375,9 @@ def test_an_interrupted_run_ends_the_tests_in_the_background(checkout: Checkout)
         script.write("""
             case "$*" in
             *--timeout*) touch "started.$$"; exec sleep 600 ;;
-            *integration) until [ "$(ls | grep -c ^started)" = 1 ]; do sleep 0.01; done; kill $PPID ;;
+            *integration)
+                until [ "$(ls | grep -c ^started)" = 1 ]; do sleep 0.01; done
+                kill $(cut -d " " -f 4 /proc/$PPID/stat) ;; # the script, above the stage's subshell
             esac
         """)
     assert checkout.run("test", python, "--full").returncode == -signal.SIGTERM
