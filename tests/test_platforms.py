@@ -160,7 +160,7 @@ def test_commands_that_connect_to_a_cluster_work(run, node):
     command("import", "events.jsonl.zst")
 
 
-def test_help_lists_every_command(run):
+def test_every_command_has_its_help_without_posix(run):
     helps = (
         "from allsource.cli.app import cli, run;"
         " sys.exit(any(run([name, '--help']) for name in cli.list_commands(None)))"

@@ -1,7 +1,7 @@
 """The subcommands of `allsource certs`.
 
-Modules that need `cryptography` are imported inside the commands, because `allsource --help` imports every
-command module.
+Modules that need `cryptography` are imported inside the commands, so that the help works on a platform
+without that package.
 """
 
 from __future__ import annotations

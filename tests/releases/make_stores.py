@@ -28,8 +28,8 @@ Since release 0.7, it also holds:
 
 Since release 0.8, it also holds:
 
-    operated/NODE/, operated/backup/     three nodes, of which one is cordoned, and their backup. A stream was
-                                         written and deleted after that backup.
+    operated/NODE/, operated/backup/     three nodes, of which one is cordoned, and their backup. A stream
+                                         was written and deleted after that backup.
 """
 
 from __future__ import annotations
