@@ -283,10 +283,13 @@ def test_seeded_modules_never_use_the_global_random_generator() -> None:
 @pytest.mark.long
 def test_no_top_level_folder_is_imported_by_its_bare_name() -> None:
     """Bare `config` or `node` would be another distribution's package on a user's machine."""
-    violations = []
+    violations, bare = [], "|".join(TOP_FOLDERS)
+    suspect = re.compile(rf"^ *(from|import(.*,)?) ({bare})\b", re.MULTILINE)
     for folder in (*TOP_FOLDERS, "tests", "integration", "scripts"):
         for path in sorted((ROOT / folder).rglob("*.py")):
-            for node in ast.walk(ast.parse(path.read_text())):
+            if not suspect.search(source := path.read_text()):  # parsing every file takes long
+                continue
+            for node in ast.walk(ast.parse(source)):
                 targets: list[str] = []
                 if isinstance(node, ast.Import):
                     targets = [alias.name for alias in node.names]

@@ -33,8 +33,8 @@ def test_that_ends_it(child): ...
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows running children")
 def test_a_childs_cpu_time_counts_once_and_for_the_test_that_ran_it(tmp_path):
     (tmp_path / "test_child.py").write_text(TESTS)
-    options = ["-p", "tests.costs", "--costs", "costs", "-p", "no:randomly", "-n", "1"]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    options = ["-p", "tests.costs", "--costs", "costs", "-p", "xdist.plugin", "-n", "1"]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     subprocess.run([sys.executable, "-m", "pytest", *options], cwd=tmp_path, env=environment, check=True)
     first, second = [float(line.split()[0]) for line in (tmp_path / "costs").read_text().splitlines()]
     assert first > 0.25 > second

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -46,7 +47,8 @@ def collect(root: Path, *options: str) -> tuple[set[str], set[str]]:
     listed = f"\nQUICK.clear()\nQUICK['why'] = {paths!r}\n"
     (root / "tests/selections.py").write_text(Path(selections.__file__).read_text() + listed)
     command = [sys.executable, "-m", "pytest", "-p", "tests.tiers", "--collect-only", "-q", *options]
-    lines = subprocess.check_output(command, cwd=root, text=True).splitlines()
+    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    lines = subprocess.check_output(command, cwd=root, env=environment, text=True).splitlines()
     selected = {line.partition("::")[2] for line in lines if "::" in line}
     return selected, set((root / "imported").read_text().split())
 

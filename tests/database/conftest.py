@@ -5,5 +5,13 @@ from tests.storage.conftest import (
     postgres_server,
     postgres_url,
 )
+from tests.support.stores import few_partitions
 
-__all__ = ["own_url", "postgres_own_schemas", "postgres_schemas", "postgres_server", "postgres_url"]
+__all__ = [
+    "few_partitions",
+    "own_url",
+    "postgres_own_schemas",
+    "postgres_schemas",
+    "postgres_server",
+    "postgres_url",
+]

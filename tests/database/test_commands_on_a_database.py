@@ -102,7 +102,7 @@ def cli(capsys):
 
 
 @pytest.fixture
-def url(own_url):
+def url(own_url, few_partitions):
     return own_url.replace("postgres@", f"postgres:{PASSWORD}@")
 
 

@@ -13,7 +13,7 @@ import pytest
 from allsource import Client, HandlerFailed, HistoryChanged, NewEvent, PostgresTable, SqliteTable
 from tests.storage.postgres_server import DEADLINE_S, PostgresServer
 
-pytestmark = pytest.mark.postgres
+pytestmark = [pytest.mark.postgres, pytest.mark.usefixtures("few_partitions")]
 
 STREAM = "order-{t}"
 KINDS = {

@@ -86,7 +86,7 @@ async def read_model(client, url):
 
 
 @pytest.fixture
-async def server():
+async def server(few_partitions):
     """Its store has a read model, an expired event and an overdue timer."""
     with PostgresServer(wal_level="logical", autovacuum="off", wal_retrieve_retry_interval="100") as server:
         server.psql("CREATE TABLE handled (version integer PRIMARY KEY)")

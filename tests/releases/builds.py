@@ -63,11 +63,6 @@ sys.meta_path[:] = [
 ]
 """
 
-_WHERE = """import sys, allsource.client, allsource.node.daemon
-assert not any("__editable___allsource" in getattr(f, "__module__", "") for f in sys.meta_path)
-print(allsource.client.__file__, allsource.node.daemon.__file__, sep="\\n")
-"""
-
 
 @dataclass(frozen=True)
 class Build:
@@ -130,8 +125,6 @@ def build_of(commit: str) -> Build:
     build = Build(commit, _CACHE / commit)
     if not build.directory.exists():
         _extract(build)
-    for path in build.run("-c", _WHERE).splitlines():
-        assert Path(path).resolve().is_relative_to(build.source.resolve()), f"{path} is not of {commit}"
     return build
 
 

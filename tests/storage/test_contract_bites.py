@@ -22,7 +22,7 @@ from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.appends.decision import DecisionLog, DuplicateIds, ExpectationFailed, decide
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import Append, Entry, NewAppend, Part, Place
-from allsource.storage.model.errors import AllsourceError, WrongExpectedVersion
+from allsource.storage.model.errors import AllsourceError, NotFound, WrongExpectedVersion
 from allsource.storage.model.expected import ANY, is_met, show_expected
 from allsource.storage.model.log import HardState, PartitionWrite, StreamHead, StreamSlice
 from tests.storage.competing_writers import MANY, ONE, TASKS, THREADS, CompetingWriters, all_at_once
@@ -226,6 +226,12 @@ class LostUpdate(LogRepository):
         anything = (append._replace(expected_version="any") for append in appends)
         return await super().append(*anything, **more)
 
+    async def _version_of(self, stream: str) -> int:
+        try:
+            return (await self.get_stream_info(stream)).current_version
+        except NotFound:
+            return 0
+
 
 class Gap(LogRepository):
     """Every seventh append skips a version."""
@@ -262,9 +268,9 @@ class ChecksTooEarly(LogRepository):
 
     async def append(self, *appends: StreamAppend, **more: Any) -> AppendResult:
         for append in appends:
-            stream = await self.get_or_create_stream(append.stream)
-            if append.expected_version not in ("any", stream.current_version):
-                raise WrongExpectedVersion(append.stream, append.expected_version, stream.current_version)
+            version = await self._version_of(append.stream)
+            if append.expected_version not in ("any", version):
+                raise WrongExpectedVersion(append.stream, append.expected_version, version)
         await asyncio.sleep(0)
         anything = (append._replace(expected_version="any") for append in appends)
         return await super().append(*anything, **more)

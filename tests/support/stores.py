@@ -41,6 +41,12 @@ def set_partition_count(monkeypatch, partitions):
             monkeypatch.setattr(module, "PARTITION_COUNT", partitions)
 
 
+@pytest.fixture
+def few_partitions(monkeypatch):
+    """For a test on a database that does not depend on their number. A group claims each partition."""
+    set_partition_count(monkeypatch, 4)
+
+
 @pytest.fixture(params=["node", pytest.param("database", marks=pytest.mark.postgres)])
 def new_store(request, monkeypatch):
     """Called like `MemoryNode`. A database always has 32 partitions, but many tests need their streams to

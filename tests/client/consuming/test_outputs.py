@@ -17,7 +17,7 @@ from tests.waiting import until
 
 @pytest.fixture
 async def client(new_store):
-    with new_store() as node:
+    with new_store(partitions=4) as node:
         async with node.client() as client:
             yield client
 
