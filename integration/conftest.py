@@ -24,9 +24,12 @@ def _forking_popen(_session_leaves_no_process: None) -> Iterator[type[subprocess
 
 
 @pytest.fixture
-def _forks(_forking_popen: type[subprocess.Popen], monkeypatch: pytest.MonkeyPatch) -> None:
+def _forks(
+    _forking_popen: type[subprocess.Popen], monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
     """Fork the nodes and commands that a test starts (`forking.py`)."""
-    monkeypatch.setattr(subprocess, "Popen", _forking_popen)
+    if request.node.get_closest_marker("fresh") is None:
+        monkeypatch.setattr(subprocess, "Popen", _forking_popen)
 
 
 @pytest.fixture

@@ -10,6 +10,8 @@ import asyncio
 import io
 import json
 import os
+import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -37,6 +39,8 @@ PATIENCE_S = 90.0
 DEADLINE_S = 2 * PATIENCE_S
 """The deadline of every request. A request that waits for it fails the test, however fast the machine is.
 Any other request finishes in time, however busy the machine is."""
+PARTITIONS = 8
+"""A quarter of the default, and so a quarter of the writers. Each of three nodes leads two or three."""
 POLL_S = 0.05
 """Longer than in a drill, because the polls of waiting tests take CPU time from the others."""
 SUSPICION = "3s"
@@ -67,6 +71,7 @@ class Clusters:
         directory.mkdir()
         settings.setdefault("limits", {"request_timeout": f"{int(DEADLINE_S)}s"})
         settings.setdefault("suspicion_timeout", SUSPICION)
+        settings.setdefault("partitions", PARTITIONS)
         ids = [f"n{number}" for number in range(1, nodes + 1)]
         return write_config(
             directory, ids, cluster_name=name, secret=SECRET, client_secret=CLIENT_SECRET, **settings
@@ -102,11 +107,21 @@ def append_body(text: str = "hello", **more: Any) -> dict[str, Any]:
     return {"expected_version": "any", "events": [event], **more}
 
 
+def words_of(line: str) -> list[str] | None:
+    """The arguments of one `allsource` command, or None if the line needs a shell."""
+    plain = re.fullmatch(r"allsource((?:[\w ./:=,@+-]|'[^']*')*)( #.*)?", line.strip())
+    return shlex.split(plain[1]) if plain else None
+
+
 async def shell(line: str, directory: Path, **environment: str) -> str:
     """Run a shell command with `allsource` on its `PATH`, and return its output. It must succeed."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    words = words_of(line)
+    command = (
+        ["sh", "-c", line] if words is None else [sys.executable, "-m", "allsource", *words]
+    )  # it can fork
     done = await asyncio.to_thread(
-        subprocess.run, ["sh", "-c", line], cwd=directory, capture_output=True, text=True, timeout=280,
+        subprocess.run, command, cwd=directory, capture_output=True, text=True, timeout=280,
         check=False, env={**os.environ, "PATH": path, "TMPDIR": str(directory), **environment},
     )  # fmt: skip
     assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
@@ -143,7 +158,7 @@ async def written_to(
     """Run the drill's writers on every partition. No append reaches its deadline, so an unknown outcome
     means a lost connection. `secret` is a user's access token; the default is the client secret.
 
-    Each partition has four writers, so the default pause makes 800 appends a second on 32 partitions. That
+    Each partition has four writers, so the default pause makes 200 appends a second on 8 partitions. That
     leaves CPU time for the commands and restarts that a test waits for."""
     client = Client(
         cluster.addresses,
@@ -182,6 +197,7 @@ __all__ = [
     "CLIENT_SECRET",
     "CROWDED_SUSPICION",
     "DEADLINE_S",
+    "PARTITIONS",
     "PATIENCE_S",
     "QUICK_SUSPICION",
     "Clusters",

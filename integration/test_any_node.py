@@ -117,7 +117,7 @@ async def test_bad_input_is_rejected_and_changes_nothing(
 
 @pytest.fixture
 async def one(clusters: Clusters) -> ClusterProcess:
-    return await clusters.start(1, storage={"backend": "memory"})
+    return await clusters.start(1, partitions=32, storage={"backend": "memory"})
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ async def one(clusters: Clusters) -> ClusterProcess:
     [(1, [32]), (2, [16, 16]), (4, [8] * 4), pytest.param(8, [4] * 8, marks=pytest.mark.alone)],
 )
 async def test_leaders_are_spread_evenly(clusters: Clusters, nodes: int, each: list[int]) -> None:
-    cluster = await clusters.start(nodes, suspicion_timeout=CROWDED_SUSPICION)
+    cluster = await clusters.start(nodes, partitions=32, suspicion_timeout=CROWDED_SUSPICION)
     for node_id in cluster.ids:
 
         async def sees_them(node_id: str = node_id) -> bool:

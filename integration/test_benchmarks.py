@@ -26,6 +26,7 @@ from scripts.benchmarks.peers.command import SYSTEMS
 from scripts.benchmarks.peers.report import BLOCK, CHART
 from scripts.benchmarks.peers.system import Servers, Unavailable
 from scripts.benchmarks.peers.workloads import WORKLOADS
+from tests.support.samples import slow_after
 from tests.support.toolchains import node
 
 pytestmark = [
@@ -64,7 +65,7 @@ def system_of(name: str):
         unavailable(f"{error} (or run scripts/deploy-tools)")
 
 
-@pytest.mark.parametrize("name", SYSTEMS)
+@pytest.mark.parametrize("name", slow_after(2, dict.fromkeys(["allsource", "redis", *SYSTEMS])))
 def test_a_system_is_measured_and_published(name, scratch, tmp_path):
     if name == "etcd" and not find_spec("aetcd"):
         pytest.skip("needs etcd and its client aetcd, which the lock file does not have")

@@ -206,7 +206,10 @@ async def test_stored_data_cannot_inject_terminal_escapes(one: ClusterProcess) -
     body = {"events": [{"type": "T\u202e\u200b", "data": evil}]}
     for data in (body, {"events": [{"type": "T", "data": "\ud800"}]}):
         assert (await ask(one, "n1", "/v1/streams/a\u202eb/events", data))[0] == 201
-    for arguments in (["a\u202eb"], ["--partition", str(partition_of("a\u202eb"))]):
+    for arguments in (
+        ["a\u202eb"],
+        ["--partition", str(partition_of("a\u202eb", one.settings.partitions))],
+    ):
         shown = allsource("read", "--config", one.config, *arguments)
         assert shown.returncode == 0, shown.stderr
         assert shown.stdout.replace("\n", "").replace("\t", "").isprintable()
@@ -272,6 +275,7 @@ async def test_the_drill_on_rocksdb_cleans_up(clusters: Clusters, tmp_path: Path
     assert list(place.iterdir()) == []
 
 
+@pytest.mark.fresh  # the drill recognizes `launch --restart` by its command line
 async def test_the_drill_takes_a_running_cluster_and_restarts_what_it_killed(clusters: Clusters) -> None:
     config = clusters.config(3)
     async with launched(config, "--restart") as launch:
@@ -319,10 +323,19 @@ async def test_a_benchmark_prints_every_figure(clusters: Clusters) -> None:
     assert "durability fsync" in found["facts"]["cluster"]
 
 
+@pytest.mark.fresh
 async def test_a_benchmark_reads_from_replicas_what_they_have(clusters: Clusters) -> None:
     done = await asyncio.to_thread(
         allsource,
-        *("bench", "--config", clusters.config(3), "--seconds", "2", "--workload", "read-1-local"),
+        *(
+            "bench",
+            "--config",
+            clusters.config(3, partitions=32),
+            "--seconds",
+            "2",
+            "--workload",
+            "read-1-local",
+        ),
     )
     assert done.returncode == 0, done.stderr
 

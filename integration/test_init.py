@@ -10,9 +10,13 @@ import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import pytest
+
 from integration.harness import PATIENCE_S, needs_curl, shell
 from tests.examples import README, commands, fenced
 from tests.support.command_line import ALLSOURCE
+
+pytestmark = pytest.mark.usefixtures("_forks")
 
 
 @contextlib.asynccontextmanager

@@ -22,7 +22,9 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from allsource.cli.control.cluster import write_config
 from allsource.node.compiled import building, loading
+from integration.harness import PARTITIONS, SECRET
 from tests.support.samples import slow_after
 
 pytestmark = pytest.mark.tooling
@@ -129,7 +131,11 @@ def check_first_steps(installation: Installation, *, compiled: bool) -> None:
         assert [node["compiled"] for node in status["nodes"]] == [compiled] * 3
         assert status["kernels"].startswith("Python" if building.missing_tool() else "C (")
         assert status["kernels"] in installation.allsource("status", "--timeout", "60").stdout
-    installation.allsource("drill", "kill-node", "--rounds", "1")
+    (small := installation.directory / "small").mkdir()  # the README's drill has 32 partitions
+    config = write_config(
+        small, ["n1", "n2", "n3"], cluster_name="small", secret=SECRET, partitions=PARTITIONS
+    )
+    installation.allsource("drill", "kill-node", "--rounds", "1", "--config", str(config))
 
 
 def test_from_a_wheel(source: Path, tmp_path: Path) -> None:

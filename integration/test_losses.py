@@ -14,6 +14,8 @@ from pathlib import Path
 from random import Random
 from typing import IO
 
+import pytest
+
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.processes import NodeProcess, node_command
 from allsource.cli.drill.history import REJECTED, UNKNOWN
@@ -21,6 +23,7 @@ from allsource.cli.drill.rounds import ACCEPT_TIMEOUT_S, KILL, PAUSE, run_round
 from allsource.cli.drill.writers import Writers
 from allsource.storage.model.partition import partition_of
 from integration.harness import (
+    PARTITIONS,
     PATIENCE_S,
     QUICK_SUSPICION,
     Clusters,
@@ -39,9 +42,10 @@ PAUSE_S = 0.04
 """The writers' pause, as short as in a drill, so that every fault meets appends in flight."""
 
 
+@pytest.mark.fresh
 async def test_a_killed_leader_is_replaced_at_once_and_nothing_is_lost(clusters: Clusters) -> None:
     """Failover does not wait for the suspicion timeout, because closed connections reveal the exit."""
-    cluster = await clusters.start(3, suspicion_timeout=UNSUSPECTING)
+    cluster = await clusters.start(3, partitions=32, suspicion_timeout=UNSUSPECTING)
     assert cluster.settings.suspicion_timeout_ms > 1000 * ACCEPT_TIMEOUT_S
     (victim,) = Random(SEED).sample(cluster.ids, 1)
     status = await cluster.status(victim)
@@ -192,6 +196,6 @@ def _one_stream_for_each_owner(cluster: ClusterProcess) -> list[str]:
     found: dict[str, str] = {}
     for number in range(1000):
         stream = f"owned-{number}"
-        found.setdefault(cluster.replicas()[partition_of(stream)][0], stream)
+        found.setdefault(cluster.replicas()[partition_of(stream, PARTITIONS)][0], stream)
     assert found.keys() == set(cluster.ids)
     return list(found.values())

@@ -27,7 +27,10 @@ SMOKE_TESTS = (
     "tests/cli/test_cli_app.py",
     "tests/cli/test_cli_output.py",
     "tests/cli/test_cli_overview.py",
-    "tests/cli/transfer/test_cli_parquet.py",
+    "tests/cli/transfer/test_cli_parquet.py::test_an_export_with_deletions_can_be_imported",
+    "tests/cli/transfer/test_cli_parquet.py::test_an_interrupted_export_resumes_without_duplicates",
+    "tests/cli/transfer/test_cli_parquet.py::test_every_field_is_kept",
+    "tests/cli/transfer/test_cli_parquet.py::test_labels_are_a_column_of_lists",
     "tests/config/test_as_saved.py",
     "tests/config/test_load.py",
     "tests/node/http/test_http_reference.py",
@@ -49,7 +52,12 @@ SMOKE_TESTS = (
     "tests/typed/test_whole_values.py",
 )
 """Together, they use every runtime dependency."""
-FURTHER_TESTS = ("tests/config", "tests/node/observe", "tests/typed")
+FURTHER_TESTS = (
+    "tests/cli/transfer/test_cli_parquet.py",
+    "tests/config",
+    "tests/node/observe",
+    "tests/typed",
+)
 """For `scripts/test --all`."""
 
 
@@ -82,7 +90,7 @@ def test_the_smoke_tests_pass_with_the_oldest_dependencies(tmp_path):
     bounds = lower_bounds()
     assert {name: installed.get(name) for name in bounds} == bounds, "run scripts/lock --keep"
 
-    further = FURTHER_TESTS if os.environ.get(ALL_VARIABLE) else ("-m", "not slow")
+    further = FURTHER_TESTS if os.environ.get(ALL_VARIABLE) else ("-m", "not slow and not tooling")
     ran = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *SMOKE_TESTS, *further],
         cwd=ROOT,

@@ -57,16 +57,16 @@ def failed(history: History) -> list[str]:
 
 
 async def test_two_nodes_join_three_under_writers(clusters: Clusters) -> None:
-    cluster = await founded(clusters, 5, 3)
+    cluster = await founded(clusters, 5, 3, partitions=10)
     async with written_to(cluster, SEED) as writers:
         plan = await allsource(cluster, f"apply {cluster.config} --yes --no-wait")
-        assert re.search(r"^n4 +joins +- +0 -> 19 ", plan, re.MULTILINE), plan
-        assert "38 replicas to create" in plan
+        assert re.search(r"^n4 +joins +- +0 -> 6 ", plan, re.MULTILINE), plan
+        assert "12 replicas to create" in plan
         cluster.found("n4", "n5")
         cluster.start("n4", "n5")
         await allsource(cluster, f"apply {cluster.config} --yes")  # no change: waits for completion
     await cluster.settled()
-    assert await shares(cluster) == ([7, 7, 6, 6, 6], [20, 19, 19, 19, 19])
+    assert await shares(cluster) == ([2] * 5, [6] * 5)
     assert failed(writers.history) == []
     assert await faults(cluster, writers.history) == []
 
@@ -137,7 +137,7 @@ async def test_a_launch_lets_new_nodes_join_and_explains_how_to_remove_others(cl
                 status = await cluster.status("n1")
                 assert status is not None
                 assert {node.membership for node in status.nodes} == {"member"}
-                assert len(status.owned_by("n4")) == 8
+                assert len(status.owned_by("n4")) == 2
             launch.process.send_signal(signal.SIGTERM)
             assert await launch.ended() == 0
     (advice,) = launch.told("advice")
@@ -156,7 +156,7 @@ async def test_a_member_is_drained_and_leaves_under_writers(clusters: Clusters) 
         assert cluster.nodes["n2"].exit_status == EXIT_LEFT
         cluster.lose("n2")
     await cluster.settled()
-    assert await shares(cluster) == ([11, 11, 10], [32, 32, 32])
+    assert await shares(cluster) == ([3, 3, 2], [8, 8, 8])
     assert failed(writers.history) == []
     assert await faults(cluster, writers.history) == []
 

@@ -12,7 +12,7 @@ import json
 import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
-from integration.harness import PATIENCE_S, Clusters, append_body, ask, wait_for, written_to
+from integration.harness import PARTITIONS, PATIENCE_S, Clusters, append_body, ask, wait_for, written_to
 from tests.support.command_line import allsource
 
 STREAMS = [f"s-{number}" for number in range(48)]
@@ -102,7 +102,7 @@ async def test_the_drill_kills_without_restarting_as_long_as_a_majority_is_left(
     assert report["writes"]["acknowledged"] > 100
     killed = [victim for round_ in report["rounds"] for victim in round_["victims"]]
     assert len(killed) == len(set(killed)) == rounds
-    assert report["copies_compared"] == 32 * (1 + nodes - rounds)  # each leader, and all survivors
+    assert report["copies_compared"] == PARTITIONS * (1 + nodes - rounds)  # each leader, and all survivors
     assert "not started again" in done.stderr
 
 

@@ -19,10 +19,11 @@ from allsource.client import Client, Context, Event, NewEvent, UpgradeRequired
 from integration.harness import CLIENT_SECRET, DEADLINE_S, PATIENCE_S, Clusters, end, shell
 from tests.lifecycle.machines import Clocks
 from tests.releases.builds import FORMAT_3, ROOT, build_of
+from tests.support.samples import amount
 
 PARTITIONS, WRITERS, STREAMS = 6, 3, 24
 ERRORS_S = {"n1": 1, "n2": -1, "n3": 0}
-PROGRESS = 150
+PROGRESS = amount(150, sampled=60)
 """How many appends are awaited between two faults."""
 
 
@@ -84,7 +85,7 @@ class Reactions:
                 event = NewEvent.json("Reacted", number)
                 await client.append(f"s-{random.randrange(STREAMS)}", event)
                 self.causes[event.id], causes = causes, [event.id]
-                await asyncio.sleep(random.choice((0, 0, 0.02)))
+                await asyncio.sleep(random.choice((0, 0, 0.1)))
 
     def early_in(self, ids: Iterable[bytes]) -> int:
         """How many effects precede a cause in this order, which must have every event once."""

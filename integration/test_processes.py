@@ -138,8 +138,9 @@ def assert_no_machine_ever_had_two_votes(settings: Settings) -> None:
             assert machines == ["n1", "n2", "n3"], voters
 
 
+@pytest.mark.fresh
 async def test_the_supervisor_restarts_reloads_and_stops_its_nodes(clusters) -> None:
-    config = await enable_tls(clusters.config(1, processes=2, partitions=4))
+    config = await enable_tls(clusters.config(1, processes=2, partitions=32))
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(f"\0allsource-test-{os.getpid()}")
         manager.settimeout(PATIENCE_S)

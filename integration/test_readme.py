@@ -46,6 +46,7 @@ async def responses(curls: str, directory: Path, **environment: str) -> list[Any
 
 
 @needs_curl
+@pytest.mark.fresh
 async def test_the_quick_start(clusters: Clusters, tmp_path: Path) -> None:
     assert shlex.split(block("sh", "scripts/launch"), comments=True) == [
         "scripts/launch",
@@ -119,6 +120,7 @@ async def test_the_tutorial(clusters: Clusters, tmp_path: Path) -> None:
     assert await projected(balances, tmp_path, 1) == ["account-bob 55"]
 
 
+@pytest.mark.fresh
 @pytest.mark.smoke
 async def test_the_drill_of_the_quick_start(tmp_path: Path) -> None:
     drill, tests = commands(block("sh", "drill"))

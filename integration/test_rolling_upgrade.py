@@ -13,14 +13,25 @@ import pytest
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end, faults, written_to
-from tests.releases.builds import FORMAT_2, FORMAT_3, FORMAT_5, RELEASES, ROOT, Build, build_of, upgrade
+from tests.releases.builds import (
+    FORMAT_2,
+    FORMAT_3,
+    FORMAT_5,
+    RELEASE_0_7,
+    RELEASES,
+    ROOT,
+    Build,
+    build_of,
+    upgrade,
+)
+from tests.support.samples import slow_after
 
 pytestmark = pytest.mark.tooling
 
 LOAD = ROOT / "tests" / "releases" / "programs" / "load_103af6a.py"
 
 
-@pytest.fixture(params=[FORMAT_2, FORMAT_3, pytest.param(FORMAT_5, marks=pytest.mark.slow), RELEASES[-1]])
+@pytest.fixture(params=slow_after(3, [FORMAT_2, FORMAT_3, RELEASES[-1], FORMAT_5, RELEASE_0_7]))
 def release(request: pytest.FixtureRequest) -> Build:
     return build_of(request.param)
 
@@ -61,7 +72,7 @@ async def test_a_cluster_of_the_release_is_upgraded_node_by_node_under_load(
     cluster = await clusters.adopt(clusters.config(3, partitions=8))
     release.put_into(cluster)
     await cluster.start_all()
-    async with written_to(cluster, pause_s=0.04) as writers, old_application(release, cluster) as progress:
+    async with written_to(cluster) as writers, old_application(release, cluster) as progress:
 
         async def start(node_id: str) -> None:
             cluster.start(node_id)

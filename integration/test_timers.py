@@ -12,9 +12,10 @@ from allsource.client import Client, NewEvent, OutcomeUnknown, Timer, TimerFired
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.times import as_datetime
 from integration.harness import CLIENT_SECRET, DEADLINE_S, PATIENCE_S, Clusters, wait_for
+from tests.support.samples import amount
 
 SEED = 20261227
-STREAMS, TIMERS_EACH, ORDERS = 1000, 10, 300
+STREAMS, TIMERS_EACH, ORDERS = amount(1000, sampled=300), 10, 300
 WAVES = 3
 WAVE_US = 2_000_000
 

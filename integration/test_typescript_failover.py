@@ -23,12 +23,13 @@ from integration.harness import CLIENT_SECRET, DEADLINE_S, PATIENCE_S, Clusters
 from scripts.benchmarks.shared import add_users
 from tests.client.consuming.members import until_state
 from tests.releases.builds import FORMAT_4, build_of
+from tests.support.samples import amount
 from tests.support.toolchains import node
 from tests.support.typescript import new_project
 
 pytestmark = pytest.mark.tooling
 
-EVENTS = 10_000
+EVENTS = amount(10_000, sampled=3000)
 TIMEOUT_MS = 1000 * PATIENCE_S
 
 Record = tuple[str, int, int]
@@ -110,7 +111,9 @@ async def test_appends_a_subscription_and_a_mixed_group_outlast_a_node_and_a_wor
         Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=DEADLINE_S) as client,
         python_worker(client, journal),
         started(worker, name="survivor", urls=urls, journal=str(journal)) as survivor,
-        started(worker, name="victim", urls=urls[1:], journal=str(journal), dieAfter=500) as victim,
+        started(
+            worker, name="victim", urls=urls[1:], journal=str(journal), dieAfter=EVENTS // 20
+        ) as victim,
     ):
         await until_state(client, lambda state: len({part.member for part in state.partitions} - {""}) == 3)
         options = {"urls": urls, "pid": cluster.nodes["n1"].pid, "events": EVENTS, "killAfter": EVENTS // 3}
@@ -140,7 +143,7 @@ async def test_appends_a_subscription_and_a_mixed_group_outlast_a_node_and_a_wor
     assert sorted(set(handled)) == stored
     assert_in_order(handled)
     assert_each_claim_is_consecutive(lines)
-    assert (shares.keys(), shares["victim"]) == ({"python", "survivor", "victim"}, 500)
+    assert (shares.keys(), shares["victim"]) == ({"python", "survivor", "victim"}, EVENTS // 20)
     last_of_victim = max(index for index, line in enumerate(lines) if line[0] == "victim")
     assert interrupted in handled[last_of_victim + 1 :]
 

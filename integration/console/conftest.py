@@ -8,6 +8,7 @@ A module's tests share its clusters: give streams, groups and users names that n
 from __future__ import annotations
 
 import re
+import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -41,7 +42,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(autouse=True, scope="package")
-def _leaves_no_process() -> Iterator[None]:
+def _forks(_forking_popen: type[subprocess.Popen]) -> Iterator[None]:
+    """For all tests at once, because a module's tests share their nodes."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(subprocess, "Popen", _forking_popen)
+        yield
+
+
+@pytest.fixture(autouse=True, scope="package")
+def _leaves_no_process(_forks: None) -> Iterator[None]:
     """Replaces the check after each test, because a restarted node outlives the test that killed it."""
     before = children()
     yield

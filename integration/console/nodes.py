@@ -21,7 +21,7 @@ from allsource.cli.control.cluster import ClusterProcess, write_config
 from allsource.cli.web import trust_of
 from allsource.client import Client
 from allsource.cluster.protocol.user_proof import SECRET_BYTES, AccessToken
-from integration.harness import CLIENT_SECRET, PATIENCE_S, SECRET, Answer, enable_tls, wait_for
+from integration.harness import CLIENT_SECRET, PARTITIONS, PATIENCE_S, SECRET, Answer, enable_tls, wait_for
 
 T = TypeVar("T")
 USERS_FILE = "users.yaml"
@@ -142,6 +142,7 @@ def running(directory: Path, count: int, *, uses_tls: bool = False, **settings: 
         write_users(directory, [])
     ids = [f"n{number}" for number in range(1, count + 1)]
     settings = {"cluster_name": "console", "secret": SECRET, "client_secret": CLIENT_SECRET, **settings}
+    settings.setdefault("partitions", PARTITIONS)
     config = write_config(directory, ids, suspicion_timeout=SUSPICION_TIMEOUT, **settings)
     if uses_tls:
         with ThreadPoolExecutor() as pool:  # Playwright occupies this thread's event loop

@@ -106,7 +106,7 @@ def test_parked_events_are_shown_paged_and_replayed(page, cluster):
         row.get_by_role("link", name=group).click()
         expect(page.get_by_role("heading", level=1)).to_have_text(f"Group {group}")
         expect(fact(page, "Parked")).to_have_text("23")
-        expect(page.get_by_role("region", name="Members")).to_contain_text("32 partitions")
+        expect(page.get_by_role("region", name="Members")).to_contain_text("8 partitions")
 
         parked = page.get_by_role("region", name="Parked events")
         parked.get_by_role("button", name="Show all").click()

@@ -45,7 +45,7 @@ def test_membership_shows_the_moves_that_another_leader_reports(page: Page, clus
 
     page.goto(cluster.url("/operations"))
     rows = page.get_by_role("region", name="Members").get_by_role("row")
-    expect(rows).to_contain_text([re.compile(rf"{node}UpMember.*32$") for node in ("n1", "n2", "n3")])
+    expect(rows).to_contain_text([re.compile(rf"{node}UpMember.*8$") for node in ("n1", "n2", "n3")])
     expect(page.get_by_text("No replica is moving")).to_be_visible()
 
     page.route(cluster.process.url("n2", "/v1/cluster"), with_move)

@@ -71,7 +71,7 @@ def test_shows_health_traffic_and_partitions_that_lead_to_their_events(page, clu
 def test_follows_the_loss_of_its_own_node_and_then_of_the_quorum(page, cluster, allowed_errors):
     allowed_errors += ["net::ERR_", "status of 50[34] .*(health/ready|v1/groups)"]
     page.goto(cluster.url("/"))
-    expect(health(page)).to_contain_text("ll 32 partitions accept writes")
+    expect(health(page)).to_contain_text("ll 8 partitions accept writes")
     total = len(leaders(cluster))
 
     cluster.kill("n1")

@@ -22,8 +22,10 @@ from integration.console.shop import Shop
 from integration.deploy.tools import DEPLOY, run, tool
 from integration.harness import CLIENT_SECRET, PATIENCE_S
 from tests.storage.postgres_server import PostgresServer
+from tests.support.samples import amount
 
-ORDERS, STEP = 5000, 500
+STEP = amount(500, sampled=100)
+ORDERS = 10 * STEP
 COMMITTED = [number for number in range(1, ORDERS + 1) if number % 10]
 STUCK = uuid.UUID(int=ORDERS + 1)
 PLACE_STUCK = f"""
@@ -38,7 +40,7 @@ def test_the_shop_survives_its_faults_and_shows_a_stuck_order(
 ) -> None:
     tool("promtool")
     with (
-        running(tmp_path, 3, partitions=8) as nodes,
+        running(tmp_path, 3) as nodes,
         BlockingClient(nodes.process.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client,
         Shop(nodes, server, tmp_path) as shop,
     ):

@@ -110,7 +110,7 @@ class Load:
             writer.result()
 
     def _write(self, stream: str) -> None:
-        while not self._is_over.wait(0.1):
+        while not self._is_over.wait(0.4):
             number = self.acknowledged[stream]
             event = {
                 "id": str(uuid.uuid5(uuid.NAMESPACE_URL, f"{stream}/{number}")),
