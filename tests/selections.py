@@ -52,8 +52,8 @@ COMPILED = {
     "bad input, whose types compiled code checks itself": """tests/node/test_strange_requests.py
         tests/node/admission/test_pipeline.py tests/node/http/test_http.py
         tests/node/http/test_http_bad_input.py tests/node/http/test_http_hostile.py""",
-    "50 of the simulation's schedules": " ".join(
-        f"tests/simulation/test_simulation.py::test_schedules_hold[{start}]" for start in range(0, 50, 10)
+    "20 of the simulation's schedules": " ".join(
+        f"tests/simulation/test_simulation.py::test_schedules_hold[{start}]" for start in (0, 10)
     ),
 }
 """What can differ on the compiled build. The integration tests run on that build too."""

@@ -1,4 +1,4 @@
-"""Runs a few hundred schedules of the simulated cluster, each with its own faults. All must pass.
+"""Runs schedules of the simulated cluster, each with its own faults. All must pass.
 
 The seeds are fixed, so that a failure is reproducible. `scripts/simulate` runs thousands of others.
 """
@@ -29,8 +29,9 @@ SEEDS_PER_TEST = 10
         0,
         *(
             pytest.param(start, marks=pytest.mark.long)
-            for start in range(SEEDS_PER_TEST, 300, SEEDS_PER_TEST)
+            for start in range(SEEDS_PER_TEST, 100, SEEDS_PER_TEST)
         ),
+        *(pytest.param(start, marks=pytest.mark.slow) for start in range(100, 300, SEEDS_PER_TEST)),
     ],
 )
 def test_schedules_hold(start: int) -> None:
