@@ -8,7 +8,7 @@ from collections.abc import Generator
 
 import pytest
 
-pytest_plugins = ["tests.seeds", "tests.tiers", "tests.stack_dumps", "tests.costs"]
+pytest_plugins = ["tests.seeds", "tests.tiers", "tests.stack_dumps", "tests.costs", "tests.repeated_cases"]
 pytest.register_assert_rewrite("tests.support")
 
 
