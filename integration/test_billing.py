@@ -25,8 +25,6 @@ from integration.harness import CLIENT_SECRET, DEADLINE_S, PATIENCE_S
 from tests.examples import replaced
 from tests.storage.postgres_server import PostgresServer
 
-pytestmark = pytest.mark.usefixtures("_forks")
-
 MONTHS, AT_ONCE = 6, 5
 PAID = '    Column("paid", Boolean, nullable=False),\n'
 SECOND_VERSION = {

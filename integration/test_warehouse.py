@@ -30,8 +30,6 @@ sys.path.insert(0, {str(ROOT / "examples" / "warehouse")!r})
 import process
 from allsource import Backoff, Client, Unavailable
 
-pytestmark = pytest.mark.usefixtures("_forks")
-
 process.RETRY = Backoff(attempts={ATTEMPTS}, first_s=0.1)
 
 class Watched(process.Warehouse):

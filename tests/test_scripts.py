@@ -237,8 +237,11 @@ def test_a_full_run_reports_its_costs_and_only_all_ends_the_sampling(
         )
     assert f"all={everything}." in checkout.run("test", python, option).stdout
     assert checkout.calls()[-1] == "-m tests.costs build/costs.tsv"
-    checkout.run("test", python, "--stage", "unit")
-    assert (checkout.root / "build/costs.tsv").read_text() == "costs\n", "it is that of the last run"
+    whole = (checkout.root / "build/costs.tsv").read_text()
+    for _ in range(2):
+        checkout.run("test", python, "--stage", "unit")
+    kept = [(checkout.root / "build" / name).read_text() for name in ("costs.tsv", "stage-costs.tsv")]
+    assert kept == [whole, "costs\n"]
 
 
 @pytest.mark.parametrize(("option", "markers"), [("--full", "not slow"), ("--all", ANY)])
