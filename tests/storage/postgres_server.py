@@ -59,15 +59,18 @@ class PostgresServer:
         self._create_data()
 
     def _create_data(self) -> None:
-        """Copy the result of one `initdb`, which is much cheaper than another. The copy gets a system
-        identifier of its own, because a store tells servers apart by it (`storage.postgres.histories`)."""
+        """Copy the result of one `initdb`, which is much cheaper than another. The copy gets its own system
+        identifier and statistics, by which a store tells servers apart (`storage.postgres.histories`)."""
         if self._bin not in _TEMPLATES:
             template = _new_directory()
             atexit.register(shutil.rmtree, template, ignore_errors=True)
             options = ("-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C", "-N")
             self._run("initdb", "-D", str(template), *options)
-            for segment in template.glob("pg_wal/0*"):  # pg_resetwal replaces it
-                segment.unlink()
+            for file in (
+                *template.glob("pg_wal/0*"),
+                *template.glob("pg_stat/*"),
+            ):  # each copy makes its own
+                file.unlink()
             _TEMPLATES[self._bin] = template
         subprocess.run(["cp", "-a", _TEMPLATES[self._bin], self.directory / "data"], check=True)
         with (self.directory / "data/global/pg_control").open("r+b") as control:
