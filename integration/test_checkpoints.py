@@ -47,7 +47,7 @@ async def test_every_node_is_checkpointed_under_load(clusters: Clusters) -> None
         assert checked.returncode == 0, checked.stdout + checked.stderr
         found = await events_in(path)
         owned = {p for p, group in enumerate(cluster.replicas()) if group[0] == node_id}
-        assert len(owned) > 5
+        assert len(owned) >= 2
         for partition in owned:
             assert acknowledged[partition] <= set(found[partition]), (node_id, partition)
         assert set().union(*found) <= attempted

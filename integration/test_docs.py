@@ -43,7 +43,7 @@ def same(shown: Any, answered: Any, where: str = "") -> list[str]:
 @needs_curl
 async def test_the_http_page_shows_the_actual_responses(clusters: Clusters, tmp_path: Path) -> None:
     text = http_reference() + page("guides/cloudevents") + page("reference/errors")
-    cluster = await clusters.start(1)
+    cluster = await clusters.start(1, partitions=32)
     here = cluster.url("n1").removeprefix("http://")
     examples = re.findall(r"^```sh\n(.*?)^```\n(?:\n```json\n(.*?)^```$)?", text, re.MULTILINE | re.DOTALL)
     assert len(examples) == len(fenced(text, "sh"))

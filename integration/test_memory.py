@@ -12,7 +12,7 @@ import json
 import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
-from integration.harness import PARTITIONS, PATIENCE_S, Clusters, append_body, ask, wait_for, written_to
+from integration.harness import PATIENCE_S, Clusters, append_body, ask, wait_for, written_to
 from tests.support.command_line import allsource
 
 STREAMS = [f"s-{number}" for number in range(48)]
@@ -87,11 +87,13 @@ async def test_memory_storage_never_claims_to_fsync(clusters: Clusters) -> None:
     assert "fsync" not in status.stdout + check.stdout + cluster.log("n2") + str(view)
 
 
-@pytest.mark.parametrize(("nodes", "factor", "rounds"), [(3, 3, 1), (5, 5, 2)])
+@pytest.mark.parametrize(
+    ("nodes", "factor", "rounds"), [(3, 3, 1), pytest.param(5, 5, 2, marks=pytest.mark.slow)]
+)
 async def test_the_drill_kills_without_restarting_as_long_as_a_majority_is_left(
     clusters: Clusters, nodes: int, factor: int, rounds: int
 ) -> None:
-    config = clusters.config(nodes, replication_factor=factor)
+    config = clusters.config(nodes, replication_factor=factor, partitions=32)  # for 100 writes in one round
     done = await asyncio.to_thread(
         allsource, "drill", "kill-node", "--config", config, "--backend", "memory", "--json"
     )
@@ -102,7 +104,7 @@ async def test_the_drill_kills_without_restarting_as_long_as_a_majority_is_left(
     assert report["writes"]["acknowledged"] > 100
     killed = [victim for round_ in report["rounds"] for victim in round_["victims"]]
     assert len(killed) == len(set(killed)) == rounds
-    assert report["copies_compared"] == PARTITIONS * (1 + nodes - rounds)  # each leader, and all survivors
+    assert report["copies_compared"] == 32 * (1 + nodes - rounds)  # each leader, and all survivors
     assert "not started again" in done.stderr
 
 

@@ -45,7 +45,7 @@ NUMBERED = """
 async def test_nodes_on_postgres_survive_the_drill_and_it_leaves_no_schema(
     clusters: Clusters, server: PostgresServer
 ) -> None:
-    config = clusters.config(3, storage={"backend": "postgres", "dsn": server.dsn})
+    config = clusters.config(3, partitions=16, storage={"backend": "postgres", "dsn": server.dsn})
     done = await asyncio.to_thread(
         allsource, "drill", "kill-node", "--config", config, "--rounds", "2", "--json"
     )

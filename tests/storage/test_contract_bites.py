@@ -226,12 +226,6 @@ class LostUpdate(LogRepository):
         anything = (append._replace(expected_version="any") for append in appends)
         return await super().append(*anything, **more)
 
-    async def _version_of(self, stream: str) -> int:
-        try:
-            return (await self.get_stream_info(stream)).current_version
-        except NotFound:
-            return 0
-
 
 class Gap(LogRepository):
     """Every seventh append skips a version."""
@@ -274,6 +268,12 @@ class ChecksTooEarly(LogRepository):
         await asyncio.sleep(0)
         anything = (append._replace(expected_version="any") for append in appends)
         return await super().append(*anything, **more)
+
+    async def _version_of(self, stream: str) -> int:
+        try:
+            return (await self.get_stream_info(stream)).current_version
+        except NotFound:
+            return 0
 
 
 class NamesAnotherVersion(LogRepository):
