@@ -65,7 +65,7 @@ def system_of(name: str):
         unavailable(f"{error} (or run scripts/deploy-tools)")
 
 
-@pytest.mark.parametrize("name", slow_after(2, dict.fromkeys(["allsource", "redis", *SYSTEMS])))
+@pytest.mark.parametrize("name", slow_after(1, dict.fromkeys(["redis", *SYSTEMS])))
 def test_a_system_is_measured_and_published(name, scratch, tmp_path):
     if name == "etcd" and not find_spec("aetcd"):
         pytest.skip("needs etcd and its client aetcd, which the lock file does not have")
@@ -107,6 +107,7 @@ def test_a_benchmark_loads_and_describes_its_options(name, capsys):
     assert f"usage: bench.py {name}" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_the_headline_has_a_row_for_each_store_and_form(scratch):
     options = ("--seconds", "0.2", "--batch", "100", "--store", "rocksdb", "node-rocksdb")
     table = run(sys.executable, ROOT / "scripts/bench.py", "headline", *options)

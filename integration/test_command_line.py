@@ -19,6 +19,7 @@ from allsource.config.version import VERSION
 from allsource.storage.model.partition import partition_of
 from integration.harness import Clusters, append_body, ask
 from tests.support.command_line import ALLSOURCE, allsource, exists, launched
+from tests.support.samples import slow_after
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
@@ -257,7 +258,7 @@ async def test_commands_that_find_no_cluster_say_so_in_a_line(clusters: Clusters
     assert "no node could be reached" in done.stderr
 
 
-@pytest.mark.parametrize("injury", ["kill-node", "stop-node"])
+@pytest.mark.parametrize("injury", slow_after(1, ["stop-node", "kill-node"]))
 async def test_the_drill_on_rocksdb_cleans_up(clusters: Clusters, tmp_path: Path, injury: str) -> None:
     place = tmp_path / "place"
     place.mkdir()

@@ -60,6 +60,7 @@ def test_the_generated_types_are_current() -> None:
     assert TYPES.read_text() == types(served_document(), node()), "run `npm run generate` in the client"
 
 
+@pytest.mark.slow  # it tests the check of the types, which the test of the compiler runs
 def test_a_changed_api_breaks_the_compilation(tmp_path: Path) -> None:
     run_npm("--version")
     shutil.copytree(CLIENT / "src", tmp_path / "src")

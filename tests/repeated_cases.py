@@ -1,7 +1,7 @@
 """Leaves to `scripts/test --all` the costly cases of parametrized tests that reach no code of their own.
 
 `repeated_cases.txt` lists those cases, and this plugin marks them `slow`. A case that is not listed runs in
-CI, and so does one case of each test. Delete the line of a case that reproduces a fault.
+CI, and so does one case of each test. So does a case with the marker `regression`, whatever the list says.
 
 To choose again for some modules, record what their cases reach, which needs Python 3.14:
 
@@ -9,7 +9,8 @@ To choose again for some modules, record what their cases reach, which needs Pyt
     .venv/bin/python -m tests.repeated_cases FILE
 
 Only the test's own process is recorded, so a test with the marker `process` or `tooling` keeps its cases.
-Leave out a module if each case guards something of its own: a release, an access rule, a mutant or a plan.
+Leave out a module if each case guards something of its own: a release, an access rule, a mutant, a query
+plan, or an input of the compiled build.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import json
 import os
 import sys
 import zlib
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Generator, Iterable
 from functools import cache
 from pathlib import Path
@@ -57,7 +58,9 @@ def pytest_pycollect_makeitem(collector: pytest.Collector) -> Generator[None, ob
     cases = yield
     if isinstance(cases, list) and not collector.config.getoption("reached"):
         in_ci = [case for case in cases if not case.get_closest_marker("slow")]
-        repeated = [case for case in in_ci if case.nodeid in listed()]
+        repeated = [
+            case for case in in_ci if case.nodeid in listed() and not case.get_closest_marker("regression")
+        ]
         for case in repeated[len(repeated) == len(in_ci) :]:  # the case that CI ran may have been removed
             case.add_marker("slow")
     return cases
@@ -71,11 +74,11 @@ class Case(NamedTuple):
     """The id of the test, with the case in brackets."""
     cpu_s: float
     reached: frozenset[int | str]
-    """The lines and branches that it ran, and its arguments."""
+    """The lines and branches that it ran, and its arguments together with its module."""
 
 
 def repeated_among(cases: Iterable[Case]) -> list[str]:
-    """The cases of one module that CI can leave out. The others still reach everything, and include one of
+    """The cases that CI can leave out. The others still reach everything, and include one of
     each test. The costliest cases go first."""
     needs = {case: {*case.reached, case.test.partition("[")[0]} for case in cases}
     covered = Counter(need for each in needs.values() for need in each)
@@ -89,13 +92,13 @@ def repeated_among(cases: Iterable[Case]) -> list[str]:
 
 def main(record: Path) -> None:
     """Replace the entries of the recorded modules."""
-    recorded = defaultdict(list)
     with record.open() as lines:
-        for test, cpu_s, reached in map(json.loads, lines):
-            module, _, name = test.partition("::")
-            recorded[module].append(Case(name, cpu_s, frozenset(reached)))
-    modules = parse(LIST.read_text()) | {name: repeated_among(cases) for name, cases in recorded.items()}
-    sections = ["\n    ".join([name, *cases]) + "\n" for name, cases in sorted(modules.items()) if cases]
+        cases = [Case(test, cpu_s, frozenset(reached)) for test, cpu_s, reached in map(json.loads, lines)]
+    modules = parse(LIST.read_text()) | {case.test.partition("::")[0]: [] for case in cases}
+    for test in repeated_among(cases):
+        module, _, name = test.partition("::")
+        modules[module].append(name)
+    sections = ["\n    ".join([name, *names]) + "\n" for name, names in sorted(modules.items()) if names]
     LIST.write_text("".join(sections))
 
 
@@ -141,7 +144,9 @@ class _Recorder:
             self._has_passed = report.passed
         elif self._has_passed and not any(map(item.get_closest_marker, ("process", "tooling"))):
             arguments = item.callspec.params.items() if hasattr(item, "callspec") else ()
-            named = [f"{name}={value}" for name, value in arguments if isinstance(value, str | bool)]
+            named = [
+                f"{item.path} {name}={value}" for name, value in arguments if isinstance(value, str | bool)
+            ]
             with self._path.open("ab", buffering=0) as file:  # one write, because workers share the file
                 file.write(
                     json.dumps([item.nodeid, report.costs[0], [*self._reached, *named]]).encode() + b"\n"

@@ -37,7 +37,7 @@ def test_every_listed_module_exists():
 TESTS = """
 import pytest
 
-@pytest.mark.parametrize("number", [1, 2, 3])
+@pytest.mark.parametrize("number", [1, 2, pytest.param(3, marks=pytest.mark.regression)])
 def test_some(number): ...
 
 class TestClass:
@@ -48,6 +48,7 @@ LISTED = """test_cases.py
     TestClass::test_all[2]
     TestClass::test_all[3]
     test_some[1]
+    test_some[3]
     test_some[9]
 """
 

@@ -9,12 +9,13 @@ import pytest
 
 from tests.releases.builds import PROGRAMS, WITH_DATABASE, build_of
 from tests.support.postgres import sql, wait_for
+from tests.support.samples import slow_after
 from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.postgres, pytest.mark.process]
 
 
-@pytest.mark.parametrize("commit", WITH_DATABASE)
+@pytest.mark.parametrize("commit", slow_after(1, WITH_DATABASE))
 def test_both_write_the_same_streams_and_share_a_group_through_a_crash(postgres_server, commit):
     postgres_server.psql(f"CREATE DATABASE beside_{commit}")
     url = postgres_server.dsn.replace("/postgres?", f"/beside_{commit}?")

@@ -55,9 +55,8 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
     assert outcome.seen["timer fired"] == 3
 
 
-@pytest.mark.parametrize(
-    ("backend", "seed"), [("rocksdb", 0), pytest.param("postgres", 1, marks=pytest.mark.slow)]
-)
+@pytest.mark.slow  # the same steps as above, in another order
+@pytest.mark.parametrize(("backend", "seed"), [("rocksdb", 0), ("postgres", 1)])
 def test_a_seed_holds(backend: str, seed: int) -> None:
     outcome = run(seed, backend=backend)
     assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")

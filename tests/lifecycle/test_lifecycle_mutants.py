@@ -16,7 +16,7 @@ PATIENCE = 40
 """A mutant that stalls is reported sooner than usual."""
 
 
-@pytest.mark.parametrize("name", MUTANTS)
+@pytest.mark.parametrize("name", slow_after(8, MUTANTS))
 def test_a_mutant_is_detected(name: str) -> None:
     mutant = MUTANTS[name]
     with mutant.broken():

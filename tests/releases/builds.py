@@ -16,8 +16,10 @@ import subprocess
 import sys
 import tempfile
 import tomllib
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -109,6 +111,11 @@ class Build:
         for node_id in node_ids or cluster.ids:
             assert not cluster.nodes[node_id].running, f"stop {node_id} first"
             cluster.nodes[node_id] = self.node(cluster.config, node_id)
+
+
+def oldest_and_newest(commits: Sequence[str]) -> list[Any]:
+    """For `parametrize`, if another test opens the same store of every release: the others are slow."""
+    return [pytest.param(one, marks=[pytest.mark.slow] * (one in commits[1:-1])) for one in commits]
 
 
 def upgrade(cluster: ClusterProcess, *node_ids: str) -> None:

@@ -13,7 +13,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.events import JSON
 from allsource.storage.model.partition import is_system_stream
 from allsource.storage.repository import open_repository
-from tests.releases.builds import FORMAT_2, FORMAT_4, RELEASES, build_of
+from tests.releases.builds import FORMAT_2, FORMAT_4, RELEASES, build_of, oldest_and_newest
 from tests.releases.stores import Recorded, acknowledged, contents, unpack
 
 pytestmark = pytest.mark.long
@@ -35,7 +35,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("window_s", [86_400, 0])
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", oldest_and_newest(RELEASES))
 async def test_a_released_store_is_deleted_from_and_scavenged(commit, window_s, tmp_path):
     path = unpack(commit, "repository", tmp_path)
     address = f"rocksdb://{path}?deduplication_window_s={window_s}"

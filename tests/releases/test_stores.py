@@ -33,7 +33,7 @@ from allsource.storage.postgres import format1
 from allsource.storage.postgres.storage import PostgresStorage
 from allsource.storage.postgres.target import node_target
 from allsource.storage.repository import open_repository
-from tests.releases.builds import FORMAT_1, FORMAT_2, RELEASES, build_of
+from tests.releases.builds import FORMAT_1, FORMAT_2, RELEASES, build_of, oldest_and_newest
 from tests.releases.stores import (
     CLUSTERS,
     SETTINGS,
@@ -100,7 +100,7 @@ async def test_a_postgres_repository_opens(commit, load_dump):
     await check_repository(f"{url}&schema=shop", Recorded(commit, "postgres-repository"))
 
 
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", oldest_and_newest(RELEASES))
 async def test_a_client_opens_a_postgres_repository(commit, load_dump):
     url = f"{await load_dump(commit, 'postgres-repository')}&schema=shop"
     async with Client(url, timeout_s=60) as client, open_repository(url) as repository:
@@ -111,7 +111,7 @@ async def test_a_client_opens_a_postgres_repository(commit, load_dump):
         await client.append("new", NewEvent.json("T"), "no_stream", labels=["new"])
 
 
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", oldest_and_newest(RELEASES))
 async def test_a_postgres_repository_can_be_deleted_from(commit, load_dump):
     url = await load_dump(commit, "postgres-repository")
     await execute(url, "CREATE VIEW public.report AS SELECT * FROM shop.partition_stats")

@@ -47,9 +47,16 @@ FIRST = {
 }
 """A seed that detects the mutant, for those that survive many seeds from 0. A change of the schedules
 moves these seeds, and the search gets slow. `pytest -rP` then shows the new ones."""
+COSTLY = {
+    *("deletion-no-window", "deletion-skips-live", "group-parked-forgotten", "node-conflicts-settle"),
+    *("node-limits-retries", "node-never-in-doubt", "rule-14-before-noop", "rule-43-token-in-a-gap"),
+}
+"""These take as long as all others together, so only `scripts/test --all` runs them."""
 
 
-@pytest.mark.parametrize("name", MUTANTS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.slow] * (name in COSTLY)) for name in MUTANTS]
+)
 def test_a_mutant_is_detected(name: str) -> None:
     first = FIRST.get(name, 0)
     failure = first_failure(range(first, first + SEEDS_MAX), name)
@@ -61,7 +68,7 @@ def test_a_mutant_is_detected(name: str) -> None:
 
 
 @pytest.mark.parametrize("theme", [theme for theme in THEMES if theme != "large"])
-@pytest.mark.parametrize("seeds", slow_after(1, [range(3), range(3, 10)]), ids=str)
+@pytest.mark.parametrize("seeds", slow_after(1, [range(1), range(1, 10)]), ids=str)
 def test_the_themes_that_catch_the_mutants_pass_without_them(theme: str, seeds: range) -> None:
     failures = [outcome for outcome in run_many(seeds, theme=theme) if outcome.failed]
     assert not failures, "\n".join(describe_failure(outcome, theme=theme) for outcome in failures)

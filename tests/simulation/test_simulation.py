@@ -29,9 +29,9 @@ SEEDS_PER_TEST = 10
         0,
         *(
             pytest.param(start, marks=pytest.mark.long)
-            for start in range(SEEDS_PER_TEST, 100, SEEDS_PER_TEST)
+            for start in range(SEEDS_PER_TEST, 60, SEEDS_PER_TEST)
         ),
-        *(pytest.param(start, marks=pytest.mark.slow) for start in range(100, 300, SEEDS_PER_TEST)),
+        *(pytest.param(start, marks=pytest.mark.slow) for start in range(60, 300, SEEDS_PER_TEST)),
     ],
 )
 def test_schedules_hold(start: int) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from allsource import EventIdConflict, NewEvent, Timer, context, open_repository
 from allsource.storage.model.timer_state.timer_records import REQUESTS_MAX
+from tests.support.samples import slow_after
 
 HOUR = timedelta(hours=1)
 CONTEXTS = {
@@ -53,7 +54,7 @@ async def outcomes(events, stream, calls, context_at):
     return seen
 
 
-@pytest.mark.parametrize("labels", [(), ("own",)])
+@pytest.mark.parametrize("labels", slow_after(1, [("own",), ()]))
 async def test_every_three_calls_have_the_same_outcomes_with_and_without_contexts(labels):
     calls, streams, results = calls_with(labels), map(str, count()), set()
     async with open_repository("memory://") as events:

@@ -33,6 +33,7 @@ from allsource.config.admin_key import SIGNATURE_HEADER, signature
 from tests.seeds import draw_seed
 from tests.support import cluster_routes as members
 from tests.support.nodes import Nodes, settings_in
+from tests.support.samples import sample
 
 pytestmark = pytest.mark.long
 
@@ -161,10 +162,10 @@ def ask(operation: Any, effort: RequestCounts, seed: int, judge: ResponseChecker
 def ask_all(
     url: str, path: str, effort: RequestCounts, untold: re.Pattern[str] = UNTOLD, **sent: Any
 ) -> None:
-    """Send requests to all routes with matching paths, and fail with everything that was found."""
+    """Send requests to the routes with matching paths, and fail with everything that was found."""
     seed = draw_seed()
     judge = ResponseChecker(url, untold, **sent)
-    for operation in operations(url, path):
+    for operation in sample(operations(url, path), one_in=2):
         ask(operation, effort, seed, judge)
     assert not judge.faults, "\n\n".join([f"{len(judge.faults)} faults", *judge.faults[:10]])
     assert judge.asked > 4 * effort.drawn

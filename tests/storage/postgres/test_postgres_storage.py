@@ -39,6 +39,7 @@ from tests.storage.logs import LogModel
 from tests.storage.postgres_server import LossyProxy, PostgresServer
 from tests.storage.scavenge_contract import ScavengeContract
 from tests.support.postgres import InFlight, PostgresBackend, drop, open_postgres, sql, wait_for
+from tests.support.samples import amount
 
 pytestmark = pytest.mark.postgres
 
@@ -65,7 +66,7 @@ class TestPostgresContract(StorageContract, ScavengeContract):
 @pytest.mark.parametrize("seed", range(4))
 def test_reads_are_right_while_a_sync_is_under_way(postgres_url: str, seed: int) -> None:
     """To replay one seed: `pytest -k 'in_flight and [SEED]'` with this file."""
-    RandomHistory(InFlight(postgres_url, Random(seed)), seed).run(steps=80)
+    RandomHistory(InFlight(postgres_url, Random(seed)), seed).run(steps=amount(80, sampled=40))
 
 
 def test_a_thread_may_sync_while_another_writes(postgres_url: str) -> None:
