@@ -15,7 +15,7 @@ from tests.waiting import DEADLINE_S
 pytestmark = [pytest.mark.postgres, pytest.mark.process]
 
 
-@pytest.mark.parametrize("commit", slow_after(1, WITH_DATABASE))
+@pytest.mark.parametrize("commit", slow_after(1, reversed(WITH_DATABASE)))
 def test_both_write_the_same_streams_and_share_a_group_through_a_crash(postgres_server, commit):
     postgres_server.psql(f"CREATE DATABASE beside_{commit}")
     url = postgres_server.dsn.replace("/postgres?", f"/beside_{commit}?")

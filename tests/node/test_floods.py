@@ -146,6 +146,7 @@ async def until(condition: Callable[[], bool]) -> None:
     ],
     ids=str,
 )
+@pytest.mark.regression
 async def test_a_frame_of_thousands_of_page_reads_does_not_block_the_loop(
     settings: Settings, request_: Request
 ) -> None:

@@ -311,6 +311,7 @@ class DeletionContract:
     # -- retries
 
     @pytest.mark.parametrize("scavenges", [False, True])
+    @pytest.mark.regression
     async def test_a_late_retry_brings_nothing_back(
         self, events: EventStreamRepository, scavenge: Scavenge, scavenges: bool
     ) -> None:

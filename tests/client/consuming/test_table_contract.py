@@ -168,6 +168,7 @@ async def test_a_restart_of_the_database_parks_nothing(view, clients, server, ca
 
 
 @on_postgres
+@pytest.mark.regression
 async def test_a_read_only_primary_parks_nothing(view, clients):
     def set_read_only(value):
         view.query(f"ALTER SYSTEM SET default_transaction_read_only = {value}")
@@ -280,6 +281,7 @@ async def test_the_tables_of_a_pool_share_a_backoff_for_its_replacement(monkeypa
 
 
 @on_postgres
+@pytest.mark.regression
 async def test_a_lock_timeout_does_not_count_as_an_attempt(view, clients, server, monkeypatch):
     monkeypatch.setattr(tables, "BOUNDS_WAITS", row_locks.YIELDS_TO_CLAIMS)
     view.query("INSERT INTO applied VALUES (0)")
@@ -864,6 +866,7 @@ async def test_a_lost_table_is_reported_or_stops_the_group(view, clients, caplog
 
 
 @pytest.mark.parametrize("view", SQLITE3, indirect=True)
+@pytest.mark.regression
 async def test_an_idle_member_keeps_no_lock_on_sqlite(view, clients):
     for number in (0, None):  # the second run only reads
         member = view.member(*clients)

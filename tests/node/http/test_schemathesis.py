@@ -162,7 +162,7 @@ def ask(operation: Any, effort: RequestCounts, seed: int, judge: ResponseChecker
 def ask_all(
     url: str, path: str, effort: RequestCounts, untold: re.Pattern[str] = UNTOLD, **sent: Any
 ) -> None:
-    """Send requests to the routes with matching paths, and fail with everything that was found."""
+    """Send requests to a sample of the routes with matching paths, and fail with all that was found."""
     seed = draw_seed()
     judge = ResponseChecker(url, untold, **sent)
     for operation in sample(operations(url, path), one_in=2):
