@@ -14,9 +14,8 @@ from allsource.config.admin_key import SIGNATURE_HEADER, signature
 from allsource.config.schema import Settings
 from allsource.config.values import file_of
 
-if (
-    TYPE_CHECKING
-):  # the commands for events and groups use only the native port, and aiohttp is slow to import
+# The commands for events and groups use only the native port, and aiohttp is slow to import.
+if TYPE_CHECKING:
     import aiohttp
     from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
 

@@ -51,7 +51,7 @@ class Commands:
 
 @pytest.fixture
 def cli(tmp_path, capsys):
-    with MemoryNode(partitions=8) as node:
+    with MemoryNode() as node:
         yield Commands(node, tmp_path, capsys)
 
 
