@@ -116,10 +116,8 @@ def words_of(line: str) -> list[str] | None:
 async def shell(line: str, directory: Path, **environment: str) -> str:
     """Run a shell command with `allsource` on its `PATH`, and return its output. It must succeed."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    words = words_of(line)
-    command = (
-        ["sh", "-c", line] if words is None else [sys.executable, "-m", "allsource", *words]
-    )  # it can fork
+    words = words_of(line)  # without a shell, the command can be forked
+    command = ["sh", "-c", line] if words is None else [sys.executable, "-m", "allsource", *words]
     done = await asyncio.to_thread(
         subprocess.run, command, cwd=directory, capture_output=True, text=True, timeout=280,
         check=False, env={**os.environ, "PATH": path, "TMPDIR": str(directory), **environment},

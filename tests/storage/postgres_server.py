@@ -66,10 +66,8 @@ class PostgresServer:
             atexit.register(shutil.rmtree, template, ignore_errors=True)
             options = ("-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C", "-N")
             self._run("initdb", "-D", str(template), *options)
-            for file in (
-                *template.glob("pg_wal/0*"),
-                *template.glob("pg_stat/*"),
-            ):  # each copy makes its own
+            # Each copy makes its own log and statistics.
+            for file in (*template.glob("pg_wal/0*"), *template.glob("pg_stat/*")):
                 file.unlink()
             _TEMPLATES[self._bin] = template
         subprocess.run(["cp", "-a", _TEMPLATES[self._bin], self.directory / "data"], check=True)
