@@ -15,6 +15,7 @@ Modules
     long_polls  one polling loop for all subscriptions
     tails       the statement of that loop, and the pages that it serves
     hints       notifications that wake that loop in other processes
+    suspended   ends the sessions that a suspended client has blocked
     heartbeats  coordinates consumer groups
     repeatable_read  the store of `export`, which reads in one transaction
 

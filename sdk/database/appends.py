@@ -33,7 +33,7 @@ class Appends:
     def __init__(self, store: Store, tasks: Tasks) -> None:
         self._store = store
         self._turns, self._transaction_turns = PartitionTurns(), PartitionTurns()
-        self._transactions = CallQueue(tasks, store.pool_size)
+        self._transactions = CallQueue(tasks, store.pool_size, skips_locked=True)
         self._writing: dict[int, asyncio.Task[Any] | None] = {}
         """By partition, the task that writes for the last turn. It outlives a cancelled caller."""
         self._moving: dict[tuple[int, str], asyncio.Event] = {}

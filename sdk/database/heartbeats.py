@@ -6,7 +6,7 @@ applies the lines to the state. Its next heartbeat also replaces those lines wit
 unless another member has done so. No heartbeat has to be repeated, however many members there are.
 
 Simultaneous heartbeats of different groups share a statement. It skips the rows that are locked or missing,
-so one group cannot delay another.
+so one group cannot delay another. If it fails, each heartbeat is sent alone.
 
 Marks fence the members, so a lost row only moves partitions. The commit therefore waits for no disk.
 """
@@ -130,7 +130,7 @@ class Heartbeats:
         await asyncio.wait([shared], timeout=SHARED_S)
         if shared is self._next:  # the process was suspended
             self._gathered.remove(arguments)
-        return shared.result().get(arguments[0]) if shared.done() else None
+        return shared.result().get(arguments[0]) if shared.done() and not shared.exception() else None
 
     async def _send_gathered(self) -> dict[str, Any]:
         await asyncio.sleep(_GATHER_S)

@@ -14,6 +14,7 @@ from contextlib import suppress
 from math import inf
 from zlib import crc32
 
+from allsource.database import suspended
 from allsource.database.queues import Tasks
 from allsource.database.store import Store
 from allsource.storage.model.backoff import poll_interval_s
@@ -28,51 +29,60 @@ HINTED_POLL_S = 0.1
 
 
 class PollSchedule:
-    """Decides how long a reader waits for a hint. Events without one make it poll as if there were none."""
+    """Decides how long a reader waits for a hint. Events without one make it poll as if there were none.
+    It compares counts, so that the hint for a reaction to an event does not pass for that event's."""
 
     def __init__(self, now: float) -> None:
-        self._changed_at = self._unannounced_at = now
+        self._changed_at = self._unannounced_at = self._hinted_at = now
+        self._unannounced = 0.0
+        """The events that polls have found, less those that hints have announced."""
         self._found_at = inf
-        """When a poll has first found events whose hint may still arrive."""
+        """Since when that number is positive. The missing hints may still arrive."""
 
-    def changed(self, now: float, *, is_announced: bool) -> None:
-        """Note that a poll has found events."""
-        self._changed_at = now
-        if not is_announced:
-            self._expire(now)
-            self._found_at = min(self._found_at, now)
+    def polled(self, began_at: float, now: float, count: int) -> None:
+        """Note a poll, which has found `count` new events."""
+        if count:
+            self._changed_at = now
+        self._add(now, count)
+        if self._hinted_at <= began_at:  # this poll or an earlier one has found all announced events
+            self._unannounced = max(0.0, self._unannounced)
 
-    def hinted(self, now: float) -> None:
-        """Note a hint."""
-        self._expire(now)
-        self._found_at = inf
+    def hinted(self, now: float, count: float) -> None:
+        """Note a hint for `count` events."""
+        self._hinted_at = now
+        self._add(now, -count)
 
     def pause_s(self, now: float) -> float:
         """The time until the next poll."""
-        self._expire(now)
+        self._add(now, 0)
         unannounced_s = now - self._unannounced_at if self._found_at == inf else 0.0
         return max(poll_interval_s(now - self._changed_at), poll_interval_s(unannounced_s, HINTED_POLL_S))
 
-    def _expire(self, now: float) -> None:
+    def _add(self, now: float, count: float) -> None:
         if now - self._found_at > _LATE_S:
-            self._unannounced_at, self._found_at = self._found_at, inf
+            self._unannounced_at, self._found_at, self._unannounced = self._found_at, inf, 0.0
+        self._unannounced += count
+        self._found_at = min(self._found_at, now) if self._unannounced > 0 else inf
 
 
 class Hints:
-    """Calls `on_hint` after an append of this client, or of another one."""
+    """Calls `on_hint` with the number of events, after appends of this client or of another one."""
 
-    def __init__(self, store: Store, tasks: Tasks, on_hint: Callable[[], None]) -> None:
+    def __init__(self, store: Store, tasks: Tasks, on_hint: Callable[[float], None]) -> None:
         self._store, self._tasks, self._on_hint = store, tasks, on_hint
         self._channel = f"allsource_{crc32(store.target.schema.encode()):08x}"
         self._sender = os.urandom(8).hex()
-        self._is_unsent = asyncio.Event()
+        self._unsent = 0
+        """The number of this client's events that it has not announced."""
+        self._has_appended, self._has_sent = asyncio.Event(), asyncio.Event()
         self._listening: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Announce this client's appends from now on."""
-        self._tasks.start(self._watch_appends())
+        self._store.on_appended = self._appended
         if self._store.expects_events:  # an administrative command ends too soon
             self._tasks.start(self._keep_sending())
+            self._tasks.start(self._keep_ending_blocked_sessions())
 
     def listen(self) -> None:
         """Receive the hints of other clients. Call it at each poll, because a connection can end."""
@@ -84,21 +94,34 @@ class Hints:
             await self._store.listen(self._channel, self._receive)
         await asyncio.sleep(_RETRY_S)
 
-    def _receive(self, sender: str) -> None:
+    def _receive(self, payload: str) -> None:
+        sender, _, count = payload.partition(" ")
         if sender != self._sender:
-            self._on_hint()
+            self._on_hint(int(count) if count.isdecimal() else inf)  # release 0.8 sends no count
 
-    async def _watch_appends(self) -> None:
-        while await self._store.has_appended.wait():
-            self._store.has_appended.clear()
-            self._on_hint()
-            self._is_unsent.set()
+    def _appended(self, count: int) -> None:
+        self._on_hint(count)
+        self._unsent += count
+        self._has_appended.set()
 
     async def _keep_sending(self) -> None:
-        while await self._is_unsent.wait():
-            self._is_unsent.clear()
+        is_first = True
+        while await self._has_appended.wait():
+            self._has_appended.clear()
+            self._has_sent.set()
+            count, self._unsent = self._unsent, 0
             try:
-                await self._store.notify(self._channel, self._sender)
+                # A short-lived client ends blocked sessions only here.
+                await self._store.notify(self._channel, f"{self._sender} {count}", ends_blocked=is_first)
             except all_errors():
-                await asyncio.sleep(_RETRY_S)
+                await asyncio.sleep(0 if is_first else _RETRY_S)
+            is_first = False
             await asyncio.sleep(_SEND_EVERY_S)
+
+    async def _keep_ending_blocked_sessions(self) -> None:
+        """End the sessions that this client's hints have blocked (`suspended`)."""
+        while await self._has_sent.wait():
+            self._has_sent.clear()
+            await asyncio.sleep(suspended.BLOCKED_S)
+            with suppress(*all_errors()):
+                await self._store.fetch(suspended.END_BLOCKED, suspended.BLOCKED_S)

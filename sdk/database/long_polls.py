@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 
-from allsource.database.batches import LOOKUPS_MAX, Batches
+from allsource.database.batches import LOOKUPS_MAX, READ_S, Batches
 from allsource.database.hints import Hints, PollSchedule
 from allsource.database.queues import Tasks
 from allsource.database.store import Store
@@ -76,12 +76,10 @@ class LongPolls:
     def __init__(self, store: Store, tasks: Tasks) -> None:
         self._store, self._tasks = store, tasks
         self._ends = [0] * store.partition_count
-        self._reads = Batches(tasks, self._read_ends, LOOKUPS_MAX, width=1)
+        self._reads = Batches(tasks, self._read_ends, LOOKUPS_MAX, store.pool_size, READ_S)
         self._waiters: dict[_Waiter, None] = {}
         self._loop: asyncio.Task[None] | None = None
         self._is_due = asyncio.Event()
-        self._is_hinted = False
-        """Whether a hint has arrived since the last poll began."""
         self._schedule: PollSchedule | None = None
         self.hints = Hints(store, tasks, self._hinted)
 
@@ -118,17 +116,16 @@ class LongPolls:
         self._ends = [end for (end,) in await self._store.fetch(_ENDS, len(self._ends))]
         return [self._ends[partition] for partition in partitions]
 
-    def _hinted(self) -> None:
-        self._is_hinted = True
+    def _hinted(self, count: float) -> None:
         self._is_due.set()
         if self._schedule is not None:
-            self._schedule.hinted(asyncio.get_running_loop().time())
+            self._schedule.hinted(asyncio.get_running_loop().time(), count)
 
     async def _repeat(self, schedule: PollSchedule) -> None:
-        loop, before = asyncio.get_running_loop(), self._ends
+        loop, before = asyncio.get_running_loop(), sum(self._ends)
         while self._waiters:
             self._is_due.clear()
-            was_hinted, self._is_hinted = self._is_hinted, False
+            began_at = loop.time()
             try:
                 await self._poll()
                 self.hints.listen()
@@ -138,9 +135,8 @@ class LongPolls:
             except Exception as error:  # nobody awaits this task
                 for waiter in self._waiters:
                     waiter.wake(error)
-            if before != self._ends:
-                before = self._ends
-                schedule.changed(loop.time(), is_announced=was_hinted or self._is_hinted)
+            schedule.polled(began_at, loop.time(), abs(sum(self._ends) - before))
+            before = sum(self._ends)
             await asyncio.sleep(BUSY_POLL_S)
             timer = loop.call_later(schedule.pause_s(loop.time()) - BUSY_POLL_S, self._is_due.set)
             await self._is_due.wait()

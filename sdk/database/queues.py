@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import nullcontext
 from typing import Any, TypeVar
+
+from allsource.storage.postgres.lock_waits import Slot
 
 _T = TypeVar("_T")
 
@@ -45,15 +48,18 @@ async def _result_of(task: asyncio.Task[_T]) -> _T:
 
 
 class CallQueue:
-    """Runs the calls of one kind in order of arrival, `width` at a time."""
+    """Runs the calls of one kind in order of arrival, `width` at a time. If it `skips_locked`, a call
+    that waits for a lock no longer counts."""
 
-    def __init__(self, tasks: Tasks, width: int) -> None:
-        self._tasks = tasks
+    def __init__(self, tasks: Tasks, width: int, *, skips_locked: bool = False) -> None:
+        self._tasks, self._skips_locked = tasks, skips_locked
         self._slots = asyncio.Semaphore(width)
 
     async def run(self, begin: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
         """Wait for a slot, and then for the work that `begin` returns."""
         await self._slots.acquire()
-        task = self._tasks.start(begin())
-        task.add_done_callback(lambda _: self._slots.release())
+        slot = Slot(self._slots)
+        with slot.until_lock_wait() if self._skips_locked else nullcontext():
+            task = self._tasks.start(begin())
+        task.add_done_callback(lambda _: slot.release())
         return await _result_of(task)

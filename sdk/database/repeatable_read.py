@@ -15,6 +15,8 @@ from allsource.storage.postgres.driver import set_statement
 from allsource.storage.postgres.failures import connection_errors, explain
 from allsource.storage.postgres.pool import Pool
 
+_NO_TIMEOUTS = {"idle_in_transaction_session_timeout": "0", "lock_timeout": "0"}
+
 
 class _RepeatableReadPool(Pool):
     """Runs all queries in one transaction. After an error, the next query begins a later one."""
@@ -29,7 +31,7 @@ class _RepeatableReadPool(Pool):
             try:
                 if self._reader is None:
                     self._reader = await self._holding.enter_async_context(self.connection())
-                    settings = self._settings | {"idle_in_transaction_session_timeout": "0"}
+                    settings = self._settings | _NO_TIMEOUTS
                     await self._reader.execute(
                         f"BEGIN ISOLATION LEVEL REPEATABLE READ; {set_statement(settings, local=True)}"
                     )
@@ -43,6 +45,9 @@ class _RepeatableReadPool(Pool):
         await self._holding.__aexit__(
             ConnectionError, ConnectionError(), None
         )  # which drops the connection
+
+    async def drain(self) -> None:
+        """The transaction's connection is in use until `close`, so there is nothing to wait for."""
 
     async def close(self) -> None:
         await self._end()

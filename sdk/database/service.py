@@ -20,7 +20,7 @@ from allsource.cluster.protocol import requests
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, PageRead, Result
 from allsource.database import listings, pages
 from allsource.database.appends import Appends
-from allsource.database.batches import LOOKUPS_MAX, Batches
+from allsource.database.batches import LOOKUPS_MAX, READ_S, Batches
 from allsource.database.heartbeats import Heartbeats
 from allsource.database.long_polls import LongPolls
 from allsource.database.queues import CallQueue, Tasks
@@ -69,10 +69,11 @@ class Service:
             partial(CallQueue, self._tasks, store.pool_size)
         )
         self._appends = {kind: Appends(store, self._tasks) for kind in ("events", "positions")}
-        self._marks = Batches(self._tasks, store.marks, LOOKUPS_MAX, store.pool_size)
-        self._heads = Batches(self._tasks, partial(pages.heads, store), LOOKUPS_MAX, store.pool_size)
+        width = store.pool_size
+        self._marks = Batches(self._tasks, store.marks, LOOKUPS_MAX, width, READ_S)
+        self._heads = Batches(self._tasks, partial(pages.heads, store), LOOKUPS_MAX, width, READ_S)
         self._ranges = {
-            waits: Batches(self._tasks, partial(pages.stream_ranges, store), _RANGES_MAX, store.pool_size)
+            waits: Batches(self._tasks, partial(pages.stream_ranges, store), _RANGES_MAX, width, READ_S)
             for waits in (False, True)
         }
         self._polls = LongPolls(store, self._tasks)
@@ -104,6 +105,7 @@ class Service:
                 deadline.reschedule(0)
         while self._deadlines:  # noqa: ASYNC110 (each ends within a few iterations)
             await asyncio.sleep(0)
+        await self._store.drain()
         await self._tasks.cancel()
         await self._store.__aexit__(None, None, None)
 

@@ -24,6 +24,7 @@ from allsource.cluster.protocol.requests import (
     StatsPage,
     StreamsPage,
 )
+from allsource.database import suspended
 from allsource.storage.model.appends.append import check_append, may_change_timers, policy_request
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
@@ -51,6 +52,7 @@ from allsource.storage.postgres.group_commit import (
     read_timers,
     store_all,
 )
+from allsource.storage.postgres.lock_waits import Slot
 from allsource.storage.postgres.migrate import allow_deletions, take_turn
 from allsource.storage.postgres.moving import MAY_HAVE_MOVED, check_not_moved
 from allsource.storage.postgres.pool import Pool
@@ -85,7 +87,9 @@ _log = logging.getLogger("allsource.storage")
 _T = TypeVar("_T")
 
 
-class _UntracedPool(Pool):
+class _ClientPool(Pool):
+    _session_setup = suspended.SESSION_SETUP
+
     @asynccontextmanager
     async def connection(self) -> AsyncIterator[Any]:
         with untraced():
@@ -98,19 +102,19 @@ class Store(PostgresEventStreamRepository):
     `only_reads`, its sessions are read-only."""
 
     _frozen_s = 10
-    _pool_class: type[Pool] = _UntracedPool
+    _pool_class: type[Pool] = _ClientPool
 
     def __init__(self, url: str, *, maintains: bool = True, only_reads: bool = False) -> None:
         self._only_reads = only_reads
         super().__init__(url, pool_size=POOL_SIZE)
         self.pool_size = int(self.target.parameters.get("pool_size", POOL_SIZE))
-        self.has_appended = asyncio.Event()
-        """Set whenever this process has stored events."""
+        self.on_appended: Callable[[int], None] = lambda _: None
+        """Called with the number of events, whenever this process has stored some."""
         self.expects_events = maintains
         """False for most commands, which must still show and export a store that has moved."""
         self._maintains = maintains
         self._writers = asyncio.Semaphore(max(1, self.pool_size - 1))
-        """Appends that wait for another process's locks leave a connection for reads and heartbeats."""
+        """Appends leave a connection for reads and heartbeats, even if their commits are slow."""
 
     async def __aenter__(self) -> Self:
         await super().__aenter__()
@@ -176,9 +180,19 @@ class Store(PostgresEventStreamRepository):
         """Run one statement, and return its rows."""
         return await self._pool.fetch(query, *arguments)
 
-    async def notify(self, channel: str, payload: str) -> None:
-        """Send a notification, unless a pooler would make that three round trips."""
-        if not self._pool._is_pooled:
+    async def drain(self) -> None:
+        """See `Pool.drain`."""
+        await self._pool.drain()
+
+    async def notify(self, channel: str, payload: str, *, ends_blocked: bool) -> None:
+        """Send a notification, unless a pooler would make that three round trips. With `ends_blocked`, the
+        same statement ends the sessions that earlier ones have blocked."""
+        if self._pool._is_pooled:
+            return
+        if ends_blocked:
+            statement = f"SELECT pg_notify($2, $3), ARRAY({suspended.END_BLOCKED})"
+            await self.fetch(statement, suspended.BLOCKED_S, channel, payload)
+        else:
             await self.fetch("SELECT pg_notify($1, $2)", channel, payload)
 
     async def listen(self, channel: str, receive: Callable[[str], None]) -> None:
@@ -246,7 +260,7 @@ class Store(PostgresEventStreamRepository):
     async def _append_in_turn(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        async with self._writers:
+        async with self._writing():
             # An earlier release may have stored a time in the future, which must stay in its partition.
             after_us = await self._server_clock.verify(
                 request.after_us, "an event that this client has seen"
@@ -254,9 +268,22 @@ class Store(PostgresEventStreamRepository):
             if after_us < request.after_us:
                 request = request._replace(after_us=after_us)
             result = await super()._append_in_turn(partition, request, checked)
-        if result.streams:
-            self.has_appended.set()
+        self._note_appended(result)
         return result
+
+    @asynccontextmanager
+    async def _writing(self) -> AsyncIterator[None]:
+        await self._writers.acquire()
+        slot = Slot(self._writers)
+        try:
+            with slot.until_lock_wait():
+                yield
+        finally:
+            slot.release()
+
+    def _note_appended(self, result: AppendResult) -> None:
+        if result.streams:
+            self.on_appended(result.last_position + 1 - result.first_position)
 
     def as_small(self, request: AppendRequest, partition: int) -> SmallAppend | None:
         """The validated append, or None if it needs `appended`. Only that method switches a replica over,
@@ -269,25 +296,24 @@ class Store(PostgresEventStreamRepository):
         return SmallAppend(partition, request, check_append(request, self._limits), after_us)
 
     async def append_all(self, appends: list[SmallAppend], *, waits: bool) -> list[Verdict]:
-        """See `store_all`. If the server refuses the statement, each append needs a transaction, so that
-        only the caller who has caused the error gets it."""
+        """See `store_all`. If the server refuses the statement, or it meets a lock, each append needs a
+        transaction, so that only the caller whom that concerns gets the error, or waits."""
 
         def work(connection: Any) -> Awaitable[list[Verdict]]:
             return store_all(connection, appends, self._clock_us(), self._history, known, waits=waits)
 
-        async with self._turn(appends[0].partition) if waits else nullcontext(), self._writers:
+        async with self._turn(appends[0].partition) if waits else nullcontext(), self._writing():
             await self._verify_clock()
             known = await self._timers_of(appends) if may_change_timers(appends[0].request) else None
             try:
-                verdicts = await self._pool.autocommit(work)
+                verdicts = await self._pool.autocommit(work, waits=waits)
             except connection_errors():
                 return [Deferred.NEEDS_TRANSACTION] * len(appends)
         for append, result in zip(appends, verdicts, strict=True):
             if isinstance(result, AppendResult):
                 self._advance(result.timestamp_us, result.partition)
                 self._wake_firing_for(append.request)
-                if result.streams:
-                    self.has_appended.set()
+                self._note_appended(result)
         return verdicts
 
     async def _timers_of(self, appends: list[SmallAppend]) -> KnownTimers:

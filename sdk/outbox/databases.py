@@ -20,6 +20,7 @@ from allsource.config.connection_string import unwrapped
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, StorageFault, Unavailable
 from allsource.storage.postgres.driver import dial, quoted, untraced
 from allsource.storage.postgres.failures import connection_errors, explain, is_lost
+from allsource.storage.postgres.liveness import Liveness, connection_class
 from allsource.storage.postgres.target import parse_target
 
 Statement = tuple[str, Sequence[str]]
@@ -103,7 +104,7 @@ class _Postgres:
         self._connection: Any = None
         self._isolation: str | None = None
         """The connection's default."""
-        self._lock = asyncio.Lock()
+        self._lock, self._liveness = asyncio.Lock(), Liveness(self._target)
 
     async def run(self, *statements: Statement) -> list[Any]:
         async with self._connected():
@@ -119,9 +120,14 @@ class _Postgres:
     async def _connected(self) -> AsyncIterator[None]:
         async with self._lock:
             if self._connection is None:
-                self._connection, _ = await dial(
-                    self._target, {}, writable=self._needs_primary, statement_cache_size=0
+                self._connection, is_pooled = await dial(
+                    self._target,
+                    {},
+                    writable=self._needs_primary,
+                    statement_cache_size=0,
+                    connection_class=connection_class(),
                 )
+                self._liveness.watch(self._connection, is_pooled=is_pooled)
                 self._isolation = None
             try:
                 async with asyncio.timeout(_STATEMENT_S):
@@ -179,6 +185,7 @@ class _Postgres:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.terminate()
+        await self._liveness.stop()
 
 
 class _Sqlite:

@@ -26,6 +26,8 @@ Modules of the repository
     kept_ids       the ids of imported events, which outlast their deletion
     server_clock   bounds this process's clock by the server's
     pool           the connection pool
+    lock_waits     keeps the calls that wait for a lock from occupying the pool
+    liveness       finds the connections that have died silently
     histories      starts a new history after a failover, a restore or a crash
 
 Modules of a node's storage

@@ -157,15 +157,17 @@ async def connect(target: Target, **settings: str) -> Any:
 
 
 async def dial(
-    target: Target, settings: Mapping[str, str], *, writable: bool = True, **options: Any
+    target: Target, settings: Mapping[str, str], *, writable: bool = True, setup: str = "", **options: Any
 ) -> tuple[Any, bool]:
     """Connect to the first usable server. Returns the connection, and whether it leads through a pooler,
-    in which case the settings are not applied. `options` are for `asyncpg.connect`."""
+    in which case neither the settings nor the SQL in `setup` are applied. `options` are for
+    `asyncpg.connect`."""
     failures: list[AllsourceError] = []
+    setup = f"{set_statement(settings)}; {setup}" if settings else setup
     for server in list(target.servers):
         try:
             async with asyncio.timeout(target.number("connect_timeout")):
-                dialled = await _dial_server(target, server, settings, writable, options)
+                dialled = await _dial_server(target, server, setup, writable, options)
         except Unavailable as error:
             failures.append(error)
         except ValueError as error:  # an invalid sslmode, a certificate that does not verify
@@ -183,7 +185,7 @@ async def dial(
 
 
 async def _dial_server(
-    target: Target, server: Server, settings: Mapping[str, str], writable: bool, options: Mapping[str, Any]
+    target: Target, server: Server, setup: str, writable: bool, options: Mapping[str, Any]
 ) -> tuple[Any, bool]:
     connection = await _open(target, server, options)
     try:
@@ -193,8 +195,8 @@ async def _dial_server(
             )
         # A pooler announces a process id of its own.
         is_pooled = not await holds(connection, f"pg_backend_pid() = {connection.get_server_pid()}")
-        if settings and not is_pooled:
-            await connection.execute(set_statement(settings))
+        if setup and not is_pooled:
+            await connection.execute(setup)
     except BaseException:
         connection.terminate()
         raise

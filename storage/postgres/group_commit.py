@@ -8,8 +8,8 @@ streams need more lookups, and are left to `appending`.
 A change of timers is decided in advance, from the stream's timer record and the append's time. The
 statement then also requires that both are still valid.
 
-A statement for several partitions skips those that are locked. It therefore cannot deadlock with another
-append, and one partition cannot delay the others.
+A statement for several partitions skips those that are locked, so it cannot deadlock with another append.
+If it meets any other lock, it fails after a brief wait, and each append gets a transaction of its own.
 """
 
 from __future__ import annotations

@@ -6,9 +6,8 @@ own settings, and statements are prepared by name only if the pooler tracks them
 Every result belongs to the current history (`histories`). A connection that turns out to be in another one
 is replaced, like one that was closed.
 
-The server ends a frozen process's transaction only between two statements. No timeout covers the wait
-between Parse and Bind, or for a client to take its rows. So a call waits for a lock in several attempts,
-and ends such sessions between them.
+A call that meets a lock leaves the pool to the others (`lock_waits`), and a connection that has died
+silently is replaced within seconds (`liveness`).
 """
 
 from __future__ import annotations
@@ -19,7 +18,8 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
-from functools import cache, partial
+from functools import partial
+from math import inf
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -29,8 +29,6 @@ from allsource.storage.postgres.driver import (
     begin_statement,
     dial,
     holds,
-    literal,
-    quoted,
     session_settings,
     set_statement,
     tracks_statements,
@@ -38,6 +36,8 @@ from allsource.storage.postgres.driver import (
 )
 from allsource.storage.postgres.failures import connection_errors, driver, explain, is_lost, is_read_only
 from allsource.storage.postgres.histories import Histories, Intent, load_histories
+from allsource.storage.postgres.liveness import Liveness, connection_class
+from allsource.storage.postgres.lock_waits import LockWaits
 from allsource.storage.postgres.target import Target
 
 T = TypeVar("T")
@@ -46,17 +46,9 @@ IDLE_S = 300.0
 """The maximum idle time of a connection. It occupies a server slot, and a firewall may drop it."""
 RESPONSE_S = 5.0
 """How long an unresponsive server is waited for, beyond the statement timeout or when closing."""
-LOCK_ATTEMPTS = 5
-"""How many attempts to get a lock fit into the time for which a frozen process may hold it."""
+DRAIN_S = 1.0
+"""How long `drain` waits for the statements in flight."""
 _NO_TIMEOUT_S = 1e8
-
-_END_FROZEN = """
-    SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-    WHERE datname = current_database() AND state = 'active' AND wait_event IN ('ClientRead', 'ClientWrite')
-      AND backend_xid IS NOT NULL AND state_change < clock_timestamp() - interval '{seconds:f} s'
-      AND pid IN (
-          SELECT pid FROM pg_locks WHERE relation = to_regclass({table}) AND mode <> 'AccessShareLock')
-"""
 
 _REPLICA = (
     "%s is a logical replica, so consumer groups, timers and retention wait until its subscription is"
@@ -76,6 +68,9 @@ _waiting: ContextVar[asyncio.Timeout] = ContextVar("waiting")
 class Pool:
     """The connections to one schema, between `open` and `close`."""
 
+    _session_setup = ""
+    """SQL for each new session that is not a pooler's."""
+
     def __init__(
         self,
         target: Target,
@@ -92,14 +87,12 @@ class Pool:
         self._size = size
         self._acquire_timeout_s = acquire_timeout_s
         self._statement_timeout_s = statement_timeout_s
-        attempt_s = min(frozen_s, statement_timeout_s or frozen_s) / LOCK_ATTEMPTS
-        self._end_frozen = _END_FROZEN.format(
-            seconds=frozen_s - attempt_s, table=literal(f"{quoted(target.schema)}.partitions")
-        )
+        self._new_lock_waits = partial(LockWaits, target.schema, size, frozen_s, statement_timeout_s)
+        self._lock_waits, self._liveness = self._new_lock_waits(), Liveness(target)
         self._settings = session_settings(
             target,
             statement_timeout=str(int(statement_timeout_s * 1000)),
-            lock_timeout=str(int(attempt_s * 1000)),
+            lock_timeout=str(int(self._lock_waits.brief_s * 1000)),
             idle_in_transaction_session_timeout=str(int(frozen_s * 1000)),
             synchronous_commit="on" if durability == "fsync" else "off",
         )
@@ -114,6 +107,7 @@ class Pool:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._idle: asyncio.Event | None = None
         """While closing: set when the last caller leaves."""
+        self._draining: _Draining | None = None
         self._pool: Any = None
         self._callers = 0
         """The number of callers that hold or wait for a connection."""
@@ -143,6 +137,8 @@ class Pool:
         finally:
             connection.terminate()
         self._opened_in, self._loop = os.getpid(), asyncio.get_running_loop()
+        # A pool may be opened again, in another event loop.
+        self._lock_waits, self._liveness = self._new_lock_waits(), Liveness(self._target)
         self._pool = await driver().create_pool(
             min_size=0,
             max_size=self._size,
@@ -209,7 +205,8 @@ class Pool:
                 self._target,
                 self._settings,
                 writable=self._target.wants_primary,
-                connection_class=_connection_class(),
+                setup=self._session_setup,
+                connection_class=connection_class(),
                 # The server enforces the statement timeout. This one covers an unresponsive server.
                 command_timeout=self._statement_timeout_s + RESPONSE_S,
                 **({} if names else {"statement_cache_size": 0}),
@@ -217,6 +214,7 @@ class Pool:
             self._is_pooled |= is_pooled
             try:
                 if not (is_pooled and names) or await tracks_statements(connection):
+                    self._liveness.watch(connection, is_pooled=is_pooled)
                     return connection
             except BaseException as error:
                 if not isinstance(error, connection_errors()):  # a pooler may refuse the probe
@@ -225,19 +223,35 @@ class Pool:
             connection.terminate()
             self._names_statements = False
 
+    async def drain(self) -> None:
+        """Let the statements in flight finish, and hold back new ones, for at most `DRAIN_S`. Tasks can
+        then be cancelled without aborting a connection, which the server would log as a FATAL error."""
+        if self._draining or self._opened_in != os.getpid() or self._loop is not asyncio.get_running_loop():
+            return
+        self._draining = _Draining()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(DRAIN_S):
+                await self._until_idle()
+
+    async def _until_idle(self) -> None:
+        if self._callers:
+            self._idle = asyncio.Event()
+            await self._idle.wait()
+
     async def close(self) -> None:
         """Wait for operations in flight, then close every connection. A forked child leaves its parent's
         connections alone."""
-        pool, self._pool = self._pool, None
+        pool, draining, self._pool, self._draining = self._pool, self._draining, None, None
+        if draining is not None:
+            draining.end()
         if pool is None or self._opened_in != os.getpid():
             return
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         try:
-            if self._callers:
-                self._idle = asyncio.Event()
-                await self._idle.wait()
+            await self._until_idle()
+            await self._liveness.stop()
             with suppress(*connection_errors()):
                 async with asyncio.timeout(RESPONSE_S):
                     if (kept := self._take_kept()) is not None:
@@ -253,6 +267,8 @@ class Pool:
     @asynccontextmanager
     async def connection(self) -> AsyncIterator[Any]:
         """A connection; raises `Overloaded` if none becomes free in time."""
+        if self._draining is not None:
+            await self._draining.hold_back()
         pool = self._pool  # `close` clears the attribute, then waits for operations in flight
         if pool is None:
             raise StorageFault("this repository is not open; use it in `async with`")
@@ -325,29 +341,24 @@ class Pool:
     async def fetch(self, query: str, *arguments: Any) -> list[Any]:
         """Run a query and return its rows. Retries once on another connection if the first is lost."""
 
-        async def read(connection: Any) -> list[Any]:
+        async def read(connection: Any, lock_timeout_s: float | None) -> tuple[list[Any], int]:
             histories = _opened(connection).histories
-            rows: list[Any]
-            if self._is_pooled:
-                async with self._begun(connection):
+            if in_transaction := self._is_pooled or lock_timeout_s is not None:
+                async with self._begun(connection, lock_timeout_s):
                     rows = await connection.fetch(query, *arguments)
             else:
                 rows = await connection.fetch(query, *arguments)
             if not histories.is_final and not await holds(connection, histories.condition):
                 raise _OtherHistory
-            if self._is_pooled:
+            if in_transaction:
                 await connection.execute("COMMIT")
-            return rows
+            self._require_current(histories.current)
+            return rows, histories.current
 
         for left in (1, 0):
             try:
-                async with self.connection() as connection:
-                    history = _opened(connection).histories.current
-                    rows = await self._waiting_for_locks(connection, read)
-                    self._require_current(history)
-                self._require_current(
-                    history
-                )  # again, because releasing the connection lets other calls run
+                rows, history = await self._waiting_for_locks(read)
+                self._require_current(history)  # releasing the connection has let other calls run
                 return rows
             except connection_errors() as error:
                 if left == 0 or not _was_closed(error):
@@ -360,9 +371,10 @@ class Pool:
         it runs `work` again."""
         has_begun = False
 
-        async def attempt(connection: Any) -> T:
+        async def attempt(connection: Any, lock_timeout_s: float | None) -> T:
             nonlocal has_begun
-            async with self._begun(connection):
+            has_begun = False
+            async with self._begun(connection, lock_timeout_s):
                 has_begun = True
                 done = await work(connection)
             await self._commit(connection)
@@ -370,21 +382,21 @@ class Pool:
 
         for left in (1, 0):
             try:
-                async with self.connection() as connection:
-                    return await self._waiting_for_locks(connection, attempt)
+                return await self._waiting_for_locks(attempt)
             except connection_errors() as error:
                 if left == 0 or has_begun or not _was_closed(error):
                     raise
         raise AssertionError("the last attempt returns or raises")
 
-    async def autocommit(self, work: Callable[[Any], Awaitable[T]]) -> T:
+    async def autocommit(self, work: Callable[[Any], Awaitable[T]], *, waits: bool) -> T:
         """Like `transaction`, for work that runs one statement. It omits BEGIN and COMMIT, unless the
-        connection needs them for its settings or to check its history."""
+        connection needs them for its settings or to check its history. Unless it `waits`, it raises the
+        driver's error after a brief wait for a lock."""
 
-        async def attempt(connection: Any) -> T:
+        async def attempt(connection: Any, lock_timeout_s: float | None) -> T:
             self._require_current(_opened(connection).histories.current)
-            if connection.begin != "BEGIN":
-                async with self._begun(connection):
+            if connection.begin != "BEGIN" or lock_timeout_s is not None:
+                async with self._begun(connection, lock_timeout_s):
                     done = await work(connection)
                 await self._commit(connection)
                 return done
@@ -395,8 +407,10 @@ class Pool:
                     raise self._unknown_outcome(error) from error
                 raise
 
+        if waits:
+            return await self._waiting_for_locks(attempt)
         async with self.connection() as connection:
-            return await self._waiting_for_locks(connection, attempt)
+            return await attempt(connection, None)
 
     def _unknown_outcome(self, error: BaseException) -> OutcomeUnknown:
         return OutcomeUnknown(
@@ -411,36 +425,49 @@ class Pool:
             try:
                 if not self._is_pooled:
                     await connection.execute(set_statement(session_settings(self._target)))
+                _opened(connection).traffic.expected_s = inf
                 return await watched(
                     self._target, connection, work(_Unlimited(connection), self._is_pooled)
                 )
             finally:
                 _drop(connection)
 
-    async def _waiting_for_locks(self, connection: Any, attempt: Callable[[Any], Awaitable[T]]) -> T:
-        """Repeat an attempt after each lock timeout, until the statement timeout has passed."""
-        deadline = monotonic() + self._statement_timeout_s
+    async def _waiting_for_locks(self, attempt: Callable[[Any, float | None], Awaitable[T]]) -> T:
+        """Call `attempt` with a connection and a lock timeout, which is None for the session's. Repeat it
+        after each lock timeout, until the statement timeout has passed."""
+        try:
+            async with self.connection() as connection:
+                deadline = monotonic() + self._statement_timeout_s
+                return await attempt(connection, None)
+        except driver().LockNotAvailableError:
+            waits = self._lock_waits
         while True:
-            try:
-                return await attempt(connection)
-            except driver().LockNotAvailableError:
-                with suppress(driver().InsufficientPrivilegeError):  # the session is another role's
-                    await connection.execute(self._end_frozen)
-                if monotonic() >= deadline:
-                    raise
+            async with waits.turn(), self.connection() as connection:
+                traffic = _opened(connection).traffic
+                traffic.expected_s = waits.attempt_s(is_connection_needed=self._size == 1 < self._callers)
+                try:
+                    return await attempt(connection, traffic.expected_s)
+                except driver().LockNotAvailableError:
+                    await waits.end_frozen(connection)
+                    if monotonic() >= deadline:
+                        raise
+                finally:
+                    traffic.expected_s = 0.0
 
     def _require_current(self, history: int) -> None:
         if history != self.histories.current:
             raise _OtherHistory
 
     @asynccontextmanager
-    async def _begun(self, connection: Any) -> AsyncIterator[None]:
+    async def _begun(self, connection: Any, lock_timeout_s: float | None) -> AsyncIterator[None]:
         """Begin a transaction, and roll it back if the block fails. `connection` drops a connection that is
         lost, or whose caller is cancelled."""
         try:
             history = _opened(connection).histories.current
             if await connection.execute(connection.begin) == "SELECT 0":
                 raise _OtherHistory
+            if lock_timeout_s is not None:
+                await connection.execute(f"SET LOCAL lock_timeout = {int(lock_timeout_s * 1000)}")
             self._require_current(history)
             yield
         except Exception as error:
@@ -462,6 +489,24 @@ class Pool:
             raise
 
 
+class _Draining:
+    """The time between `drain` and `close`."""
+
+    def __init__(self) -> None:
+        self._closer, self._has_ended = asyncio.current_task(), asyncio.Event()
+        self._timer = asyncio.get_running_loop().call_later(DRAIN_S, self.end)
+
+    def end(self) -> None:
+        self._timer.cancel()
+        self._has_ended.set()
+
+    async def hold_back(self) -> None:
+        """Wait for the end, unless the current task closes the pool, or cleans up after a cancellation."""
+        task = asyncio.current_task()
+        if task is not None and task is not self._closer and not task.cancelling():
+            await self._has_ended.wait()
+
+
 class _OtherHistory(ConnectionError):
     """The connection may not be in the current history. A new one finds out which that is."""
 
@@ -478,12 +523,6 @@ class _Unlimited:
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._connection, name)
         return partial(found, timeout=_NO_TIMEOUT_S) if name.startswith(("execute", "fetch")) else found
-
-
-@cache
-def _connection_class() -> type:
-    """Unlike the driver's own class, it accepts the attributes that `Pool._connect` sets."""
-    return type("Connection", (driver().Connection,), {})
 
 
 def _opened(connection: Any) -> Any:

@@ -238,6 +238,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
+            await self._pool.drain()
             await self._stop_background_work()
         finally:
             await self._pool.close()

@@ -1,16 +1,20 @@
 """Notifications wake the readers of other clients, and polling finds the events that have none."""
 
 import asyncio
+import math
 
 import pytest
 
 from allsource.client import Client, NewEvent
-from allsource.database import hints
+from allsource.database import hints, suspended
 from allsource.database.hints import HINTED_POLL_S, PollSchedule
+from allsource.database.store import Store
 from allsource.repository import open_repository
 from allsource.storage.model.backoff import IDLE_POLL_S, poll_interval_s
-from tests.support.postgres import sql
-from tests.waiting import DEADLINE_S
+from allsource.storage.postgres.driver import connect
+from allsource.storage.postgres.target import parse_target
+from tests.support.postgres import sql, wait_for
+from tests.waiting import DEADLINE_S, until
 
 _READER = "FROM pg_stat_activity WHERE application_name = 'hinted_reader'"
 
@@ -57,8 +61,63 @@ async def test_an_event_without_a_hint_is_delivered(own_url):
 def test_a_reader_polls_often_only_after_events_without_a_timely_hint(hint_at, pause_s):
     schedule = PollSchedule(0)
     assert schedule.pause_s(59) == IDLE_POLL_S
-    schedule.changed(60, is_announced=False)
-    schedule.hinted(hint_at)
-    schedule.changed(60.15, is_announced=True)
+    schedule.polled(59.99, 60, 1)
+    schedule.hinted(hint_at, 1)
+    schedule.polled(60.11, 60.12, 0)
+    schedule.hinted(60.14, 3)
+    schedule.polled(60.14, 60.15, 3)
     assert schedule.pause_s(60.2) == pytest.approx(pause_s)
     assert schedule.pause_s(70) == IDLE_POLL_S
+
+
+def test_the_hint_for_a_reaction_does_not_pass_for_that_of_its_cause():
+    schedule = PollSchedule(0)
+    schedule.polled(59.99, 60, 1)
+    schedule.hinted(60.01, 1)
+    schedule.polled(60.01, 60.02, 1)
+    assert schedule.pause_s(60.1) < HINTED_POLL_S / 10
+
+
+def test_a_hint_without_a_count_announces_only_the_events_so_far():
+    schedule = PollSchedule(0)
+    schedule.hinted(60, math.inf)
+    schedule.polled(60, 60.01, 50)
+    assert schedule.pause_s(60.1) == HINTED_POLL_S
+    schedule.polled(60.1, 60.11, 1)
+    assert schedule.pause_s(60.2) < HINTED_POLL_S / 10
+
+
+async def test_closing_aborts_no_statement(postgres_server, own_url, monkeypatch):
+    """The server logs a FATAL error if it cannot send a response."""
+    monkeypatch.setattr("allsource.storage.postgres.pool.DRAIN_S", DEADLINE_S)
+    outcomes = []
+
+    async def slowly(store, *_, **__):
+        outcomes.append("begun")
+        await store._pool.transaction(finish)
+
+    async def finish(connection):
+        await connection.execute("SELECT pg_sleep(0.2)")
+        outcomes.append("finished")
+
+    monkeypatch.setattr(Store, "notify", slowly)
+    logged = len(postgres_server.log())
+    async with Client(f"{own_url}&application_name=hinted_reader", timeout_s=60) as client:
+        await client.append("s", NewEvent.json("T"))
+        await until(lambda: outcomes)
+    await asyncio.to_thread(wait_for, own_url, f"SELECT count(*) {_READER}", 0)
+    assert outcomes == ["begun", "finished"]
+    assert "FATAL" not in postgres_server.log()[logged:]
+
+
+async def test_a_blocked_session_of_another_program_is_not_ended(own_url):
+    other = await connect(parse_target(own_url))
+    other._transport.pause_reading()
+    dump = asyncio.create_task(other.execute("SELECT repeat('x', 4 << 20)"))
+    blocked = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'ClientWrite'"
+    await asyncio.to_thread(wait_for, own_url, blocked, 1)
+    async with Store(own_url, maintains=False) as store:
+        assert not await store.fetch(suspended.END_BLOCKED, 0)
+    other._transport.resume_reading()
+    await dump
+    await other.close()

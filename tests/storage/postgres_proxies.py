@@ -55,12 +55,14 @@ def _accepts(path: str) -> bool:
 class Relay:
     """A TCP port that leads to `server`. After `go_silent`, its connections stay open and carry nothing."""
 
-    def __init__(self, server: PostgresServer | None) -> None:
-        self.server = server
+    def __init__(self, server: PostgresServer | None, server_port: int = 5432) -> None:
+        self.server, self._server_port = server, server_port
         """Where new connections lead. With None, they are silent."""
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port = self._listener.getsockname()[1]
         self.url = f"postgresql://postgres@127.0.0.1:{self.port}/postgres?sslmode=disable"
+        self.forgets_at: bytes | None = None
+        """The next connection on which a client sends these bytes goes silent, and loses them."""
         self._peers: dict[socket.socket, socket.socket] = {}
         self._sockets = [self._listener]
         self._is_open = True
@@ -68,6 +70,10 @@ class Relay:
 
     def go_silent(self) -> None:
         self.server, self._peers = None, {}
+
+    def forget(self) -> None:
+        """Silence only the connections that are open, as a NAT gateway does."""
+        self._peers = {}
 
     def __enter__(self) -> Relay:
         self._thread.start()
@@ -91,16 +97,19 @@ class Relay:
         near, far = self._listener.accept()[0], socket.socket(socket.AF_UNIX)
         self._sockets += [near, far]
         if (server := self.server) is not None:
-            far.connect(f"{server.directory}/.s.PGSQL.5432")
+            far.connect(f"{server.directory}/.s.PGSQL.{self._server_port}")
             self._peers.update({near: far, far: near})
 
-    @staticmethod
-    def _copy(source: socket.socket, peers: dict[socket.socket, socket.socket]) -> None:
+    def _copy(self, source: socket.socket, peers: dict[socket.socket, socket.socket]) -> None:
         if (sink := peers.get(source)) is None:
             return
         with suppress(OSError):
             if data := source.recv(1 << 16):
-                sink.sendall(data)
+                if self.forgets_at is not None and self.forgets_at in data:
+                    self.forgets_at = None
+                    del peers[source], peers[sink]
+                else:
+                    sink.sendall(data)
                 return
         for one in (source, sink):
             del peers[one]

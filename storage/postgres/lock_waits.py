@@ -1,0 +1,92 @@
+"""Keeps the calls that wait for a lock from occupying a pool.
+
+A call's first attempt waits only `BRIEF_S`. The call then gives up its connection and its slots, and takes
+turns with the other waiting calls on half of the pool. However many rows are locked, other calls go on.
+
+The server ends a frozen process's transaction only between two statements. No timeout covers the wait
+between Parse and Bind, or for a client to take its rows. So a waiting call ends such sessions between its
+attempts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any
+
+from allsource.storage.postgres.driver import literal, quoted
+from allsource.storage.postgres.failures import driver
+
+BRIEF_S = 0.2
+ATTEMPTS = 5
+"""How many long attempts fit into the time for which a frozen process may hold a lock."""
+
+_END_FROZEN = """
+    SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+    WHERE datname = current_database() AND state = 'active' AND wait_event IN ('ClientRead', 'ClientWrite')
+      AND backend_xid IS NOT NULL AND state_change < clock_timestamp() - interval '{seconds:f} s'
+      AND pid IN (
+          SELECT pid FROM pg_locks WHERE relation = to_regclass({table}) AND mode <> 'AccessShareLock')
+"""
+
+_slots: ContextVar[tuple[Slot, ...]] = ContextVar("slots", default=())
+
+
+class Slot:
+    """A unit of a semaphore that the caller has acquired."""
+
+    def __init__(self, semaphore: asyncio.Semaphore) -> None:
+        self._semaphore: asyncio.Semaphore | None = semaphore
+
+    def release(self) -> None:
+        """Return the unit. Further calls do nothing."""
+        semaphore, self._semaphore = self._semaphore, None
+        if semaphore is not None:
+            semaphore.release()
+
+    @contextmanager
+    def until_lock_wait(self) -> Iterator[None]:
+        """Release the unit early if the block, or a task that it starts, has to wait for a lock."""
+        token = _slots.set((*_slots.get(), self))
+        try:
+            yield
+        finally:
+            _slots.reset(token)
+
+
+class LockWaits:
+    """The calls of one pool whose first attempt has met a lock."""
+
+    def __init__(self, schema: str, pool_size: int, frozen_s: float, statement_timeout_s: float) -> None:
+        self._long_s = min(frozen_s, statement_timeout_s or frozen_s) / ATTEMPTS
+        self.brief_s = min(BRIEF_S, self._long_s)
+        self._end_frozen = _END_FROZEN.format(
+            seconds=frozen_s - self._long_s, table=literal(f"{quoted(schema)}.partitions")
+        )
+        self._width = max(1, pool_size // 2)
+        self._turns = asyncio.Semaphore(self._width)
+        self._callers = 0
+
+    @asynccontextmanager
+    async def turn(self) -> AsyncIterator[None]:
+        """Give up the caller's slots, and wait for its next attempt."""
+        for slot in _slots.get():
+            slot.release()
+        self._callers += 1
+        try:
+            async with self._turns:
+                yield
+        finally:
+            self._callers -= 1
+
+    def attempt_s(self, *, is_connection_needed: bool) -> float:
+        """The lock timeout of an attempt. It is long unless that would delay another call. A long attempt
+        keeps its place in the server's queue, and makes an autovacuum yield to a migration."""
+        return self.brief_s if is_connection_needed or self._callers > self._width else self._long_s
+
+    async def end_frozen(self, connection: Any) -> None:
+        """End the sessions of frozen writers."""
+        with suppress(driver().InsufficientPrivilegeError):  # the session is another role's
+            await connection.execute(self._end_frozen)
