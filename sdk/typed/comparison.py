@@ -18,6 +18,7 @@ from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from itertools import compress, repeat
+from operator import attrgetter
 from typing import Any, NamedTuple, get_origin
 from uuid import UUID
 
@@ -199,7 +200,7 @@ class _OfEvents(_Comparison):
             return self._collections(value, back, field)
         if isinstance(value, _NUMBERS) and isinstance(back, _NUMBERS):
             return self._scalars(value, back)
-        return _hidden_secret(value, back)
+        return _lost_zone(value, back) or _hidden_secret(value, back)
 
     def _converted_record(
         self, value: Any, back: Any, fields: tuple[Field, ...], field: Field
@@ -224,7 +225,7 @@ class _OfEvents(_Comparison):
 
     def _scalars(self, value: Any, back: Any) -> Difference | None:
         if isinstance(value, (*_NUMBERS, datetime, time, Enum, str, bytes)):
-            return super()._scalars(value, back)
+            return _lost_zone(value, back) or super()._scalars(value, back)
         return _hidden_secret(value, back)  # any other class brings its own serializer
 
 
@@ -248,6 +249,8 @@ class _OfLargeEvents(_OfEvents):
     def _divided(self, values: list[Any], backs: list[Any], field: Field) -> list[_Columns] | None:
         """The columns that remain to be compared. None if the objects must be compared one by one."""
         classes = classes_in(values)
+        if time in classes and _has_time_with_zone(values):
+            return None
         if classes <= SCALARS and _are_equal(values, backs):
             return []
         column, mixed = (values, classes) if len(classes) > 1 else (backs, classes_in(backs))
@@ -274,7 +277,9 @@ class _OfLargeEvents(_OfEvents):
     def _items(self, values: list[Any], backs: list[Any], field: Field) -> list[_Columns] | None:
         value, back = values[0], backs[0]
         if isinstance(value, _SETS):
-            return [] if classes_in(items_in(values)) <= SCALARS and _are_equal(values, backs) else None
+            classes = classes_in(items := items_in(values))
+            is_plain = classes <= SCALARS and not (time in classes and _has_time_with_zone(items))
+            return [] if is_plain and _are_equal(values, backs) else None
         are_dicts = isinstance(value, dict) and isinstance(back, dict)
         are_sequences = isinstance(value, _SEQUENCES) and isinstance(back, _SEQUENCES)
         if not (are_dicts or are_sequences) or [*map(len, values)] != [*map(len, backs)]:
@@ -380,6 +385,21 @@ def _hidden_secret(value: Any, back: Any) -> Difference | None:
         what = "is a secret, which pydantic stores as asterisks: give its field a serializer"
         return Difference(what, may_be_intended=False)
     return None
+
+
+def _has_time_with_zone(column: list[Any]) -> bool:
+    return any(map(attrgetter("tzinfo"), compress(column, has_class(column, time))))
+
+
+def _lost_zone(value: object, back: object) -> Difference | None:
+    """A named zone has no offset without a date, so JSON omits the zone of a `time`, and `==` ignores it."""
+    if not isinstance(value, time) or value.tzinfo is None or value.utcoffset() is not None:
+        return None
+    if getattr(back, "tzinfo", None) is not None:  # the class has restored it
+        return None
+    return Difference(
+        "would lose its time zone: store the zone's name in another field, or use a fixed offset"
+    )
 
 
 def _zone(moment: datetime | time) -> object:

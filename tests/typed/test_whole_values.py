@@ -5,7 +5,7 @@ import itertools
 import sys
 import warnings
 from collections import defaultdict
-from datetime import UTC, datetime
+from datetime import UTC, datetime, time
 from decimal import Decimal
 from enum import StrEnum
 from functools import cached_property
@@ -24,6 +24,7 @@ from allsource.typed import EventTypes, codecs, set_order
 
 T = TypeVar("T")
 REPEATED_HOUR = datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+NINE_IN_BERLIN = time(9, tzinfo=ZoneInfo("Europe/Berlin"))
 
 
 @pytest.fixture(autouse=True, params=["by size", "by columns"])
@@ -183,6 +184,7 @@ def test_a_value_that_would_come_back_as_another_is_rejected_with_its_place(
     [
         (dict[str, int], defaultdict(int, a=1)),
         (datetime, REPEATED_HOUR),
+        (list[time], [time(9), time(9, tzinfo=UTC)]),
         (float | None, 1),
         (list[float], (1, 2.5)),
         (list[int], (1, 2)),
@@ -225,6 +227,23 @@ def test_a_value_that_loses_no_field_is_stored(library, annotation, value):
 )
 def test_the_features_of_a_library_keep_working(library, annotation, value, stored):
     assert event_of(library, annotation, value).data == b'{"held":%s}' % stored
+
+
+@pytest.mark.parametrize("library", ["pydantic", "msgspec"])
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (time, NINE_IN_BERLIN),
+        (Any, NINE_IN_BERLIN),
+        (list[time | None], [None, time(8), NINE_IN_BERLIN]),
+        (set[time], {NINE_IN_BERLIN}),
+        (dict[time, int], {NINE_IN_BERLIN: 1}),
+    ],
+    ids=["field", "untyped", "list", "set", "key"],
+)
+def test_a_time_of_day_that_would_lose_its_named_zone_is_rejected(library, annotation, value):
+    with pytest.raises(InvalidRequest, match=r"held.* would lose its time zone"):
+        event_of(library, annotation, value)
 
 
 def test_a_downcast_may_not_lose_a_field_that_equality_ignores():
