@@ -4,7 +4,9 @@ Of several commands that have loaded the same state, only one can append. The ot
 again, and most of a large burst would use up their attempts. So each attempt waits for the one before it.
 
 Commands with a query often cannot conflict, and only their decisions show that. So the queue is a fair
-readers-writer lock: their attempts share it, and hold it alone only after repeated conflicts.
+readers-writer lock: their attempts share it, and hold it alone only after repeated conflicts. Each item
+of a query has a queue too. An item is *contended* for `CONTENDED_S` after a conflict, and commands then
+wait in its queue from their first attempt on.
 
 The queue only saves work: the expected version keeps commands correct. It is therefore given up whenever
 waiting does not help, and the commands then compete. That is so if an attempt takes `HELD_MAX_S`, as when
@@ -17,13 +19,14 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from time import monotonic
 from typing import Protocol
 
 HELD_MAX_S = 2.0
+CONTENDED_S = 1.0
 
 
 class Waiter(Protocol):
@@ -108,7 +111,7 @@ class CommandQueue:
 
 
 async def enter(key: Hashable, new_waiter: Callable[[], Waiter], *, is_shared: bool) -> CommandQueue:
-    """Wait for the earlier attempts with this key, which names a store and a stream. Call `leave` then."""
+    """Wait for the earlier attempts with this key, such as a store and a stream. Call `leave` then."""
     with _mutex:
         if (queue := _queues.get(key)) is None:
             queue = _queues[key] = CommandQueue(key)
@@ -119,6 +122,23 @@ async def enter(key: Hashable, new_waiter: Callable[[], Waiter], *, is_shared: b
     return queue
 
 
+def note_conflict(key: Hashable) -> None:
+    """Make the key contended, and forget the keys that no longer are."""
+    with _mutex:
+        now = monotonic()
+        while _contended_until and next(iter(_contended_until.values())) <= now:
+            _contended_until.popitem(last=False)
+        _contended_until[key] = now + CONTENDED_S
+        _contended_until.move_to_end(key)
+
+
+def is_contended(key: Hashable) -> bool:
+    """Whether a command with this key has just had a conflict."""
+    return monotonic() < _contended_until.get(key, 0.0)
+
+
+_contended_until: OrderedDict[Hashable, float] = OrderedDict()
+"""The earliest time comes first."""
 _queues: dict[Hashable, CommandQueue] = {}
 """Only streams with a running command have one."""
 _mutex = threading.RLock()

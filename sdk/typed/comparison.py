@@ -392,7 +392,7 @@ def _has_time_with_zone(column: list[Any]) -> bool:
 
 
 def _lost_zone(value: object, back: object) -> Difference | None:
-    """A named zone has no offset without a date, so JSON omits the zone of a `time`, and `==` ignores it."""
+    """A named zone has no offset without a date, so JSON omits that of a `time`, and `==` ignores it."""
     if not isinstance(value, time) or value.tzinfo is None or value.utcoffset() is not None:
         return None
     if getattr(back, "tzinfo", None) is not None:  # the class has restored it

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, nullcontext
+from functools import partial
 from types import TracebackType
 from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar, overload
 
@@ -14,8 +15,9 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import EventIdConflict, InvalidRequest, UpgradeRequired
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import Expectation
-from allsource.storage.model.labels import Condition, Match, query_of
+from allsource.storage.model.labels import Condition, Match, labels_of, query_of
 from allsource.storage.model.partition import check_stream_id, tag_of
+from allsource.storage.model.reads.matching import matches
 from allsource.storage.model.reads.notices import Notice
 from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
@@ -237,7 +239,7 @@ class Typed(Generic[V]):
         in `query` includes its former names.
 
         `decide` and the result are as in `Aggregate.update`. The last of `attempts` conflicts raises
-        `ConditionFailed`. Calls on one stream run side by side, and wait for each other after a conflict.
+        `ConditionFailed`. Calls run side by side, and wait for each other after a conflict.
         """
         check_stream_id(stream)
         tag, items = tag_of(stream), query_of("query", query)
@@ -258,8 +260,24 @@ class Typed(Generic[V]):
             except UpgradeRequired:  # in a rolling upgrade, the leader may now run release 0.4
                 return await self.append(stream, **vars(decision), fail_if=condition._replace(history=None))
 
-        matches = items or (Match(),)  # both select every event
-        return await update(self.base, self._runner, stream, load, decide, store, attempts, query=matches)
+        distinct = list(dict.fromkeys(items)) or [Match()]  # an empty query selects every event too
+        return await update(
+            self.base,
+            self._runner,
+            stream,
+            load,
+            decide,
+            store,
+            attempts,
+            query=distinct,
+            matched_by=partial(self._matched_by, distinct),
+        )
+
+    def _matched_by(self, query: Sequence[Match], decision: Decision[V]) -> list[Match]:
+        """The items that the decision's events match."""
+        types = {event.type for event in self._events(decision.values, None)}
+        labels = labels_of("labels", decision.labels)
+        return [item for item in query if any(matches([item], labels, type_) for type_ in types)]
 
     def _timers(self, timers: Any) -> Any:
         """The timers with events in the place of values. The store rejects an invalid argument."""

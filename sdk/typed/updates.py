@@ -22,6 +22,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.labels import Match
+from allsource.storage.model.partition import tag_of
 from allsource.storage.model.timer_rules.timed_append import TIMERS_UNCHANGED
 from allsource.storage.model.timers import Timer
 from allsource.typed import command_queue
@@ -77,6 +78,7 @@ async def update(
     attempts: int,
     *,
     query: Sequence[Match] = (),
+    matched_by: Callable[[Decision[V]], Iterable[Match]] = lambda _: (),
 ) -> AppendResult | None:
     """`load` returns the state, and the expectation under which `append` stores a decision on that state.
     If it returns a result instead, the command was run before.
@@ -86,24 +88,31 @@ async def update(
     A command with a `query` runs beside other such commands. If it did, its conflict does not count,
     because one of them may be the cause. After the first such conflict, it waits for the repeated commands
     that have one of its matches, and after the second for all commands on the stream.
+
+    `matched_by` returns the items of the query that a decision's own events match. Commands that read and
+    write the same item always conflict, so after one conflict, later commands wait for that item at once.
     """
     whole_number("attempts", attempts)
     key, conflicts, uncounted = (runner.store_id, stream), 0, 0
+    # In one order, which prevents deadlocks.
+    item_keys = {match: (runner.store_id, tag_of(stream), match) for match in sorted(set(query))}
     while True:
         queues: list[command_queue.CommandQueue] = []
         is_shared = bool(query) and uncounted < 2
         try:
-            for match in sorted(set(query)) if uncounted == 1 else ():  # one order prevents deadlocks
-                queues.append(await command_queue.enter((key, match), runner.new_waiter, is_shared=False))
+            for item_key in item_keys.values():
+                if uncounted == 1 or command_queue.is_contended(item_key):
+                    queues.append(await command_queue.enter(item_key, runner.new_waiter, is_shared=False))
             queues.append(await command_queue.enter(key, runner.new_waiter, is_shared=is_shared))
             if isinstance(loaded := await load(), AppendResult):
                 return loaded
             state, expectation = loaded
-            decided: Any = decide(state)
-            decision = _decision_of(await decided if inspect.isawaitable(decided) else decided)
+            decision = await _decision_of(decide(state))
             try:
                 return await _store(base, stream, append, decision, expectation)
             except (WrongExpectedVersion, ConditionFailed):
+                for match in matched_by(decision):
+                    command_queue.note_conflict(item_keys[match])
                 if is_shared and queues[-1].has_overlap:
                     uncounted += 1
                     continue
@@ -120,7 +129,9 @@ async def update(
         await runner.sleep(backoff_s(conflicts - 1, _FIRST_WAIT_S, _LONGEST_WAIT_S, random.random()))
 
 
-def _decision_of(decided: Any) -> Decision[Any]:
+async def _decision_of(decided: Any) -> Decision[Any]:
+    if inspect.isawaitable(decided):
+        decided = await decided
     return decided if isinstance(decided, Decision) else Decision([] if decided is None else decided)
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -16,6 +17,8 @@ from tests.waiting import DEADLINE_S, until
 @pytest.fixture(autouse=True)
 def no_queue_is_left(monkeypatch):
     monkeypatch.setattr(command_queue, "HELD_MAX_S", DEADLINE_S)
+    monkeypatch.setattr(command_queue, "CONTENDED_S", DEADLINE_S)
+    monkeypatch.setattr(command_queue, "_contended_until", OrderedDict())
     before = set(command_queue._queues)
     yield
     assert set(command_queue._queues) <= before
@@ -101,6 +104,57 @@ async def test_updates_whose_queries_overlap_cause_each_other_no_failure(base):
 
     await asyncio.gather(*map(enrol, "abcdef"))
     assert [value.amount for value, _ in await orders.read_stream("{t}s")] == list(range(18))
+
+
+async def conflict(orders, query, label):
+    """Run an update that is overtaken once."""
+    rivals = [OrderPaid(0)]
+
+    async def decide(_):
+        if rivals:
+            await orders.append("{t}rival", rivals.pop(), labels=[label])
+        return Decision(OrderPaid(0), labels=[label])
+
+    await orders.update("{t}s", query, decide)
+
+
+@pytest.mark.parametrize("stream", ["{{t}}s", "{{t}}{}"], ids=["one stream", "a stream each"])
+async def test_updates_of_an_item_that_has_just_conflicted_decide_once(base, stream):
+    orders, seen = Typed(base, order_types()), []
+
+    async def enrol(student):
+        async def decide(taken):
+            seen.append(len(taken))
+            await asyncio.sleep(0)
+            return Decision(OrderPaid(1), labels=["course", student])
+
+        for _ in range(3):
+            await orders.update(stream.format(student), [Match(["course"]), Match([student])], decide)
+
+    await conflict(orders, Match(["course"]), "course")
+    await asyncio.gather(*map(enrol, "abcd"))
+    assert seen == list(range(2, 14))
+
+
+@pytest.mark.parametrize("why", ["it was only read", "the conflict is old"])
+async def test_updates_that_share_an_item_decide_side_by_side_after_a_conflict(base, monkeypatch, why):
+    orders, all_decide = Typed(base, order_types()), asyncio.Barrier(3)
+    if why == "the conflict is old":
+        monkeypatch.setattr(command_queue, "CONTENDED_S", 0)
+    await conflict(orders, [Match(["rules"]), Match(["z"])], "z" if why == "it was only read" else "rules")
+
+    async def decide(_):
+        await all_decide.wait()
+
+    async with asyncio.timeout(DEADLINE_S / 2):
+        await asyncio.gather(*[orders.update("{t}s", Match(["rules"]), decide) for _ in range(3)])
+
+
+def test_old_conflicts_are_forgotten(monkeypatch):
+    monkeypatch.setattr(command_queue, "CONTENDED_S", 0)
+    for key in range(10):
+        command_queue.note_conflict(key)
+    assert list(command_queue._contended_until) == [9]
 
 
 def test_blocking_updates_decide_in_their_own_threads_and_cause_each_other_no_failure():
