@@ -17,6 +17,7 @@ snapshot_store  stores, finds and deletes snapshots
 blocking        `BlockingAggregate` and `BlockingTyped`
 commands        the idempotency keys of commands
 updates         the loop that loads, decides and appends, and its `Decision`
+matching_events reads the events that `Typed.update` decides on
 command_queue   lets the commands of one process on one stream wait for each other
 runners         waiting as a task, or as a thread
 bases           one interface to a client and a repository

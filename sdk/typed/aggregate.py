@@ -103,7 +103,7 @@ class Aggregate(Generic[S, V]):
         """
         check_stream_id(stream)
         expected, events = parse_expected(expected_version), self._events
-        command = keyed_command(events, stream, key, fingerprint, attempts)
+        command = keyed_command(events.base, stream, key, fingerprint, attempts)
 
         async def load() -> Loaded[S] | AppendResult:
             try:
@@ -120,11 +120,12 @@ class Aggregate(Generic[S, V]):
             return loaded
 
         def store(decision: Decision[V], version: int) -> Awaitable[AppendResult]:
-            return events.append(stream, **vars(decision), expected_version=version)
+            def append(decision: Decision[V]) -> Awaitable[AppendResult]:
+                return events.append(stream, **vars(decision), expected_version=version)
 
-        return await update(
-            events.base, events._runner, stream, load, decide, command.store if command else store, attempts
-        )
+            return command.store(events._encoded(decision), append) if command else append(decision)
+
+        return await update(events.base, events._runner, stream, load, decide, store, attempts)
 
     async def take(self, stream: str) -> Loaded[S]:
         """Like `load`, but always take a snapshot, unless the newest one has this version. Raises

@@ -80,10 +80,17 @@ class BlockingTyped(Generic[V]):
         query: Match | Iterable[Match],
         decide: Callable[[list[V]], Decided[V]],
         *,
+        last: int | None = None,
+        key: str | None = None,
+        fingerprint: str | bytes | None = None,
         attempts: int = ATTEMPTS,
     ) -> AppendResult | None:
         """See `Typed.update`. `decide` is a plain function, and runs in the caller's thread."""
-        return _completed(self._target.update(stream, query, decide, attempts=attempts))
+        return _completed(
+            self._target.update(
+                stream, query, decide, last=last, key=key, fingerprint=fingerprint, attempts=attempts
+            )
+        )
 
     @parameters_of(Typed[Any].append)
     def append(self, *arguments: Any, **options: Any) -> AppendResult:

@@ -1,4 +1,4 @@
-"""The idempotency keys of `Aggregate.update`.
+"""The idempotency keys of `Aggregate.update` and `Typed.update`.
 
 A key determines the id of the first event that its call appends. A store indexes that id, so it knows the
 key for as long as it knows the event, and no other record is needed. A digest of the call's fingerprint is
@@ -10,9 +10,10 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import msgspec
 
@@ -22,6 +23,7 @@ from allsource.storage.model.appends.append_context import members_of
 from allsource.storage.model.appends.stored_ids import StoredPart
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import (
+    ConditionFailed,
     EventIdConflict,
     EventsDeleted,
     InvalidRequest,
@@ -34,8 +36,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event, NewEvent
-from allsource.typed.bases import pages, read_page
-from allsource.typed.store import Typed
+from allsource.typed.bases import Base, pages, read_page
 from allsource.typed.updates import Decision
 
 R = TypeVar("R")
@@ -44,6 +45,8 @@ _GENERATED_VERSION = 7
 """The UUID version of an id that allsource has generated."""
 FINGERPRINT = "command_fingerprint"
 """The key in an event's metadata."""
+_CONFLICTS = (WrongExpectedVersion, ConditionFailed, EventIdConflict, TimerFired)
+"""The store checks these after it has looked for the ids, so they also resolve an earlier attempt."""
 
 
 class KeyReused(Rejected):
@@ -62,12 +65,10 @@ def id_of_key(stream: str, key: object) -> bytes:
 
 
 class KeyedCommand:
-    """One call of `Aggregate.update` that has a key."""
+    """One call of an `update` that has a key."""
 
-    def __init__(
-        self, events: Typed[Any], stream: str, key: object, fingerprint: object, attempts: int
-    ) -> None:
-        self._events, self._stream, self._attempts = events, stream, attempts
+    def __init__(self, base: Base, stream: str, key: object, fingerprint: object, attempts: int) -> None:
+        self._base, self._stream, self._attempts = base, stream, attempts
         self._id = id_of_key(stream, key)
         self._fingerprint = None if fingerprint is None else _digest(self._id, fingerprint)
 
@@ -86,27 +87,27 @@ class KeyedCommand:
         return _own_result(self._stream, stored)
 
     async def _look_up(self, *other_ids: bytes) -> StoredPart | None:
-        look_up = partial(self._events.base.lookup, self._stream, [self._id, *other_ids])
+        look_up = partial(self._base.lookup, self._stream, [self._id, *other_ids])
         return (await resolving(look_up, self._attempts)).get(self._id)
 
     async def _ids_stored_with(self, stored: StoredPart) -> list[bytes]:
         """The ids of the next events that may belong to the same append, because they have its time."""
         ids: list[bytes] = []
         with suppress(EventsDeleted, NotFound, StreamDeleted):
-            async for page in pages(
-                self._events.base, self._stream, stored.last_version + 1, False, STREAMS_MAX
-            ):
+            async for page in pages(self._base, self._stream, stored.last_version + 1, False, STREAMS_MAX):
                 ids += [event.id for event in page if event.timestamp_us == stored.result.timestamp_us]
         return ids
 
-    async def store(self, decision: Decision[Any], version: int) -> AppendResult:
-        """Append the decision, unless another call with the key is first. Raises `KeyReused`."""
-        values = self._events._events(decision.values, decision.metadata)
+    async def store(
+        self, decision: Decision[Any], append: Callable[[Decision[Any]], Awaitable[AppendResult]]
+    ) -> AppendResult:
+        """Append the decision, unless another call with the key is first. Raises `KeyReused`.
+
+        The decision must have events in the place of values, because a retry needs the same ids."""
+        values = list(cast("list[NewEvent]", decision.values))
         values[:1] = map(self._as_first, values[:1])
-        options = vars(decision) | {"values": values, "metadata": None, "expected_version": version}
-        options["timers"] = self._events._timers(decision.timers)  # a retry must have the same ids
         try:
-            result = await resolving(partial(self._events.append, self._stream, **options), self._attempts)
+            result = await resolving(partial(append, replace(decision, values=values)), self._attempts)
         except EventIdConflict:
             if (stored := await self.earlier_result()) is None:
                 raise
@@ -133,7 +134,7 @@ class KeyedCommand:
             return
         stored = ""
         with suppress(NotFound, StreamDeleted, ValueError):
-            page = await read_page(self._events.base, self._stream, from_version=version, limit=1)
+            page = await read_page(self._base, self._stream, from_version=version, limit=1)
             for event in page.events:
                 stored = msgspec.json.decode(
                     (members_of(event.metadata) or {}).get(FINGERPRINT, b""), type=str
@@ -149,10 +150,10 @@ class KeyedCommand:
 
 
 def keyed_command(
-    events: Typed[Any], stream: str, key: object, fingerprint: object, attempts: int
+    base: Base, stream: str, key: object, fingerprint: object, attempts: int
 ) -> KeyedCommand | None:
     """None for a call without a key, whose fingerprint is ignored. Raises `InvalidRequest`."""
-    return None if key is None else KeyedCommand(events, stream, key, fingerprint, attempts)
+    return None if key is None else KeyedCommand(base, stream, key, fingerprint, attempts)
 
 
 def _own_result(stream: str, stored: StoredPart) -> AppendResult:
@@ -187,7 +188,7 @@ async def resolving(append: Callable[[], Awaitable[R]], attempts: int) -> R:
         except OutcomeUnknown as error:
             unknown = error
         except Rejected as error:
-            if unknown is None or isinstance(error, WrongExpectedVersion | EventIdConflict | TimerFired):
+            if unknown is None or isinstance(error, _CONFLICTS):
                 raise
             if not isinstance(error, Unavailable):  # it says nothing about the earlier attempt
                 break

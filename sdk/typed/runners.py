@@ -1,12 +1,13 @@
-"""How `Aggregate` waits: as a task of an event loop, or by blocking its thread (`blocking`)."""
+"""How a command waits: as a task of an event loop, or by blocking its thread (`blocking`)."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from typing import Any, TypeVar
 
+from allsource.storage.concurrency.tasks import for_each
 from allsource.typed.command_queue import TaskWaiter, ThreadWaiter, Waiter
 
 _T = TypeVar("_T")
@@ -30,6 +31,9 @@ class Runner:
         one, other = await asyncio.gather(first(), second())
         return one, other
 
+    async def for_each(self, items: Collection[_T], act: Callable[[_T], Awaitable[None]]) -> None:
+        await for_each(items, act)
+
 
 class ThreadRunner(Runner):
     """Runs calls on a blocking store. Its coroutines never suspend."""
@@ -43,3 +47,7 @@ class ThreadRunner(Runner):
         self, first: Callable[[], Coroutine[Any, Any, _T]], second: Callable[[], Coroutine[Any, Any, _U]]
     ) -> tuple[_T, _U]:
         return await first(), await second()
+
+    async def for_each(self, items: Collection[_T], act: Callable[[_T], Awaitable[None]]) -> None:
+        for item in items:
+            await act(item)

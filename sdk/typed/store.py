@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, nullcontext
+from dataclasses import replace
 from functools import partial
 from types import TracebackType
 from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar, overload
@@ -22,7 +23,9 @@ from allsource.storage.model.reads.notices import Notice
 from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 from allsource.typed.bases import Base, append, checked_base, pages
+from allsource.typed.commands import keyed_command
 from allsource.typed.equal_retries import as_stored
+from allsource.typed.matching_events import read_all, read_newest
 from allsource.typed.registry import EventTypes, Recorded, UnreadableEvent
 from allsource.typed.runners import Runner
 from allsource.typed.updates import ATTEMPTS, Decide, Decision, update
@@ -232,33 +235,44 @@ class Typed(Generic[V]):
         query: Match | Iterable[Match],
         decide: Decide[list[V], V],
         *,
+        last: int | None = None,
+        key: str | None = None,
+        fingerprint: str | bytes | None = None,
         attempts: int = ATTEMPTS,
     ) -> AppendResult | None:
         """Read the values that match `query` under the stream's `{tag}`, pass them to `decide`, and append
         its result to the stream unless another event has matched meanwhile. Otherwise start again. A type
         in `query` includes its former names.
 
-        `decide` and the result are as in `Aggregate.update`. The last of `attempts` conflicts raises
-        `ConditionFailed`. Calls run side by side, and wait for each other after a conflict.
+        With `last`, `decide` gets only the newest `last` events of each item of the query, oldest first and
+        each once. Any new event that matches is still a conflict.
+
+        `decide`, `key`, `fingerprint` and the result are as in `Aggregate.update`, so a repeated call must
+        name the same stream. The last of `attempts` conflicts raises `ConditionFailed`. Calls run side by
+        side, and wait for each other after a conflict.
         """
         check_stream_id(stream)
         tag, items = tag_of(stream), query_of("query", query)
         if not tag:
             raise InvalidRequest(f"a query applies under a {{tag}}, and stream {stream!r} has none")
+        count = None if last is None else whole_number("last", last)
+        command = keyed_command(self.base, stream, key, fingerprint, attempts)
         renames = self.types._renames
-        widened = renames.widened(items)
 
-        async def load() -> tuple[list[V], Condition]:
-            page = await self.base.read_tag(tag, query=widened, limit=None)
-            condition = Condition(items, page.last_number, history=page.history)
-            events = [event for event in page.events if renames.matches(event, items)]
-            return [self.types.to_value(event) for event in events], condition
+        async def load() -> tuple[list[V], Condition] | AppendResult:
+            if count is None:
+                found = await read_all(self.base, renames, tag, items)
+            else:
+                found = await read_newest(self.base, self._runner, renames, tag, items, count)
+            # After the read, because `decide` must not see this command's events.
+            if command and (stored := await command.earlier_result()):
+                return stored
+            values = [self.types.to_value(event) for event in found.events]
+            return values, Condition(items, found.last_number, history=found.history)
 
-        async def store(decision: Decision[V], condition: Condition) -> AppendResult:
-            try:
-                return await self.append(stream, **vars(decision), fail_if=condition)
-            except UpgradeRequired:  # in a rolling upgrade, the leader may now run release 0.4
-                return await self.append(stream, **vars(decision), fail_if=condition._replace(history=None))
+        def store(decision: Decision[V], condition: Condition) -> Awaitable[AppendResult]:
+            append = partial(self._append_unless, condition, stream)
+            return command.store(self._encoded(decision), append) if command else append(decision)
 
         distinct = list(dict.fromkeys(items)) or [Match()]  # an empty query selects every event too
         return await update(
@@ -272,6 +286,19 @@ class Typed(Generic[V]):
             query=distinct,
             matched_by=partial(self._matched_by, distinct),
         )
+
+    async def _append_unless(
+        self, condition: Condition, stream: str, decision: Decision[V]
+    ) -> AppendResult:
+        try:
+            return await self.append(stream, **vars(decision), fail_if=condition)
+        except UpgradeRequired:  # in a rolling upgrade, the leader may now run release 0.4
+            return await self.append(stream, **vars(decision), fail_if=condition._replace(history=None))
+
+    def _encoded(self, decision: Decision[V]) -> Decision[V]:
+        """The decision with events in the place of its values and of its timers' values."""
+        events = self._events(decision.values, decision.metadata)
+        return replace(decision, values=events, timers=self._timers(decision.timers), metadata=None)
 
     def _matched_by(self, query: Sequence[Match], decision: Decision[V]) -> list[Match]:
         """The items that the decision's events match."""

@@ -263,8 +263,13 @@ async def take_seat(world: World, stream: str, then: str) -> None:
     query, (other,) = [Match([SEATS[stream]])], SEATS.keys() - {stream}
     known = world.model.streams.get(other, Stream())
     check = StreamAppend(other, [], known.version if known.state == "open" else "no_stream")
-    condition = Condition(query, (await world.client.read_tag("hall", query=query)).last_number)
+    page = await world.client.read_tag("hall", query=query)
+    condition = Condition(query, page.last_number)
     may_expire = world.model.policy_of(stream) is not None
+    newest: list[bytes] = []
+    await Typed(world.client, binary_types()).update(stream, query, newest.extend, last=1)
+    is_newest = newest == [event.data for event in page.events[-1:]]
+    require(is_newest or may_expire, f"with last=1, an update of {stream} gets {newest}")
     for is_first in (True, False):
         events = [new_event(world, TYPES[0], world.random.randbytes(16))]
         labels = (world.random.randbytes(16).hex(), SEATS[stream])
