@@ -345,6 +345,7 @@ class Client(ClientWrites):
             find_id=self._find_id,
             can_move=bool(self._database),
             saves=self._saves,
+            address=self._database or frozenset(self._seeds),
         )
 
     async def _find_id(self, partition: int, event_id: bytes) -> list[Event]:

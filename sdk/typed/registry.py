@@ -471,7 +471,7 @@ class EventTypes(Generic[V]):
         cannot be decoded counts as a failure of the handler. With `notices`, a value can be a `Notice`.
 
         The consumer's `types` and `not_types` also apply to the former names of those types. A consumer
-        with either closes the registry when it starts to run or rebuild.
+        with either closes the registry when it starts to run or rebuild, and warns of unknown `types`.
         """
 
         def values_of(given: Event | list[Event]) -> Any:

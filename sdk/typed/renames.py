@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from difflib import get_close_matches
 
 from allsource.storage.model.errors import TooLarge
 from allsource.storage.model.events import Event
@@ -34,7 +35,25 @@ class Renames:
             if any(len(each) > 1 for each in versions.values())
         }
         self._version_of = version_of
+        self._known = frozenset(names)
         self._reported: set[str] = set()
+        self._reported_unknown: set[tuple[str, str]] = set()
+
+    def report_unknown(self, types: Collection[str], subject: str) -> None:
+        """Warn once of each type that has no class and no upcaster. `subject` says what names them."""
+        for type_ in types:
+            if type_ not in self._known and (subject, type_) not in self._reported_unknown:
+                self._reported_unknown.add((subject, type_))
+                similar = get_close_matches(type_, self._known, n=1)
+                _log.warning(
+                    "%s names the event type %r, which is not registered. If it is misspelt, the events that"
+                    " were meant are passed over. %s",
+                    *(
+                        subject,
+                        type_,
+                        f"Did you mean {similar[0]!r}?" if similar else "Correct or register it",
+                    ),
+                )
 
     def former(self, types: Collection[str], not_types: Collection[str] = ()) -> tuple[str, ...]:
         """The other stored names whose events can pass this filter. Warns once about a former name that the

@@ -258,6 +258,8 @@ class Typed(Generic[V]):
         count = None if last is None else whole_number("last", last)
         command = keyed_command(self.base, stream, key, fingerprint, attempts)
         renames = self.types._renames
+        for item in items:
+            renames.report_unknown(item.types, "a query of Typed.update")
 
         async def load() -> tuple[list[V], Condition] | AppendResult:
             if count is None:

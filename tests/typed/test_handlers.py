@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from allsource.client import Backoff, Context, InvalidRequest, NewEvent, Notice
+from allsource.client import Backoff, Context, InvalidRequest, Match, NewEvent, Notice
 from allsource.testing.node import MemoryNode
 from allsource.typed import Recorded, Typed
 from tests.typed.orders import OrderPaid, OrderPlaced, order_types
@@ -100,3 +100,21 @@ def test_a_handler_takes_notices(allsource_node: MemoryNode, options: dict[str, 
         client.delete("order-1")
         purge.run()
     assert handled == [Notice("delete", "order-1", 2, (), forever=False)]
+
+
+async def test_a_type_that_the_registry_does_not_know_causes_one_warning(allsource_node, caplog) -> None:
+    types, names = order_types(), ["OrderPayed", "OrderPlaced", "OrderCreated"]
+    async with allsource_node.client(timeout_s=60) as client:
+
+        @client.consumer("billing", types=names, not_types=["OfAnotherService"])
+        @types.handler
+        async def bill(order: Any, context: Context) -> None: ...
+
+        for _ in range(2):
+            bill.stop()
+            await bill.run()
+            await Typed(client, types).update("{t}s", Match(types=names), lambda _: None)
+    of_group, of_query = [each for each in caplog.messages if "not registered" in each]
+    assert "group billing" in of_group
+    assert "Typed.update" in of_query
+    assert all("'OrderPayed'" in each and "'OrderPaid'?" in each for each in (of_group, of_query))

@@ -27,6 +27,7 @@ from allsource.client.consuming.ordered_worker import OrderedWorker
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.positions import Positions, mark_positions
 from allsource.client.consuming.retry import RetryAbandoned, aligned, pause, persist
+from allsource.client.consuming.shared_names import checking_group_name
 from allsource.client.consuming.shared_state import Backlog, SharedState
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.errors import ClientClosed, HandlerFailed
@@ -312,7 +313,8 @@ class Consumer(Generic[_H]):
         watching = asyncio.create_task(self._shared.watch(self._troubles, self._backlogs))
         probing = asyncio.create_task(self._shared.database.watch())
         try:
-            await self._work()
+            with checking_group_name(self._access.address, self._options.group, self.handler):
+                await self._work()
         finally:
             watching.cancel()
             probing.cancel()

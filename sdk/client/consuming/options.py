@@ -105,6 +105,10 @@ class TypeNames(Protocol):
         """The other stored names whose events can pass this filter."""
         ...
 
+    def report_unknown(self, types: Collection[str], subject: str) -> None:
+        """Warn of the types that the handler cannot decode. `subject` says what names them."""
+        ...
+
     def passes(self, event: Event, types: Collection[str], not_types: Collection[str]) -> bool:
         """Whether an event that was selected by its stored name passes this filter."""
         ...
@@ -145,6 +149,7 @@ class Options(NamedTuple):
         if self.names is not None or find_names is None or not (selection.types or selection.not_types):
             return self
         names: TypeNames = find_names()
+        names.report_unknown(selection.types, f"the filter of group {self.group}")
         former = names.former(selection.types, selection.not_types)
         widened = selection._replace(types=selection.types + former)
         return self._replace(selection=widened, names=names, former_types=former)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Hashable, Iterable
 from typing import NamedTuple, Protocol
 
 from allsource.client.consuming.isolation import PROCESS, Isolation
@@ -81,3 +81,5 @@ class Access(NamedTuple):
     """Whether the store is a database, which `allsource move` can take to a cluster."""
     saves: Saves | None = None
     """Shared by the consumers of one client."""
+    address: Hashable = None
+    """Equal for the clients that were given the same store."""

@@ -1,0 +1,74 @@
+"""Warns of different handlers that run under one group name in this process.
+
+Members of a group divide its events, so each such handler misses some. Several members with one handler are
+normal, and a factory makes a new function for each. Handlers are therefore compared by their code.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from allsource.client.consuming.log import LOG
+
+
+class _Member(NamedTuple):
+    store: Hashable
+    group: str
+    code: frozenset[object]
+    handler_name: str
+
+
+_running: dict[object, _Member] = {}
+"""Each blocking client has a thread of its own, so readers take a copy."""
+
+
+@contextmanager
+def checking_group_name(store: Hashable, group: str, handler: object) -> Iterator[None]:
+    """Count the handler as running in the block, and warn if the group has another one."""
+    token, code = object(), set[object]()
+    _collect_code(handler, code)
+    own = _running[token] = _Member(store, group, frozenset(code), _name_of(handler))
+    try:
+        for other in _running.copy().values():
+            if (other.store, other.group) == (store, group) and other.code != own.code:
+                LOG.get().warning(
+                    "group %s has two different handlers in this process, %s and %s. They divide its"
+                    " events, so each misses some. Give each handler a group name of its own",
+                    *(group, other.handler_name, own.handler_name),
+                )
+                break
+        yield
+    finally:
+        del _running[token]
+
+
+def _collect_code(handler: Any, found: set[object]) -> None:
+    """Add the code and the classes that make up a handler. It includes the functions in a closure, because
+    all results of a decorator without `wraps` have the same code."""
+    handler = inspect.unwrap(handler)
+    if isinstance(handler, partial):
+        _collect_code(handler.func, found)
+    elif inspect.ismethod(handler):
+        owner = handler.__self__
+        found.add(owner if isinstance(owner, type) else type(owner))
+        _collect_code(handler.__func__, found)
+    elif not inspect.isfunction(handler):
+        found.add(type(handler))
+    elif handler.__code__ not in found:
+        found.add(handler.__code__)
+        for cell in handler.__closure__ or ():
+            with suppress(ValueError):  # the variable has no value yet
+                if inspect.isfunction(held := cell.cell_contents) or inspect.ismethod(held):
+                    _collect_code(held, found)
+
+
+def _name_of(handler: Any) -> str:
+    handler = inspect.unwrap(handler)
+    if isinstance(handler, partial):
+        return _name_of(handler.func)
+    named = handler if hasattr(handler, "__qualname__") else type(handler)
+    return f"{getattr(named, '__module__', '')}.{named.__qualname__}"

@@ -1,0 +1,78 @@
+"""Different handlers under one group name cause a warning, and several members of one handler do not."""
+
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import pytest
+
+from allsource.client.consuming.shared_names import checking_group_name
+from allsource.testing.node import MemoryNode
+from tests.typed.orders import order_types
+from tests.waiting import wait_until
+
+WARNING = "two different handlers"
+
+
+def invoices(event, context): ...
+
+
+def revenue(event, context): ...
+
+
+def decorated(handler):
+    return lambda *arguments: handler(*arguments)
+
+
+def from_a_factory(table):
+    return lambda event, context: table.append(event)
+
+
+class Projection:
+    def handle(self, event, context): ...
+
+
+class Totals(Projection):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "differ"),
+    [
+        (invoices, revenue, True),
+        (order_types().handler(invoices), order_types().handler(revenue), True),
+        (decorated(invoices), decorated(revenue), True),
+        (partial(invoices), partial(revenue), True),
+        (Projection().handle, Totals().handle, True),
+        (invoices, invoices, False),
+        (order_types().handler(invoices), order_types().handler(invoices), False),
+        (from_a_factory([]), from_a_factory([]), False),
+        (Totals().handle, Totals().handle, False),
+    ],
+)
+def test_handlers_are_compared_by_their_code(one, other, differ, caplog):
+    with checking_group_name("store", "g", one), checking_group_name("store", "g", other):
+        assert (WARNING in caplog.text) == differ
+
+
+def test_another_group_another_store_and_a_successor_are_no_conflict(caplog):
+    with checking_group_name("store", "g", invoices):
+        for store, group in (("store", "h"), ("other", "g")):
+            with checking_group_name(store, group, revenue):
+                pass
+    with checking_group_name("store", "g", revenue):
+        assert WARNING not in caplog.text
+
+
+def test_the_warning_names_the_handlers_of_two_clients_and_both_run(caplog):
+    with MemoryNode(partitions=2) as node, node.blocking_client() as one, node.blocking_client() as other:
+        members = one.consumer("g")(invoices), other.consumer("g")(revenue)
+        with ThreadPoolExecutor(2) as threads:
+            runs = [threads.submit(member.run) for member in members]
+            try:
+                wait_until(lambda: all(member.partitions for member in members))
+            finally:
+                for member in members:
+                    member.stop()
+        assert [run.result() for run in runs] == [None, None]
+    warning = next(each for each in caplog.messages if WARNING in each)
+    assert all(name in warning for name in ("group g", ".invoices", ".revenue"))
