@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from difflib import get_close_matches
 
 from allsource.storage.model.errors import TooLarge
 from allsource.storage.model.events import Event
@@ -44,15 +43,10 @@ class Renames:
         for type_ in types:
             if type_ not in self._known and (subject, type_) not in self._reported_unknown:
                 self._reported_unknown.add((subject, type_))
-                similar = get_close_matches(type_, self._known, n=1)
                 _log.warning(
-                    "%s names the event type %r, which is not registered. If it is misspelt, the events that"
-                    " were meant are passed over. %s",
-                    *(
-                        subject,
-                        type_,
-                        f"Did you mean {similar[0]!r}?" if similar else "Correct or register it",
-                    ),
+                    "%s names the event type %r, which is not registered. If it is misspelt, the events"
+                    " that were meant are passed over. Correct the name, or register the type",
+                    *(subject, type_),
                 )
 
     def former(self, types: Collection[str], not_types: Collection[str] = ()) -> tuple[str, ...]:

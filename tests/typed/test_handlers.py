@@ -117,4 +117,4 @@ async def test_a_type_that_the_registry_does_not_know_causes_one_warning(allsour
     of_group, of_query = [each for each in caplog.messages if "not registered" in each]
     assert "group billing" in of_group
     assert "Typed.update" in of_query
-    assert all("'OrderPayed'" in each and "'OrderPaid'?" in each for each in (of_group, of_query))
+    assert all("'OrderPayed'" in each for each in (of_group, of_query))

@@ -1,6 +1,6 @@
 """Different handlers under one group name cause a warning, and several members of one handler do not."""
 
-from concurrent.futures import ThreadPoolExecutor
+import asyncio
 from functools import partial
 
 import pytest
@@ -8,7 +8,7 @@ import pytest
 from allsource.client.consuming.shared_names import checking_group_name
 from allsource.testing.node import MemoryNode
 from tests.typed.orders import order_types
-from tests.waiting import wait_until
+from tests.waiting import until
 
 WARNING = "two different handlers"
 
@@ -63,16 +63,15 @@ def test_another_group_another_store_and_a_successor_are_no_conflict(caplog):
         assert WARNING not in caplog.text
 
 
-def test_the_warning_names_the_handlers_of_two_clients_and_both_run(caplog):
+async def test_the_warning_names_the_handlers_of_two_clients_and_both_run(caplog):
     with MemoryNode(partitions=2) as node, node.blocking_client() as one, node.blocking_client() as other:
         members = one.consumer("g")(invoices), other.consumer("g")(revenue)
-        with ThreadPoolExecutor(2) as threads:
-            runs = [threads.submit(member.run) for member in members]
-            try:
-                wait_until(lambda: all(member.partitions for member in members))
-            finally:
-                for member in members:
-                    member.stop()
-        assert [run.result() for run in runs] == [None, None]
+        runs = asyncio.gather(*[asyncio.to_thread(member.run) for member in members])
+        try:
+            await until(lambda: all(member.partitions for member in members))
+        finally:
+            for member in members:
+                member.stop()
+            await runs
     warning = next(each for each in caplog.messages if WARNING in each)
     assert all(name in warning for name in ("group g", ".invoices", ".revenue"))
