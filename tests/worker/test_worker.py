@@ -18,6 +18,9 @@ import pytest
 
 from allsource.cli.app import run
 from allsource.client import Backoff, BlockingClient, Client, InvalidRequest, NewEvent
+from allsource.storage.groups.group_records import defining
+from allsource.storage.model.stream_names.group_filter import Definition, GroupFilter
+from allsource.storage.model.stream_names.groups import stream_of_group
 from allsource.testing.node import MemoryNode
 from allsource.worker import run_worker
 from allsource.worker.health import health_address
@@ -158,6 +161,26 @@ def test_a_worker_is_not_ready_while_it_waits_for_its_database(node, port):
     table = Table()
     with node.blocking_client(timeout_s=60) as client:
         member = client.consumer("g", table=table, types=["None"])(print)
+        assert run_worker([member, Script(check)], health=str(port), stop_timeout_s=DEADLINE_S) == 0
+
+
+def test_a_worker_is_not_ready_while_it_waits_for_a_reset_of_the_filter(node, port):
+    def check():
+        def has_the_reason():
+            status, body = get(port, "ready")
+            assert status != 200
+            return "reset-filter g" in str(body)
+
+        wait_until(has_the_reason)
+        client.group("g").reset_filter()
+        wait_until(lambda: get(port, "ready")[0] == 200)
+
+    with node.blocking_client(timeout_s=60) as client:
+        narrow = GroupFilter(types=("A",))
+        client.append(
+            stream_of_group("g"), defining(Definition("", GroupFilter(), (narrow,)), paused=False)
+        )
+        member = client.consumer("g", types=narrow.types)(print)
         assert run_worker([member, Script(check)], health=str(port), stop_timeout_s=DEADLINE_S) == 0
 
 

@@ -109,6 +109,9 @@ class FilterCheck:
         self._version = -1
         """The version of the group's stream at which `_stored` was read."""
         self._action = ""
+        self.is_superseded = False
+        """Whether the group was widened from the member's filter, and no other member holds partitions. It
+        does not wait for `vacant_s`, because a deployment would take the member for ready meanwhile."""
 
     @property
     def may_work(self) -> bool:
@@ -145,6 +148,10 @@ class FilterCheck:
                 f" this member's ({self._own}) covers the other, so events would be skipped. Stop those"
                 " members first, deploy a filter that covers both, or use another group",
                 reason="filter_conflict",
+            )
+        if not share.paused:  # a paused group has no holders in any case
+            self.is_superseded = (
+                action != "work" and others != "busy" and stored.was_widened_from(self._own)
             )
         if new is not None and not await self._define(new, share):
             return True
@@ -252,7 +259,7 @@ class Consumer(Generic[_H]):
         self._fenced_by: dict[int, int] = {}
         self._failure: HandlerFailed | EventsDeleted | None = None
         self._is_running = False
-        self._has_start = self._has_group = False
+        self._has_start = self._has_group = self._is_superseded = False
         self._probed: object = None
         """Has `probe_database` for the handler's database, if the consumer has no table."""
         self._positions_of = positions_of
@@ -392,6 +399,7 @@ class Consumer(Generic[_H]):
                 with suppress(RetryAbandoned):
                     if await check.update(share):  # it also creates a deleted group that has members
                         self._wakeup.set()
+                    self._is_superseded = check.is_superseded
                     self._has_group = True
             if self._stop.is_set() and not self._worker_tasks:
                 return
@@ -595,8 +603,11 @@ def has_group(consumer: Consumer[Any]) -> bool:
 
 def waits_for(consumer: Consumer[Any]) -> str:
     """What keeps a running member from its work, if anything. Any thread may ask."""
-    if time.monotonic() - consumer._heard_at > SILENT_S:
+    if time.monotonic() - consumer._heard_at > SILENT_S or not consumer._has_group:
         return _store_of(consumer._access)
+    if consumer._is_superseded:
+        group = consumer._options.group
+        return f"a member with its wider filter, or for `allsource groups reset-filter {group}`"
     return "" if consumer._shared.database.error is None else "its database"
 
 

@@ -74,6 +74,10 @@ class Definition(msgspec.Struct, frozen=True):
         """Whether a member with this filter and order may handle events."""
         return self.filter is None or (wanted.covers(self.filter) and is_ordered == self.ordered)
 
+    def was_widened_from(self, wanted: GroupFilter) -> bool:
+        """Whether a wider filter has replaced this one."""
+        return any(wanted.covers(old) and old.covers(wanted) for old in self.widened_from)
+
 
 def definition_in(events: Iterable[Event]) -> Definition:
     """The definition in the first of these events. It is empty if that event holds none."""
@@ -136,6 +140,6 @@ def _decide_by_filter(
         return FilterDecision("conflict")
     if others != "vacant":
         return FilterDecision("wait")
-    if any(wanted.covers(old) and old.covers(wanted) for old in stored.widened_from):
+    if stored.was_widened_from(wanted):
         return FilterDecision("superseded")
     return FilterDecision("work", Definition(member, wanted))

@@ -80,6 +80,7 @@ async def test_only_the_wider_member_gets_partitions(client, order):
             events = await write(client, "both")
             state = await caught_up(client)
             assert (handled, state.members) == (events, (members[WIDE].member,))
+            await until(lambda: not consumer.waits_for(members[NARROW]), "the old member is ready")
 
 
 @pytest.mark.parametrize("has_table", [False, True])
@@ -117,14 +118,15 @@ async def test_a_group_returns_to_its_earlier_filter_only_on_request(client):
         async with running(member(client, types, handled)):
             await has_filter(client, types)
     events = await write(client, "rollback")
-    async with running(member(client, NARROW, handled)):
-        state = await until_state(client, lambda state: state.failures)
+    async with running(member(client, NARROW, handled)) as old:
+        state = await until_state(client, lambda state: consumer.waits_for(old) and state.failures)
+        assert "reset-filter g" in consumer.waits_for(old)
         assert (state.status, state.lag, handled) == ("stopped", len(events), set())
         assert "reset-filter g" in state.last_error
         await client.group("g").reset_filter()
         await has_filter(client, NARROW)
         await caught_up(client)
-        await until_state(client, lambda state: not state.failures)
+        await until_state(client, lambda state: not state.failures and not consumer.waits_for(old))
     assert handled == {event for event in events if event[1] in NARROW}
 
 
