@@ -11,6 +11,7 @@ import click
 import msgspec
 
 from allsource.cli.consumers.group_waits import TIMEOUT_MAX_S, with_progress
+from allsource.cli.consumers.skips import Skip, read_skips, skip_lines
 from allsource.cli.consumers.stuck_work import MAX_AGE_S, check_groups
 from allsource.cli.loop import run_loop
 from allsource.cli.options import (
@@ -210,7 +211,7 @@ def stream_(target: Target, stream: str, names: tuple[str, ...], as_json: bool) 
 
     standings = run_loop(ask())
     if as_json:
-        echo_json([standing._asdict() for standing in standings])
+        echo_json([each._asdict() | {"skipped_versions": each.skipped_versions} for each in standings])
     else:
         echo_table("", ("group", "state", "handled up to", "why"), list(map(_standing_row, standings)))
     return 0
@@ -226,10 +227,16 @@ def _standing_row(standing: StreamStanding) -> list[str]:
         "stream": f"behind stream {standing.blocking_stream}",
     }.get(standing.waits_for or status)
     discarded = pluralize(standing.discarded, "discarded event") if standing.discarded else ""
-    details = "; ".join(filter(None, (discarded, why, standing.error))) or "-"
+    skipped = ""
+    if standing.skipped_versions:
+        first, last = standing.skipped_versions
+        skipped = (
+            f"version {first} was skipped" if first == last else f"versions {first} to {last} were skipped"
+        )
+    details = "; ".join(filter(None, (skipped, discarded, why, standing.error))) or "-"
     return [
         standing.group,
-        status.replace("_", " "),
+        "skipped" if skipped and status == "handled" else status.replace("_", " "),
         "-" if status == "outside_filter" else handled,
         details,
     ]
@@ -240,17 +247,24 @@ def _standing_row(standing: StreamStanding) -> list[str]:
 @click.argument("name")
 @json_option()
 def show(target: Target, name: str, as_json: bool) -> int:
-    """Show a group's filter, failures and retries, and the partitions with work left.
+    """Show a group's filter, failures, retries and skips, and where it has work left.
 
     --json has the member, position and lag of every partition.
     """
-    state = _ask(target, name, lambda group: group.state(allow_partial=True))
+
+    async def ask(group: ConsumerGroup) -> tuple[GroupState, list[Skip]]:
+        state = await group.state(allow_partial=True)
+        return state, await read_skips(group._access, name, [each.partition for each in state.partitions])
+
+    state, skips = _ask(target, name, ask)
     if not as_json:
         _echo_state(state)
+        for line in skip_lines(skips):
+            say(line)
     errors = {each.partition: each.error for each in state.unavailable}
     _check_complete(errors, f"the state of group {name!r} is incomplete")
     if as_json:
-        echo_json(_as_json(state))
+        echo_json(_as_json(state) | {"skips": [skip._asdict() for skip in skips]})
     return 0
 
 

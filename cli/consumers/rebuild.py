@@ -9,11 +9,12 @@ from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 
 from allsource.cli.consumers.group_waits import TIMEOUT_MAX_S, with_progress
+from allsource.cli.consumers.skips import read_skips, skip_lines
 from allsource.cli.loop import run_loop
 from allsource.cli.options import NOTHING_CHANGED, confirm, dry_run_option, yes_option
 from allsource.cli.output import note, say, to_type
@@ -28,6 +29,7 @@ from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.worker.targets import Job, imported, load, start
 
 _POLL_S = 0.2
+_T = TypeVar("_T")
 
 
 @click.command()
@@ -84,6 +86,10 @@ async def _rebuild(
             await _check_deleted(job.value, job.consumer, skip_deleted=skip_deleted)
         if dry_run:
             say(f"group {job.name} would be emptied and rebuilt")
+            if skips := await _in_loop_of(job.value, read_skips(job.consumer._access, job.name)):
+                say("it would get its skipped events again; if the handler failed at them, fix it first")
+                for line in skip_lines(skips):
+                    say(line)
             say(NOTHING_CHANGED)
             return
         await _call(job.value.rebuild, clear, on_deleted="skip" if skip_deleted else "raise")
@@ -123,11 +129,11 @@ async def _check_deleted(given: Any, consumer: Consumer[Any], *, skip_deleted: b
             ) from None
 
 
-async def _in_loop_of(consumer: Any, work: Coroutine[Any, Any, None]) -> None:
+async def _in_loop_of(consumer: Any, work: Coroutine[Any, Any, _T]) -> _T:
     if not isinstance(consumer, BlockingConsumer):
         return await work
     try:
-        await in_own_thread(partial(consumer._thread.wait, work))
+        return await in_own_thread(partial(consumer._thread.wait, work))
     finally:
         consumer._threads.close()
 

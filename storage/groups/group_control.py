@@ -29,6 +29,7 @@ from allsource.storage.groups.group_records import (
     defining,
     discard_link,
     read_definition,
+    skipped_positions,
     subjects_of,
 )
 from allsource.storage.groups.parked_index import ParkedIndex
@@ -359,6 +360,7 @@ class GroupControl:
             [retry for retry in retries if retry is not None],
             [each for each in await current_failures(store, name, count) if each.partition in shared],
             deletions_stream(home, count),
+            await skipped_positions(store, name, home),
         )
         return await standing_of(store, stream, facts, notices)
 
@@ -443,7 +445,7 @@ class GroupControl:
                     return
 
     async def _skipped_range(self, partition: int, old: int, new: int, generation: int) -> list[Mark]:
-        """The marks that tell `wait_for` what a move from one position to another has passed over."""
+        """The marks that record what a move from one position to another has passed over."""
         names = skipped_marks(self.name)
         after, last = [await self._store.read_mark(partition, name) for name in names]
         deleted = await self._store.read_mark(partition, deleted_mark(self.name))

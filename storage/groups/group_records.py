@@ -33,8 +33,10 @@ from allsource.storage.model.stream_names.groups import (
     REPLAYED,
     attempted_position,
     attempts_mark,
+    deleted_mark,
     failures_stream,
     mark_of_group,
+    skipped_marks,
     stream_of_group,
 )
 from allsource.storage.model.times import as_datetime
@@ -226,6 +228,18 @@ def defining(definition: Definition, *, paused: bool) -> list[NewEvent]:
     paused."""
     created = NewEvent.json(CREATED, msgspec.to_builtins(definition))
     return [created, NewEvent.json(PAUSED)] if paused else [created]
+
+
+async def skipped_positions(store: GroupReader, group: str, partition: int) -> range:
+    """What the newest skip or forward reset has passed over in a partition, with the earlier ones that
+    adjoin it. A reset to an earlier position shortens the range, and a deletion or a rebuild ends it."""
+    after_name, last_name = skipped_marks(group)
+    last = await store.read_mark(partition, last_name)
+    if not last.position:
+        return range(0)
+    after = await store.read_mark(partition, after_name)
+    deleted = await store.read_mark(partition, deleted_mark(group))
+    return range(after.position + 1, last.position + 1) if deleted.position < last.generation else range(0)
 
 
 async def newest_deletion(store: GroupReader, links: str) -> Event | None:

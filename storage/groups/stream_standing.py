@@ -29,9 +29,7 @@ EXAMINED_MAX = 1000
 Standing: TypeAlias = Literal["handled", "waiting", "retrying", "parked", "failed", "outside_filter"]
 
 
-class StreamStanding(NamedTuple):
-    """Where a consumer group stands with a stream."""
-
+class _StandingFields(NamedTuple):
     group: str
     status: Standing
     handled_version: int
@@ -50,6 +48,14 @@ class StreamStanding(NamedTuple):
     """What a `waiting` stream waits for; empty if the group has just not got to it."""
     blocking_stream: str = ""
     """With `waits_for="stream"`, the stream whose event is being retried or has stopped a member."""
+
+
+class StreamStanding(_StandingFields):
+    """Where a consumer group stands with a stream. As a tuple, it lacks `skipped_versions`."""
+
+    skipped_versions: tuple[int, int] | None = None
+    """The first and the last version that a skip or a reset has passed over, if any. A group records only
+    the last skip of each partition."""
 
 
 class _Placed(Protocol):
@@ -76,6 +82,8 @@ class GroupFacts(NamedTuple):
     failures: Sequence[GroupFailure]
     deletions: str
     """The partition's deletion stream, which holds the notices."""
+    skipped: range
+    """The positions of the partition's last skip."""
 
 
 class NoticesAbout:
@@ -112,11 +120,13 @@ async def standing_of(
     handled."""
     try:
         standing, is_waiting = await _with_events(store, stream, group)
+        skipped = await _skipped_versions(store, stream, group, standing)
     except (NotFound, StreamDeleted) as missing:
         if not (notices := await _open_notices(store, about, group)):
             raise
         version = missing.details.get("deleted_at", 0)
         standing, is_waiting = StreamStanding(group.name, "handled", version, version), False
+        skipped = None
     else:
         notices = await _open_notices(store, about, group)
 
@@ -125,10 +135,23 @@ async def standing_of(
 
     standing = standing._replace(discarded=sum(map(is_about, group.letters.discarded.values())))
     if stuck := _stuck(standing, stream, group, is_about):
-        return stuck
-    if is_waiting or notices - group.letters.discarded.keys():
-        return _waiting(standing._replace(status="waiting"), group)
+        standing = stuck
+    elif is_waiting or notices - group.letters.discarded.keys():
+        standing = _waiting(standing._replace(status="waiting"), group)
+    standing.skipped_versions = skipped
     return standing
+
+
+async def _skipped_versions(
+    store: GroupReader, stream: str, group: GroupFacts, standing: StreamStanding
+) -> tuple[int, int] | None:
+    """The stream's versions in the last skip, from the first one that passes the filter."""
+    if not group.skipped or standing.status == "outside_filter":
+        return None
+    last = await _version_at(store, stream, group.skipped[-1], standing.handled_version)
+    before = await _version_at(store, stream, group.skipped[0] - 1, last)
+    first = await _next_wanted(store, stream, before + 1, group.filter) if before < last else 0
+    return (first, last) if 0 < first <= last else None
 
 
 async def _with_events(store: GroupReader, stream: str, group: GroupFacts) -> tuple[StreamStanding, bool]:

@@ -180,6 +180,7 @@ class GroupRoutes(ServiceRoutes):
         standings = await standings_of(store, stream, [_control(store, name) for name in names[:limit]])
         groups = [
             {key: None if value == "" else value for key, value in each._asdict().items()}
+            | {"skipped_versions": each.skipped_versions}
             for each in standings
         ]
         return _respond(

@@ -116,6 +116,10 @@ class GroupStanding(TypedDict):
     error: str | None
     waits_for: Literal["resume", "member", "database", "stream"] | None
     blocking_stream: str | None
+    skipped_versions: Annotated[
+        list[_Count] | None,
+        Meta(description="The first and the last version that the partition's last skip has passed over."),
+    ]
 
 
 class StandingList(TypedDict):

@@ -19,17 +19,13 @@ from allsource.storage.groups.group_records import (
     GroupReader,
     StoredMark,
     read_definition,
+    skipped_positions,
 )
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import AccessDenied, NotFound
 from allsource.storage.model.events import Event
 from allsource.storage.model.stream_names.group_filter import GroupFilter
-from allsource.storage.model.stream_names.groups import (
-    deleted_mark,
-    mark_of_group,
-    parked_stream,
-    skipped_marks,
-)
+from allsource.storage.model.stream_names.groups import mark_of_group, parked_stream
 
 POLL_FIRST_S, POLL_MOST_S = 0.002, 0.05
 CHECK_EVERY = 10
@@ -156,17 +152,14 @@ class Wait:
                 )
 
     async def _check_skip(self) -> None:
-        append, (after_name, last_name) = self._append, skipped_marks(self._group)
-        last = await self._store.read_mark(append.partition, last_name)
-        if last.position < append.first_position:
-            return
-        after = await self._store.read_mark(append.partition, after_name)
-        deleted = await self._store.read_mark(append.partition, deleted_mark(self._group))
-        if after.position < min(append.last_position, last.position) and deleted.position < last.generation:
+        append = self._append
+        skipped = await skipped_positions(self._store, self._group, append.partition)
+        first = max(append.first_position, skipped.start)
+        if first in skipped and first <= append.last_position:
             raise EventNotHandled(
-                f"group {self._group!r} was moved past positions {after.position + 1} to {last.position} of"
+                f"group {self._group!r} was moved past positions {skipped[0]} to {skipped[-1]} of"
                 f" partition {append.partition} by a skip or a reset. The append is stored",
                 reason="skipped",
                 partition=append.partition,
-                position=max(append.first_position, after.position + 1),
+                position=first,
             )

@@ -2,6 +2,7 @@
 
 import ast
 import asyncio
+import json
 import sqlite3
 import subprocess
 import sys
@@ -121,6 +122,26 @@ def test_a_rebuild_replaces_the_rows(allsource, target):
     allsource(f"{command} --yes")
     assert query("SELECT * FROM seen") == [(1,), (2,), (3,)]
     allsource("groups wait seen")
+
+
+@pytest.mark.parametrize("target", TARGETS)
+def test_the_commands_name_a_skipped_event_until_a_rebuild(node, allsource, target):
+    command = f"rebuild {target} --clear shop:clear"
+    allsource(f"{command} --yes")
+    assert "skip" not in allsource(f"{command} --dry-run") + allsource("groups show seen")
+    with node.blocking_client(timeout_s=60) as client:
+        bad = client.append("order-9", NewEvent.json("OrderPaid", {"amount": 9}))
+    allsource(f"groups skip seen {bad.partition} {bad.last_position}")
+    for line in (f"{command} --dry-run", "groups show seen"):
+        assert "last skipped: version 1 of stream order-9" in allsource(line)
+    assert [each["stream"] for each in json.loads(allsource("groups show seen --json"))["skips"]] == [
+        "order-9"
+    ]
+    assert allsource("groups stream order-9").splitlines()[-1].split()[:2] == ["seen", "skipped"]
+    assert json.loads(allsource("groups stream order-9 --json"))[0]["skipped_versions"] == [1, 1]
+    assert "skipped" not in allsource("groups stream order-1")
+    allsource(f"{command} --yes")
+    assert "skip" not in allsource("groups stream order-9") + allsource("groups show seen")
 
 
 @pytest.mark.parametrize("target", TARGETS)

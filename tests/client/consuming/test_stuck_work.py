@@ -167,6 +167,32 @@ async def test_the_standing_of_a_stream_follows_the_position_and_the_filter(clie
         await standing("order-3")
 
 
+async def test_the_standing_names_the_versions_of_the_last_skip(client):
+    async def skipped(*streams):
+        return [(await group.standing(f"{{t}}{stream}")).skipped_versions for stream in streams]
+
+    async def handle(event, context): ...
+
+    group = client.group("g")
+    await place(client, "{t}handled", "Paid")
+    await place(client, "{t}mixed", "Paid")
+    async with running(client.consumer("g", types=["Paid"])(handle)):
+        await caught_up(client)
+    await place(client, "{t}handled", "Viewed")
+    await place(client, "{t}mixed", "Viewed", "Paid", "Paid", "Paid")
+    later = await client.append("{t}later", NewEvent.json("Paid"))
+    await group.skip(later.partition, later.last_position - 3)
+    assert await skipped("handled", "mixed", "later") == [None, (3, 3), None]
+    await group.skip(later.partition, later.last_position - 2)
+    assert await skipped("mixed") == [(3, 4)]
+    await group.reset("end")
+    assert await skipped("handled", "mixed", "later") == [None, (3, 5), (1, 1)]
+    assert len(standing := await group.standing("{t}later")) == 10, "programs unpack it"
+    assert standing.status == "handled"
+    await group.reset("beginning")
+    assert await skipped("mixed", "later") == [None, None]
+
+
 async def test_in_an_ordered_group_every_stream_waits_behind_a_retry_or_a_failure(client):
     streams = [f"order-{number}" for number in range(6)]
     for stream in streams:

@@ -121,6 +121,7 @@ async def test_a_stream_is_shown_with_the_groups_that_the_user_may_see(api, clie
     billing, g = (await ask("s"))[1]["groups"]
     assert billing.items() >= {"status": "waiting", "waits_for": "member", "error": None}.items()
     assert g.items() >= {"status": "parked", "handled_version": 1, "parked": 1, "error": "no"}.items()
+    assert (billing["skipped_versions"], g["skipped_versions"]) == (None, [1, 2])
     assert (await ask("s", limit=1))[1] == {"next_after": "billing", "groups": [billing]}
     assert (await ask("s", after="billing"))[1] == {"next_after": None, "groups": [g]}
     assert (await ask("s", "support"))[1]["groups"] == [billing]

@@ -14,6 +14,7 @@ const GROUPS_MAX = 50;
 const COLUMNS = ["Group", "Status", { label: "Handled up to", numeric: true }, "Details"];
 const STATUSES = {
   handled: ["ok", "Handled"],
+  skipped: ["warn", "Skipped"],
   waiting: ["info", "Waiting"],
   retrying: ["warn", "Retrying"],
   parked: ["warn", "Parked"],
@@ -43,12 +44,17 @@ export function followStandings(element, stream, signal) {
 
 function row(standing) {
   const { group, status, handled_version: handled, current_version: current, discarded, error } = standing;
+  const skipped = standing.skipped_versions;
   return [
     h("a", { class: "group-name", href: href("/group", { id: group }) }, name(group)),
-    badge(...(STATUSES[status] ?? ["muted", status])),
+    badge(...(STATUSES[skipped && status === "handled" ? "skipped" : status] ?? ["muted", status])),
     status === "outside_filter" ? "–" : `${count(handled)} of ${count(current)}`,
-    [discarded > 0 && `${plural(discarded, "discarded event")}. `, detailsOf(standing), error && errorText(error)],
+    [skipped && skippedText(...skipped), discarded > 0 && `${plural(discarded, "discarded event")}. `, detailsOf(standing), error && errorText(error)],
   ];
+}
+
+function skippedText(first, last) {
+  return first === last ? `Version ${first} was skipped. ` : `Versions ${first} to ${last} were skipped. `;
 }
 
 function detailsOf({ status, parked, attempts, waits_for: waitsFor, blocking_stream: blocking }) {
