@@ -15,6 +15,7 @@ Modules
     families    tracks which copy of a column family is active
     reclaim     frees the space of dropped partitions, including blob files
     purge       removes scavenged data from the files
+    small_files merges the files that short runs of an embedded store leave
     checkpoint  copies an open database
     adoption    turns a checkpoint into an independent store
     restoring   builds the data directories of a new cluster from checkpoints

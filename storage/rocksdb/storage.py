@@ -23,6 +23,7 @@ from rocksdict import RdictIter, ReadOptions
 
 from allsource.storage.files.directory import DataDirectory, claim_directory
 from allsource.storage.files.disk_full import disk_ran_full, means_full
+from allsource.storage.files.format import STANDALONE
 from allsource.storage.interface import Checked, Refusal
 from allsource.storage.model.entry import (
     FORMAT_WITH_ARCHIVES,
@@ -75,6 +76,7 @@ from allsource.storage.rocksdb.pressure import Pressure, free_bytes
 from allsource.storage.rocksdb.purge import Purge
 from allsource.storage.rocksdb.reclaim import Reclaimer
 from allsource.storage.rocksdb.repair import Damage, indexes_to_rebuild, rebuild_indexes
+from allsource.storage.rocksdb.small_files import merge_small_files
 from allsource.storage.rocksdb.wal import Padding
 
 FSYNC = "fsync"
@@ -143,7 +145,11 @@ class RocksStorage:
             self._damage = Damage(self._database, directory, self, self.partition_count + 1)
             self._pressure.uncompacted = self._damage.families
             self._reclaimer = Reclaimer(self._database, self._damage)
-            self._reclaimer.dropped(self._check_logs(self.partition_count + 1))
+            dropped = self._check_logs(self.partition_count + 1)
+            if directory.format.cluster_id == STANDALONE and not self._damage.families:
+                with suppress(Exception):  # the next write reports any error that matters
+                    merge_small_files(self._database)
+            self._reclaimer.dropped(dropped)
         else:
             self._fault = StorageFault("this storage is open read-only; nothing is written")
         try:
