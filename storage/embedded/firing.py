@@ -1,7 +1,7 @@
 """The background task that fires the timers of a repository while it is open.
 
 A backend supplies the streams that are due. Their firings are ordinary appends (`timed_append`), so
-any number of processes can run this task on one database.
+a timer fires once even if several processes on one database try.
 """
 
 from __future__ import annotations

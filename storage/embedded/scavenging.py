@@ -11,11 +11,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, nullcontext
 from contextvars import Context
 from functools import partial
 from itertools import islice
 from time import monotonic
 from typing import NamedTuple, TypeVar
+
+import msgspec
 
 from allsource.storage.concurrency.event_loop import keep_running
 from allsource.storage.concurrency.tasks import has_ended_elsewhere
@@ -23,7 +26,7 @@ from allsource.storage.concurrency.threads import in_thread
 from allsource.storage.interface import Storage
 from allsource.storage.model.answers import ScavengeResult as ScavengeResult
 from allsource.storage.model.arguments import describe_value
-from allsource.storage.model.cleanup.retention_plan import RetentionPlanner, policies_at
+from allsource.storage.model.cleanup.retention_plan import Progress, RetentionPlanner, policies_at
 from allsource.storage.model.cleanup.scavenge import Scavenge, cleared_of
 from allsource.storage.model.deletion.deletions import Deletion
 from allsource.storage.model.deletion.retention import Policies
@@ -50,6 +53,10 @@ _PURGED = "repository-purged"
 """The key of the last complete purge's time, and of the number of deletions that it covered."""
 _TRUNCATIONS_AT_ONCE = 64
 """How many truncations of a retention round share a sync."""
+_PROGRESS = "retention-progress"
+"""The key of the place at which an interrupted round of retention continues."""
+SAVE_EVERY_S = 0.25
+"""How often a background round stores that place. A shorter round stores nothing."""
 
 _Step = TypeVar("_Step")
 
@@ -87,9 +94,9 @@ class ScavengeScheduler:
         self._policies = policies
         self._clock_us = clock_us
         self._window_us = int(window_s * 1_000_000)
-        self.is_due: Callable[[bool], Awaitable[bool]] | None = None
-        """If processes share the store: whether this one should make the next background run. The
-        argument is `is_early`."""
+        self.turn: Callable[[bool], AbstractAsyncContextManager[bool]] = lambda _: nullcontext(True)
+        """Encloses each background run, and yields whether to make it. Processes that share the store take
+        turns with it. The argument is `is_early`."""
         self.is_early = False
         """Whether the next run starts almost at once, because the process may not last an interval."""
         self._is_open = False
@@ -140,6 +147,12 @@ class ScavengeScheduler:
         finally:
             self._callers -= 1
 
+    async def run_if_due(self) -> None:
+        """Make a background run, unless it is another process's turn."""
+        async with self.turn(self.is_early) as is_due:
+            if is_due:
+                await self._run(is_thorough=False)
+
     async def _run(self, *, is_thorough: bool) -> ScavengeResult:
         async with self._lock:
             policies, now_us = await self._policies(), self._clock_us()
@@ -153,8 +166,7 @@ class ScavengeScheduler:
             self._due_s = self._due_s or monotonic() + INTERVAL_S * (_EARLY_SHARE if self.is_early else 1)
             await asyncio.sleep(self._due_s - monotonic())
             try:
-                if self.is_due is None or await self.is_due(self.is_early):
-                    await self._run(is_thorough=False)
+                await self.run_if_due()
             except AllsourceError as error:
                 _log.warning("scavenging failed, and is repeated in %g s: %s", INTERVAL_S, error)
             finally:
@@ -216,19 +228,29 @@ class LogScavenging:
         """Apply the retention policies, and return how many events they deleted."""
         if self._planner is None or self._planner.policies != run.policies:
             self._planner = RetentionPlanner(storage, run.policies)
+        start = None if run.is_thorough else _stored_progress(storage)
+        rest = await self._round(self._planner, run, start) if start else 0
+        return rest + await self._round(self._planner, run, None)
+
+    async def _round(self, planner: RetentionPlanner, run: Run, start: Progress | None) -> int:
+        storage = self._host.storage()
         bounds = {each: await self._host.durable_end(each) for each in range(storage.partition_count)}
-        steps = self._planner.round(run.now_us, bounds, exact=run.is_thorough)
+        steps = planner.round(run.now_us, bounds, exact=run.is_thorough, start=start)
         due: list[tuple[Deletion, int]] = []
-        count = 0
+        count, saved_s = 0, monotonic()
         while True:
             step = await self._advance(steps, run)
             due += [(command, each.events) for each in step if each and (command := each.command)]
-            if due and (len(due) == _TRUNCATIONS_AT_ONCE or not step):
+            saves = not step or (not run.is_thorough and monotonic() - saved_s >= SAVE_EVERY_S)
+            if due and (len(due) == _TRUNCATIONS_AT_ONCE or saves):
                 if policies_at(storage)[0] != run.policies:  # the plan is obsolete
                     return count
                 await asyncio.gather(*(self._host.remove(command) for command, _ in due))
                 count += sum(events for _, events in due)
                 due.clear()
+            if saves:
+                _store_progress(self._host.storage(), planner.progress if step else None)
+                saved_s = monotonic()
             if not step:
                 return count
 
@@ -245,3 +267,14 @@ class LogScavenging:
         await asyncio.shield(self._purging)
         if complete:
             self._host.storage().put_meta({_PURGED: b"%d %d" % (now_s, cleared)})
+
+
+def _stored_progress(storage: Storage) -> Progress | None:
+    stored = storage.get_meta(_PROGRESS)
+    progress: Progress | None = msgspec.json.decode(stored, type=Progress | None) if stored else None
+    return progress
+
+
+def _store_progress(storage: Storage, progress: Progress | None) -> None:
+    if progress != _stored_progress(storage):
+        storage.stage_meta({_PROGRESS: msgspec.json.encode(progress)})

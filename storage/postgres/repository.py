@@ -25,7 +25,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -83,6 +83,7 @@ from allsource.storage.postgres.appending import Appending, LongSearch, LostRace
 from allsource.storage.postgres.deleting import IS_LIVE, STREAM_STATES, state_in
 from allsource.storage.postgres.driver import IS_WRITABLE, NO_CHECKPOINTS, SILENCE_S
 from allsource.storage.postgres.failures import connection_errors, explain, is_transient
+from allsource.storage.postgres.leases import MAY_LEASE, Lease
 from allsource.storage.postgres.lookups import last_until, prefix_end
 from allsource.storage.postgres.migrate import (
     HAS_LABEL_TABLES,
@@ -194,7 +195,9 @@ class PostgresEventStreamRepository(EventStreamRepository):
         self._scavenging = Scavenging(
             self._pool, self.target, self._policies, self._transact, clock_us, self._appends.notify
         )
-        self._scavenger.is_due = self._scavenging.is_due
+        self._scavenger.turn = self._scavenging.turn
+        self._firing_lease: Lease | None = None
+        """None for a role that may not write `meta`, which the first releases did not need."""
         self._turns, self._turn_timeout_s = PartitionTurns(), acquire_timeout_s
         """Connections reach a partition's lock in any order, so this process's appends queue here."""
         self._next_timer_us = 0
@@ -211,7 +214,8 @@ class PostgresEventStreamRepository(EventStreamRepository):
             nonlocal is_needed, may_fire
             await self._prepare(connection)
             is_needed = await connection.fetchval(MAY_SCAVENGE)
-            may_fire = await connection.fetchval(f"SELECT {timers.MAY_FIRE}")
+            may_fire, may_lease = await connection.fetchrow(f"SELECT {timers.MAY_FIRE}, {MAY_LEASE}")
+            self._firing_lease = Lease(self._pool.fetch, "timers") if may_lease else None
             self._has_label_tables = await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}")
             self._may_lag = await connection.fetchval("SELECT pg_is_in_recovery()")
             self._opened_read_only = not await connection.fetchval(f"SELECT {IS_WRITABLE}")
@@ -374,11 +378,19 @@ class PostgresEventStreamRepository(EventStreamRepository):
         return now_us if now_us < self._next_timer_us else min(await self._server_us(), now_us)
 
     async def _due_timers(self, now_us: int) -> AsyncGenerator[QueuePage, None]:
+        """The holder of the lease looks for timers again after its release. It then finds those that the
+        other processes have seen, so these can rest until their next poll."""
         if now_us < self._next_timer_us:
             yield QueuePage([], "", self._next_timer_us)
         elif self._has_label_tables:
-            async for page in timers.due(self._pool.fetch, now_us):
-                yield page
+            lease = self._firing_lease
+            async with lease.taken() if lease else nullcontext(True) as is_held:
+                if is_held:
+                    async for page in timers.due(self._pool.fetch, now_us):
+                        if lease and not await lease.renew():
+                            return
+                        yield page
+                    yield QueuePage([], "", now_us)
 
     async def _timers(self, stream: str) -> list[PendingTimer]:
         records = (

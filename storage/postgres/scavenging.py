@@ -1,8 +1,9 @@
 """One scavenging run of a repository: retention, stored errors, forgetting ids, and purging the files.
 
 Any number of processes may run it at once. A truncation is skipped, under its partition's lock, if another
-process has made it, or if a consumer group may need the events again. Background runs take turns, so that
-their cost does not grow with the processes, and use one connection of the pool at a time.
+process has made it, or if a consumer group may need the events again. A background run holds a lease
+(`leases`), so that its cost does not grow with the processes, and uses one connection at a time.
+The lease also stores how far retention has come, and the next holder continues there.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import asyncio
 import heapq
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -22,6 +23,7 @@ from allsource.storage.model.appends.append import check_append, deletion_reques
 from allsource.storage.model.cleanup.retention_plan import (
     Expired,
     GroupPosition,
+    Progress,
     held_back,
     is_age_due,
     is_excess_due,
@@ -30,6 +32,7 @@ from allsource.storage.model.cleanup.retention_plan import (
 )
 from allsource.storage.model.deletion.deletions import DeletionState, truncation
 from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, policy_for
+from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.partition import DELETIONS, PARTITION_COUNT, POLICY_STREAM
 from allsource.storage.model.times import as_datetime, as_microseconds
@@ -38,6 +41,7 @@ from allsource.storage.postgres.appending import Appending
 from allsource.storage.postgres.deleting import STREAM_STATES, state_in
 from allsource.storage.postgres.driver import IS_WRITABLE, Fetch
 from allsource.storage.postgres.failures import connection_errors, explain
+from allsource.storage.postgres.leases import Lease, Turn
 from allsource.storage.postgres.lookups import last_until, prefix_end
 from allsource.storage.postgres.migrate import allow_deletions
 from allsource.storage.postgres.pool import Pool
@@ -62,12 +66,6 @@ _EVENTS_IF_NEEDED = f"""
     WHERE {IS_WRITABLE} AND ({deleting.HAS_DELETIONS} OR ({HAS_POLICIES}))
 """
 """How many events were ever stored; NULL if the store is read-only, or never had a deletion or a policy."""
-_TAKE_TURN = """
-    INSERT INTO meta AS m VALUES ($2, convert_to(now()::text, 'UTF8'))
-    ON CONFLICT (name) DO UPDATE SET value = excluded.value
-    WHERE abs(date_part('epoch', now() - convert_from(m.value, 'UTF8')::timestamptz)) >= $1
-    RETURNING true
-"""
 _RECORDS = """
     SELECT (SELECT coalesce(sum(current_version), 0)::bigint FROM (
                 SELECT current_version FROM event_streams WHERE stream_id BETWEEN $1 AND $2
@@ -118,30 +116,67 @@ class Scavenging:
         self._planner = Planner(pool.fetch)
         self._errors = StoredErrors(pool)
         self._events = self._idle_intervals = 0
+        self._lease = Lease(pool.fetch, "scavenging")
+        self._has_turn = False
 
-    async def is_due(self, is_early: bool = False) -> bool:
-        """Whether this process makes the background run of this interval. Any process can store the first
-        policy or deletion, so each keeps asking."""
+    @asynccontextmanager
+    async def turn(self, is_early: bool) -> AsyncIterator[bool]:
+        """Yield whether this process makes the background run of this interval."""
+        if not (intervals := await self._intervals_between_runs()):
+            yield False
+            return
+
+        def is_due(last: Turn, age_s: float) -> bool:
+            """The last holder goes first, because it has the sizes and the checked errors in memory."""
+            wait_s = scavenging.INTERVAL_S * (0.5 if is_early else intervals + 0.5)
+            return not last.is_finished or last.holder == self._lease.holder or age_s >= wait_s
+
+        try:
+            async with self._lease.taken(is_due) as self._has_turn:
+                with suppress(_Replaced):
+                    yield self._has_turn
+        finally:
+            self._has_turn = False
+
+    async def _intervals_between_runs(self) -> int:
+        """0 if no run is needed in this interval. Any process can store the first policy or deletion, so
+        each keeps asking."""
         ((events,),) = await self._pool.fetch(_EVENTS_IF_NEEDED)
         if events is None:
-            return False
+            return 0
         self._idle_intervals = self._idle_intervals + 1 if events == self._events else 0
         self._events = events
-        if self._idle_intervals >= _IDLE_AFTER and self._idle_intervals % _IDLE_EVERY:
-            return False
-        # A new process may end before its run does, so it must not use up the turn of the others.
-        turn = "scavenged early at" if is_early else "scavenged at"
-        return bool(await self._pool.fetch(_TAKE_TURN, scavenging.INTERVAL_S / 2, turn))
+        if self._idle_intervals < _IDLE_AFTER:
+            return 1
+        return 0 if self._idle_intervals % _IDLE_EVERY else _IDLE_EVERY
 
     async def run(self, run: Run) -> ScavengeResult:
         """Raises `Overloaded`, `Unavailable`, `DiskFull` or `StorageFault`."""
         try:
-            return await self._run(run)
+            if run.is_thorough or not self._has_turn:
+                return await self._run(run, None)
+            return await self._run_with_lease(run)
         except connection_errors() as error:
             raise explain(error, self._target) from error
 
-    async def _run(self, run: Run) -> ScavengeResult:
-        expired = await self._expire(run)
+    async def _run_with_lease(self, run: Run) -> ScavengeResult:
+        """Finish an interrupted run, and then make a complete one."""
+
+        async def pause() -> None:
+            await run.pause()
+            self._lease.progress = self._planner.progress
+            if not await self._lease.renew():
+                raise _Replaced
+
+        renewing, start = run._replace(pause=pause), self._lease.progress
+        try:
+            rest = (await self._run(renewing, start)).expired_events if start else 0
+            return ScavengeResult(rest + (await self._run(renewing, None)).expired_events, 0)
+        finally:
+            self._lease.progress = self._planner.progress
+
+    async def _run(self, run: Run, start: Progress | None) -> ScavengeResult:
+        expired = await self._expire(run, start)
         ((records, purged),) = await self._pool.fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
         await self._errors.remove(records, run.pause, is_thorough=run.is_thorough)
         forget = partial(deleting.forget, until_us=run.forget_until_us, now_us=run.now_us)
@@ -159,19 +194,24 @@ class Scavenging:
         ((after,),) = await self._pool.fetch(_TABLE_SIZE)
         return ScavengeResult(expired, max(0, before - after))
 
-    async def _expire(self, run: Run) -> int:
+    async def _expire(self, run: Run, start: Progress | None) -> int:
         """Apply the retention policies, and return how many events they deleted."""
         count = streams = 0
         for _ in range(_ROUNDS_MAX):
             with suppress(Overtaken):
-                async for expired in self._planner.expired(run):
+                async for expired in self._planner.expired(run, start):
                     if not expired.events:
                         continue
                     if streams % _POLICIES_CHECKED_EVERY == 0 and await self._policies() != run.policies:
                         break
                     streams += 1
-                    count += await self._truncate_in_steps(expired, run)
+                    try:
+                        count += await self._truncate_in_steps(expired, run)
+                    except AllsourceError:  # if it keeps failing, the next runs must reach the others
+                        self._planner.pass_over(expired, run)
+                        raise
                 break
+        self._planner.progress = None
         return count
 
     async def _truncate_in_steps(self, expired: Expired, run: Run) -> int:
@@ -215,6 +255,10 @@ class Scavenging:
         await purging.purge_events(connection, self._target, is_pooled=is_pooled)
 
 
+class _Replaced(Exception):
+    """The lease has expired, and another process continues the run."""
+
+
 # -- the events that exceed the retention policies
 #
 # `model.cleanup.retention_plan` does this for a log. Here a round pages through the streams under each
@@ -233,6 +277,7 @@ _STREAMS = f"""
         ORDER BY version LIMIT 1) AS oldest ON true
     WHERE stream_id > $1 AND stream_id >= $2 AND stream_id <= $3 ORDER BY stream_id LIMIT $4
 """
+_FIRST_TIMESTAMP = "SELECT timestamp FROM events ORDER BY timestamp LIMIT 1"
 _LAST_EXPIRED = f"SELECT {last_until('stream_id = $1', 'version', '<= $2')}"
 _LAST_HANDLED = f"SELECT {last_until('stream_id = $1', 'version', '<= $2', 'position')}"
 _SIZES = f"""
@@ -264,27 +309,42 @@ class Planner:
     """Plans the rounds of one repository."""
 
     def __init__(self, fetch: Fetch) -> None:
+        self.progress: Progress | None = None
+        """The caller of `expired` has handled everything before this. Its partition is always 0."""
         self._fetch = fetch
         self._groups: dict[int, list[GroupPosition]] = {}
         self._sizes: dict[str, dict[str, tuple[DeletionState, int, int]]] = {}
         """By prefix and stream: the state and version at which the stream was measured, and its size."""
 
-    async def expired(self, run: Run) -> AsyncIterator[Expired]:
+    async def expired(self, run: Run, start: Progress | None = None) -> AsyncIterator[Expired]:
         """Yield what has expired. A stream comes again if it also exceeds `max_bytes`. Only a thorough run
         reports the streams of which groups hold back all events."""
-        self._groups = {}
+        self._groups, self.progress = {}, start
         self._sizes = {
             sized.prefix: self._sizes.get(sized.prefix, {}) for sized in run.policies if sized.size
         }
-        for policy in run.policies:
-            if policy.age_us or policy.max_count:
-                async for stream in self._streams(policy, run):
-                    if (before := await self._first_to_keep(stream, policy, run)) is not None:
-                        yield await self._allowed(stream, before, policy, run)
+        for number, policy in enumerate(run.policies):
+            if start is not None and number < start.policy:
+                continue
+            self.progress = first = max(start or Progress(0), Progress(number))
+            if policy.max_count or await self._has_old_events(policy, run):
+                async for last, page in self._pages(policy, run, first.after):
+                    for stream in page:
+                        if (before := await self._first_to_keep(stream, policy, run)) is not None:
+                            yield await self._allowed(stream, before, policy, run)
+                        self.progress = Progress(number, after=stream.name)
+                    self.progress = Progress(number, after=last)
+            # Sizes are only in memory. If each run measured them again, none might reach the next policy.
+            self.progress = Progress(number + 1)
             if policy.size:
-                streams = [stream async for stream in self._streams(policy, run)]
+                streams = [stream async for _, page in self._pages(policy, run) for stream in page]
                 for stream, before in await self._cuts(streams, policy, run):
                     yield await self._allowed(stream, before, policy, run)
+
+    def pass_over(self, expired: Expired, run: Run) -> None:
+        """Move `progress` past a stream that the caller could not truncate."""
+        number = [policy.prefix for policy in run.policies].index(expired.prefix)
+        self.progress = max(self.progress or Progress(0), Progress(number, after=expired.stream))
 
     async def groups(self, partition: int, run: Run) -> list[GroupPosition]:
         """The groups on which this round's plan is based. They are read when an event has expired."""
@@ -311,14 +371,23 @@ class Planner:
         oldest_only = stream.state.first_version + 1
         return not run.is_thorough and not (await self._allowed(stream, oldest_only, policy, run)).events
 
-    async def _streams(self, policy: RetentionPolicy, run: Run) -> AsyncIterator[Stream]:
-        prefix, after = policy.prefix, ""
+    async def _has_old_events(self, policy: RetentionPolicy, run: Run) -> bool:
+        """Whether any event of the store exceeds `max_age`. Until then, the streams need not be read."""
+        rows = await self._fetch(_FIRST_TIMESTAMP) if policy.age_us else []
+        return any(policy.age_us <= run.now_us - as_microseconds(first) for (first,) in rows)
+
+    async def _pages(
+        self, policy: RetentionPolicy, run: Run, after: str = ""
+    ) -> AsyncIterator[tuple[str, list[Stream]]]:
+        """Yield the last name of each page, and those of its streams that have events under the policy."""
+        prefix = policy.prefix
         while rows := await self._fetch(_STREAMS, after, prefix, prefix_end(prefix), STREAMS_AT_ONCE):
-            after = rows[-1][0]
+            after, page = rows[-1][0], []
             for name, partition, version, state, updated, oldest, position in rows:
                 if oldest is not None and policy_for(run.policies, name) is policy:
                     times = as_microseconds(updated), as_microseconds(oldest)
-                    yield Stream(name, partition, version, state_in(state), *times, position)
+                    page.append(Stream(name, partition, version, state_in(state), *times, position))
+            yield after, page
             await run.pause()
             if len(rows) < STREAMS_AT_ONCE:
                 return

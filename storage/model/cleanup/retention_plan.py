@@ -2,7 +2,8 @@
 
 A round lists the stream heads under each prefix, and finds a stream's new first version by a binary search
 in its index. It reads no events, except for `max_bytes` (`retention_sizes`). The planner writes nothing,
-and its memory is only a cache, so a round can be abandoned at any step.
+and its memory is only a cache, so a round can be abandoned at any step. Another can continue from its
+`Progress`.
 
 Every truncation costs a record, so a round waits until a limit is exceeded by a tenth, or the writers have
 paused. An `exact` round does not wait.
@@ -19,7 +20,7 @@ from typing import NamedTuple
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.cleanup.retention_sizes import PrefixSize, RetentionLog
 from allsource.storage.model.deletion.deletions import Deletion, state_at, truncation
-from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, StoredPolicies, policy_for
+from allsource.storage.model.deletion.retention import Policies, StoredPolicies, policy_for
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.log import MarkAt, StreamHead, StreamSlice
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
@@ -32,6 +33,17 @@ DELAY_MAX_US = 3_600_000_000
 """The longest that a round postpones expired events, or waits after the last append."""
 PAUSE_MIN_US = 2_000_000
 _STREAMS_AT_ONCE = 128
+
+
+class Progress(NamedTuple):
+    """How far a round has come. A round that continues there leaves out what lies before, so a complete
+    one must follow. Any value is safe, even after the policies have changed."""
+
+    policy: int
+    """An index into the policies."""
+    partition: int = 0
+    after: str = ""
+    """The last stream that was examined."""
 
 
 class GroupPosition(NamedTuple):
@@ -182,6 +194,8 @@ class RetentionPlanner:
 
     def __init__(self, store: RetentionLog, policies: Policies) -> None:
         self.policies = policies
+        self.progress: Progress | None = None
+        """The current round has yielded everything before this."""
         self._store = store
         self._sizes = {
             policy.prefix: PrefixSize(store, policies, policy) for policy in policies if policy.size
@@ -197,15 +211,23 @@ class RetentionPlanner:
         partitions: Collection[int] | None = None,
         groups: Mapping[int, Sequence[GroupPosition]] | None = None,
         exact: bool = False,
+        start: Progress | None = None,
     ) -> Iterator[Expired | None]:
         """Yield what has expired, and None after each short step. The log may grow between steps.
 
         `bounds` has the commit index of each partition in the store; all count towards `max_bytes`. The
         round plans for `partitions`, by default all of them. Raises `Corrupt`.
+
+        The policy at `start` continues without its `max_bytes`. Sizes are only in memory, so measuring them
+        again could keep every round from getting further.
         """
-        for policy in self.policies:
+        for number, policy in enumerate(self.policies):
+            if start is not None and number < start.policy:
+                continue
+            is_resumed = start is not None and number == start.policy
+            self.progress = first = start if start is not None and is_resumed else Progress(number)
             cuts: Mapping[int, int] = {}
-            if size := self._sizes.get(policy.prefix):
+            if not is_resumed and (size := self._sizes.get(policy.prefix)):
                 yield from size.measure(bounds)
                 if exact or is_excess_due(size.total, policy.size, *size.times, now_us):
                     cuts = yield from size.cuts()
@@ -219,13 +241,14 @@ class RetentionPlanner:
                     sorted(waits_for, key=lambda group: group.position),
                     exact,
                 )
-                if limits.age_us or limits.events or limits.cut:
-                    yield from self._partition(partition, bounds[partition], policy, limits)
+                if partition >= first.partition and (limits.age_us or limits.events or limits.cut):
+                    place = max(first, Progress(number, partition))
+                    yield from self._partition(place, bounds[partition], limits)
 
-    def _partition(
-        self, partition: int, bound: int, policy: RetentionPolicy, limits: _Limits
-    ) -> Iterator[Expired | None]:
-        store, prefix, after = self._store, policy.prefix, ""
+    def _partition(self, start: Progress, bound: int, limits: _Limits) -> Iterator[Expired | None]:
+        number, partition, after = self.progress = start
+        store, policy = self._store, self.policies[number]
+        prefix = policy.prefix
         empty_below, lowest = self._empty_below.get((partition, prefix), 0), bound + 1
         while heads := store.streams(partition, prefix=prefix, after=after, limit=_STREAMS_AT_ONCE):
             after = heads[-1][0]
@@ -239,8 +262,10 @@ class RetentionPlanner:
                         continue
                     yield stream.expired(prefix, limits)
                 lowest = min(lowest, head.index)
+            self.progress = Progress(number, partition, after)
             yield None
-        self._empty_below[partition, prefix] = lowest
+        if not start.after:
+            self._empty_below[partition, prefix] = lowest
         yield None  # a search that finds no stream takes time too
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from base64 import b85encode
 from contextlib import AsyncExitStack, suppress
+from itertools import count
 from pathlib import Path
 from random import Random
 
@@ -239,3 +240,27 @@ def test_the_blocking_repository_deletes_and_scavenges():
         assert payloads(events.read_stream("log-1")) == [None, 5]
         events.delete("log-1")
         assert (events.count_streams(), list(events.read_all())) == (0, [])
+
+
+@pytest.mark.parametrize("limit", [{"max_count": 9}, {"max_bytes": "1GiB"}], ids=["count", "bytes"])
+async def test_interrupted_retention_continues_after_the_store_is_reopened(tmp_path, monkeypatch, limit):
+    address = f"rocksdb://{tmp_path}?durability=os"
+    async with open_repository(address) as events:
+        for stream in (*(f"order-{number}" for number in range(40)), "sensor-1"):
+            await events.append(stream, numbers(1, 3))
+        await events.set_retention([{"prefix": "order-", **limit}, {"prefix": "sensor-", "max_count": 1}])
+
+    async def pause(_):
+        if next(steps) == 20:  # each policy takes more steps than there are partitions
+            raise InterruptedError
+
+    monkeypatch.setattr(scavenging, "SAVE_EVERY_S", 0)
+    monkeypatch.setattr(scavenging.ScavengeScheduler, "_pause", pause)
+    for _ in range(8):
+        steps = count()
+        async with open_repository(address) as events:
+            with suppress(InterruptedError):
+                await events._scavenger.run_if_due()
+            if payloads(await events.read_stream("sensor-1")) == [3]:
+                return
+    pytest.fail("no run has reached the last policy")

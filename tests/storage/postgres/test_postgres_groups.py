@@ -216,6 +216,5 @@ async def test_an_idle_process_sends_few_statements_however_much_a_group_holds(s
     for _minute in range(2):
         uses.clear()
         for _ in range(per_minute):
-            if await store._scavenging.is_due():
-                await store._scavenger._run(is_thorough=False)
+            await store._scavenger.run_if_due()
     assert per_minute < len(uses) <= 20

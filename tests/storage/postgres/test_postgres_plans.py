@@ -301,6 +301,7 @@ async def test_a_repository_with_deletions(
         "superseded record": lambda: deleting.delete_at(connection, [(PARTITION, 99_999)]),
         "id that is used again": lambda: deleting.delete_first_ids(connection, [(PARTITION, b"\x80" * 16)]),
         "retention: streams": fetch(scavenging._STREAMS, name(ROWS // 2), "m", "n", 3),
+        "retention: first event": fetch(scavenging._FIRST_TIMESTAMP),
         "retention: age": fetch(scavenging._LAST_EXPIRED, LONG, middle),
         "retention: handled": fetch(scavenging._LAST_HANDLED, LONG, ROWS // 2),
         "retention: groups": fetch(group_positions._GROUPS, "$group/", "$group0"),
