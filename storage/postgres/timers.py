@@ -37,8 +37,8 @@ _STORE = f"""
 """
 _EARLIEST = "SELECT queued_us FROM timers WHERE queued_us IS NOT NULL ORDER BY queued_us LIMIT 1"
 _QUEUE = f"""
-    SELECT queued_us, stream_id, changed_us, CASE WHEN queued_us <= $3 THEN record END FROM timers
-    WHERE queued_us IS NOT NULL AND (queued_us, stream_id) > ($1, $2)
+    SELECT queued_us, stream_id, changed_us, record FROM timers
+    WHERE (queued_us, stream_id) > ($1, $2) AND queued_us <= $3
     ORDER BY queued_us, stream_id LIMIT {STREAMS_AT_ONCE}
 """
 _PENDING = f"""
@@ -90,10 +90,7 @@ async def due(fetch: Fetch, now_us: int) -> AsyncGenerator[QueuePage, None]:
     rows = await fetch(_QUEUE, 0, "", now_us)
     while rows:
         page = DueStreams(now_us)
-        for queued_us, _, changed_us, record in rows:
-            if record is None:
-                yield QueuePage(page.streams, "", queued_us)
-                return
+        for *_, changed_us, record in rows:
             if page.is_full:
                 yield QueuePage(page.streams, "")
                 page = DueStreams(now_us)
