@@ -65,7 +65,8 @@ def merge_small_files(database: Database) -> None:
     blobs = database.blob_files()
     small_blobs = sum(file.size < SMALL_BYTES for file in blobs)
     # RocksDB collects only the oldest blob files, so it must copy all of them to reach the small ones.
-    if is_worthwhile(small_blobs, sum(file.size for file in (*blobs, *_tables(database, database.events)))):
+    table_bytes = sum(table.size for table in _tables(database, database.events))
+    if is_worthwhile(small_blobs, table_bytes + sum(file.size for file in blobs)):
         with collecting(database, len(blobs), len(blobs)):
             _compact(database.events, None, None)
     for family in database.families.values():
