@@ -48,6 +48,8 @@ STREAMS = 100
 PARTITIONS = 4
 TOLERANCE = 2
 """A count may be this many times as high. A larger index has more levels, which each lookup reads."""
+MARGIN = Counter(events=50)
+"""A log is read in whole entries, and timing decides whether a member reads a few more."""
 LONG = "account-1"
 PAST = datetime(2020, 1, 1, tzinfo=UTC)
 POLICIES = [RetentionPolicy("sensor-", max_count=1)]
@@ -95,7 +97,7 @@ def grown(before, after):
     return {
         name
         for name in before
-        if any(after[name][unit] > TOLERANCE * before[name][unit] for unit in after[name])
+        if any(after[name][unit] > TOLERANCE * before[name][unit] + MARGIN[unit] for unit in after[name])
     }
 
 
@@ -119,7 +121,9 @@ async def fill(api, size):
     for _ in range(4 * size):
         await api.append(LONG, paid(STREAMS // 4))
     await asyncio.gather(*[api.truncate(order(n), 2) for n in range(2 * size)])
-    await asyncio.gather(*[api.append(order(n), [], timers=[timer("remind")]) for n in range(4 * size)])
+    # In one partition at any size, because scavenging reads a page of each partition that has timers.
+    carts = [f"cart-{{0}}-{number}" for number in range(4 * size)]
+    await asyncio.gather(*[api.append(cart, [], timers=[timer("remind")]) for cart in carts])
     await command(api)
 
 
