@@ -371,16 +371,16 @@ async def work_of_an_embedded_store(path, size):
         work["opening"]["files"] = len([file for file in path.rglob("*") if file.is_file()])
         with work.of("command"):
             await command(events)
-        await set_due_timers(events)
-        with work.of("timers"):
-            await fire(events)
-        assert not await events.timers("trial-0")
         for name, more in (("retention", []), ("retention of every order", [COUNT_OF_ORDERS])):
             await events.set_retention([*POLICIES, *more])
             await events._scavenger.run_if_due()  # it catches up with the short runs
             await add_readings(events)
             with work.of(name):
                 await events._scavenger.run_if_due()
+        await set_due_timers(events)
+        with work.of("timers"):
+            await fire(events)
+        assert not await events.timers("trial-0")
     return work
 
 
