@@ -17,7 +17,7 @@ import uuid
 import aiohttp
 from aiohttp import web
 
-from allsource import Backoff, Client, Consumer, Context, Event, NewEvent
+from allsource import Client, Consumer, Context, Event, NewEvent
 
 NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
@@ -26,9 +26,7 @@ SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
 def outbox(client: Client, http: aiohttp.ClientSession, prefix: str) -> Consumer:
     """The worker that notifies the carrier. Run it in as many processes as you like."""
 
-    @client.consumer(
-        "outbox", prefix=prefix, types=["OrderPaid"], concurrency=8, retry=Backoff(attempts=100)
-    )
+    @client.consumer("outbox", prefix=prefix, types=["OrderPaid"], concurrency=8, poison="wait")
     async def send(event: Event, context: Context) -> None:
         if event.erased:  # it has no address any more
             return

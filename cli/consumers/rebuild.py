@@ -97,6 +97,8 @@ async def _rebuild(
         if skip_deleted and is_strict:
             job.consumer._options = job.consumer._options._replace(on_deleted="skip")
             advice = "run it again, because the group's workers stop at deleted events"
+        if job.consumer._options.poison == "wait":  # somebody waits for this command's result
+            job.consumer._options = job.consumer._options._replace(poison="stop")
         note(f"group {job.name} starts from the beginning. If this command ends early, {advice}")
         await _run_until_caught_up(job.value, job.name, job.consumer._options.filter)
         if skip_deleted and is_strict:

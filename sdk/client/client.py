@@ -19,6 +19,7 @@ import os
 import ssl
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from copy import copy
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
@@ -295,8 +296,9 @@ class Client(ClientWrites):
         - `total_concurrency`: how many handler calls run at once in all partitions of this member.
         - `batch`: pass the handler lists of up to this many events of one partition.
         - `retry`: how a failing handler is retried.
-        - `poison`: what happens after the last attempt. `"stop"` raises `HandlerFailed`, and `"park"` parks
-          the event and the later events of its stream.
+        - `poison`: what happens after the last attempt. `"stop"` raises `HandlerFailed`. `"wait"` holds
+          back the event's partition, and keeps trying. `"park"` parks the event and the later events of its
+          stream.
         - `table`: a table such as `SqliteTable`, for exactly-once effects in your database.
         - `on_empty_table`: what a started group does if the table has lost its positions. `"replay"` logs a
           warning and begins at `start` again, and `"raise"` raises `HandlerFailed`.
@@ -397,6 +399,15 @@ def without_maintenance(client: Client, *, only_reads: bool = False) -> Client:
     """Make a client that is not open yet leave a database's timers and retention to the application."""
     client._database_use = "reading" if only_reads else "command"
     return client
+
+
+def unopened_copy(client: Client) -> Client:
+    """A client with the same arguments and without maintenance, for another event loop."""
+    other = copy(client)
+    other._cluster, other._clock = copy(client._cluster), HybridClock(time.monotonic)
+    other._forget_connections()
+    other._config = replace(client._config, origins=other._cluster)
+    return without_maintenance(other)
 
 
 def for_export(client: Client) -> Client:

@@ -35,7 +35,7 @@ class UnreadableAnswer(Unavailable):
 
 
 class HandlerFailed(AllsourceError):
-    """A handler used up its attempts, and the group does not park events (`poison="stop"`). Also raised if
+    """A handler used up its attempts, and the group has `poison="stop"`. Also raised if
     the database of a `table` kept failing during a claim, or if the table is ahead of the store.
 
     `details` identify the event, and the handler's error is the cause. The event is handled again at the

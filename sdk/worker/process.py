@@ -28,6 +28,7 @@ from allsource.config.schema import LogSettings
 from allsource.storage.concurrency.event_loop import new_event_loop
 from allsource.storage.model.arguments import describe_value, seconds
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
+from allsource.worker.blocked_loop import BLOCKED_S, record_stop
 from allsource.worker.health import health_address, reasons_of, serving
 from allsource.worker.log import worker_log
 from allsource.worker.metrics import WorkerMetrics
@@ -237,6 +238,13 @@ class _Worker:
         if reason:
             self._log.info("worker stopping", reason=reason)
         self._set(self._stop)
+        recording = threading.Timer(BLOCKED_S, record_stop, [self._jobs])
+        recording.daemon = True
+        recording.start()
+        self._bound_stop(reason)
+        recording.cancel()
+
+    def _bound_stop(self, reason: str) -> None:
         if self._ends_within(self._timeout_s, ("SIGTERM", "SIGINT") if reason.startswith("SIG") else ()):
             return
         self._set(self._abort)

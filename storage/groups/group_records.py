@@ -115,7 +115,7 @@ class DiscardedEvent(NamedTuple):
 
 
 class GroupFailure(NamedTuple):
-    """An error that stopped a member."""
+    """An error that stopped a member, or at which a partition waits (`poison="wait"`)."""
 
     partition: int
     position: int

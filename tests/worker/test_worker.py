@@ -18,9 +18,11 @@ import pytest
 
 from allsource.cli.app import run
 from allsource.client import Backoff, BlockingClient, Client, InvalidRequest, NewEvent
+from allsource.client.consuming.claim import attempt_ended
 from allsource.storage.groups.group_records import defining
+from allsource.storage.model.entry import Mark
 from allsource.storage.model.stream_names.group_filter import Definition, GroupFilter
-from allsource.storage.model.stream_names.groups import stream_of_group
+from allsource.storage.model.stream_names.groups import attempts_mark, stream_of_group
 from allsource.testing.node import MemoryNode
 from allsource.worker import run_worker
 from allsource.worker.health import health_address
@@ -265,6 +267,39 @@ def test_a_worker_finishes_its_event_after_sigterm(node, port, tmp_path):
     assert (process.returncode, lines_of(log)[-1]["status"]) == (0, 0)
     with node.blocking_client(timeout_s=60) as client:
         assert client.group("billing").state().lag == 0
+
+
+HANDLERS_THAT_OUTLAST_A_STOP = {
+    "thread": ("BlockingClient", "def", "time.sleep(0.05)", "50ms"),
+    "blocked loop": ("Client", "async def", "time.sleep(0.05)", "5m"),
+    "killed": ("Client", "async def", "await asyncio.sleep(0.05)", "5m"),
+}
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("kind", HANDLERS_THAT_OUTLAST_A_STOP)
+def test_a_stop_is_no_crash_whatever_the_handler_does(node, tmp_path, kind):
+    client_class, define, sleep, timeout = HANDLERS_THAT_OUTLAST_A_STOP[kind]
+    source = dedent(f"""
+        import asyncio, os, time
+        from allsource import {client_class}
+        client = {client_class}({node.address!r}, secret=os.environ["ALLSOURCE_SECRET"], timeout_s=60)
+        @client.consumer("billing")
+        {define} bill(event, context):
+            print("billing", flush=True)
+            while True:
+                {sleep}
+    """)
+    with (
+        node.blocking_client(timeout_s=60) as client,
+        started(tmp_path, source, "shop:bill", "--stop-timeout", timeout, secret=node.secret) as process,
+    ):
+        assert process.stdout.readline() == "billing\n"
+        unfinished = client.read_mark(0, attempts_mark("billing"))
+        process.terminate()
+        ended = attempt_ended(Mark("", unfinished.position, 0)).position
+        assert ended != unfinished.position
+        wait_until(lambda: client.read_mark(0, attempts_mark("billing")).position == ended)
 
 
 @pytest.mark.process

@@ -1143,7 +1143,7 @@ export interface components {
              * @default stop
              * @enum {unknown}
              */
-            poison?: "park" | "stop";
+            poison?: "park" | "stop" | "wait";
             /**
              * @default skip
              * @enum {unknown}

@@ -46,8 +46,11 @@ export interface ConsumeOptions extends EventFilter, CallOptions {
   /** The delay after the first failure, 100 by default. It doubles up to `backoffMaxMs`, 30000 by default. */
   backoffMs?: number | undefined;
   backoffMaxMs?: number | undefined;
-  /** After the last attempt, `"stop"`, the default, throws `HandlerFailedError`. `"park"` continues. */
-  poison?: "stop" | "park" | undefined;
+  /**
+   * After the last attempt, `"stop"`, the default, throws `HandlerFailedError`. `"wait"` holds back the
+   * event's partition and keeps trying, and `"park"` holds back its stream.
+   */
+  poison?: "stop" | "wait" | "park" | undefined;
   /** At deleted events, `"skip"`, the default, gives a warning. `"raise"` throws `EventsDeletedError`. */
   onDeleted?: "skip" | "raise" | undefined;
   /** How long the group waits for a worker that has crashed or blocks its thread. The default is 10000. */

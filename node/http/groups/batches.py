@@ -34,7 +34,7 @@ SETTLED_MAX = 64
 
 
 class _WorkersLastAttempt(ReportedError, LastAttempt):
-    """A failure after which the event is parked or stops the member."""
+    """A failure after which the event is parked, waits or stops the member."""
 
 
 @dataclass
@@ -68,6 +68,8 @@ class _Call:
     """Whether it needs a batch of its own, because it may be the cause of a failure."""
     result: asyncio.Future[None]
     """It is cancelled when the member loses the partition."""
+    is_single: bool
+    """Whether the member has passed one event, and so knows which one has failed."""
 
 
 class Batch(NamedTuple):
@@ -118,16 +120,19 @@ class Batches:
             reports = {context.partition: _Reports(context.generation, {})}
         else:
             reports = {part.partition: self._reports_of(part, events) for part in parts}
+        is_single = len(events) == 1
         events = [event for event in events if event.position > reports[event.partition].handled]
         if not events:
             return
         for event in events:
             of_partition = reports[event.partition]
             if (error := of_partition.last_attempts.get(event.position)) is not None:
+                if is_single:  # with `poison` "wait", the member's next call is another attempt
+                    del of_partition.last_attempts[event.position]
                 raise error.with_traceback(None)
             attempt = max(attempt, of_partition.failures.get(event.position, 0) + 1)
         result = asyncio.get_running_loop().create_future()
-        self._waiting.append(_Call(events, reports, attempt, attempt > 1, result))
+        self._waiting.append(_Call(events, reports, attempt, attempt > 1, result, is_single))
         self._arrived()
         await result
 
@@ -243,7 +248,9 @@ class Batches:
         count = reports.failures[event.position] = reports.failures.get(event.position, 0) + 1
         if not parks and count < self._attempts:
             return ReportedError(reason)
-        error = reports.last_attempts[event.position] = _WorkersLastAttempt(reason, count, parks=parks)
+        error = _WorkersLastAttempt(reason, count, parks=parks)
+        if not call.is_single:
+            reports.last_attempts[event.position] = error
         return error
 
     def _fail_whole(self, calls: list[_Call], reason: str) -> None:

@@ -255,7 +255,7 @@ class JoinGroup(msgspec.Struct, forbid_unknown_fields=True):
     attempts: Annotated[int, Meta(ge=1, le=NUMBER_MAX, description="Before `poison` applies.")] = 5
     backoff_ms: Annotated[int, Meta(ge=1, le=3_600_000, description="After the first attempt.")] = 100
     backoff_max_ms: Annotated[int, Meta(ge=1, le=86_400_000)] = 30_000
-    poison: Literal["stop", "park"] = "stop"
+    poison: Literal["stop", "wait", "park"] = "stop"
     on_deleted: Literal["skip", "raise"] = "skip"
     lease_ms: Annotated[
         int, Meta(ge=1000, le=3_600_000, description="The member ends this long after its last request.")

@@ -49,6 +49,8 @@ POLL_S = 0.05
 """How often an event with a counted crash checks whether the other suspects are done."""
 LOSSES_MAX, LOSS_WAIT_S = 5, 10.0
 """After this many losses of the partition at one event, each further call is reported, and waits."""
+WAIT_MIN_S = 0.1
+"""The shortest delay between the attempts of `poison="wait"`, which have no limit."""
 
 CANCELLED_WITH: ContextVar[asyncio.Task[object]] = ContextVar("allsource.cancelled_with")
 """An idle task in the `TaskGroup` of the tasks that call the handler. The group cancels its tasks
@@ -58,6 +60,8 @@ the handler's timeouts and task groups cancel it too."""
 Record = Callable[[int | None], Awaitable[None]]
 """Stores that the next event is attempted, and the crashes that count against it if the process ends now
 (None: no change)."""
+RecordWait = Callable[[Event, HandlerFailed], Awaitable[None]]
+"""Stores that the partition waits at an event which has used up its attempts."""
 QUOTED_MIN = 8
 """The length from which a part of a value counts as a quotation."""
 PLACEHOLDER = "[event data]"
@@ -98,6 +102,11 @@ class _ParkAsked(LastAttempt):
         return repr(self.__cause__)
 
 
+_WAITS = "Its partition waits until the handler succeeds, or `allsource groups skip` skips the event"
+_STOPS = (
+    'The member stops. To continue with other events, use poison="wait", which holds back only this'
+    ' partition, or poison="park", which holds back only this stream'
+)
 _WITHOUT_TRACEBACK = (ReportedError, LastAttempt, Park, RetryAfter)
 
 
@@ -127,6 +136,7 @@ class Attempts:
         *,
         reports: RetryReports,
         shared: SharedState,
+        record_wait: RecordWait,
     ) -> None:
         self._shared, self._store = shared, access.store
         self._probe_store = partial(shared.overload.probe, access) if options.waits_for_store else None
@@ -138,7 +148,7 @@ class Attempts:
         self._parking = parking
         self._position = position
         self._isolation = access.isolation
-        self._record = record
+        self._record, self._record_wait = record, record_wait
         self._stopping, self._given_up = stopping, stopping.release.given_up
         self._places = asyncio.Semaphore(options.concurrency)
         in_progress = max(options.batch, options.concurrency * AHEAD)
@@ -253,15 +263,22 @@ class Attempts:
         while crashes and self._isolation.unchecked and self._may_run_alone and not self._given_up.is_set():
             await self._delay(POLL_S)
         if crashes >= self._options.retry.attempts:
-            self.end_isolation()
-            if self._options.poison == "stop":  # the next run calls the handler again
-                await self._record(0)
-            why = f"{crashes} {CRASHED} and no other event"
-            return await self._give_in(event, HandlerFailed(why), crashes)
+            return await self._after_last_crash(event, crashes)
         if is_first or self._may_run_alone:
             return await self._handle_free([event], crashes)
         await self._record(None)
         return await self._handle_free([event])
+
+    async def _after_last_crash(self, event: Event, crashes: int) -> bool:
+        self.end_isolation()
+        error = HandlerFailed(f"{crashes} {CRASHED} and no other event")
+        if self._options.poison == "wait":  # the other work continues until the next crash
+            await self._record_wait(event, await self._failure_at(event, error, crashes))
+            await self._delay(self._options.retry.most_s)
+            return await self._handle_free([event], crashes)
+        if self._options.poison == "stop":  # the next run calls the handler again
+            await self._record(0)
+        return await self._give_in(event, error, crashes)
 
     @property
     def _may_run_alone(self) -> bool:
@@ -317,7 +334,8 @@ class Attempts:
 
     async def _inherit(self, events: list[Event], report: Report) -> int | None:
         """Wait out the delay of a retry that an earlier claim has left at these events. Returns the number
-        of attempts made, which leaves at least one, or None if the batch must be divided first."""
+        of attempts made, which leaves at least one, or None if the batch must be divided first. An event
+        that only waits for a correction is attempted at once."""
         inherited = self._reports.inherited
         for event in events:
             if (retry := inherited.get(place := (event.partition, event.position))) is None:
@@ -327,9 +345,11 @@ class Attempts:
             self._reports.take_over(place)
             # The error may quote data that was erased since, and this claim's record would keep it.
             report(REMOVED if event.erased else retry.error, retry.attempt, *events, delay=retry.delay)
-            await self._delay(self._left_of(retry.delay, retry.attempt))
+            waits = self._options.poison == "wait" and retry.attempt >= self._options.retry.attempts
+            if not waits or retry.delay.asked_s is not None:
+                await self._delay(self._left_of(retry.delay, retry.attempt))
             await self._release_if_removed(events)
-            return min(retry.attempt, self._options.retry.attempts - 1)
+            return retry.attempt if waits else min(retry.attempt, self._options.retry.attempts - 1)
         return 0
 
     async def _release_if_removed(self, events: list[Event]) -> None:
@@ -339,7 +359,10 @@ class Attempts:
 
     def _left_of(self, delay: Delay, attempt: int) -> float:
         """The time until the attempt after this one."""
-        wait_s = self._options.retry.wait_s(attempt) if delay.asked_s is None else delay.asked_s
+        retry = self._options.retry
+        wait_s = retry.wait_s(attempt) if delay.asked_s is None else delay.asked_s
+        if attempt >= retry.attempts and self._options.poison == "wait":
+            wait_s = max(WAIT_MIN_S, retry.most_s if delay.asked_s is None else wait_s)
         return max(0.0, delay.failed_at + wait_s - time.monotonic())
 
     async def _report_losses(self, event: Event, report: Report) -> None:
@@ -392,6 +415,9 @@ class Attempts:
                     return None
             elif await self._backs_off(events, error, context, report):
                 attempt += 1
+            elif self._waits_at(events, error, context):
+                attempt = await self._wait_at(events[0], error, attempt, report) + 1
+                crashes, is_alone = None, False  # it fails without a crash, so no other call must wait
             else:
                 return _ParkAsked(error, attempt) if isinstance(error, Park) else error
             await self._release_if_removed(events)
@@ -448,6 +474,24 @@ class Attempts:
         await (pause(wait_s, self._given_up) if is_replay else self._delay(wait_s))
         return True
 
+    def _waits_at(self, events: list[Event], error: BaseException, context: Context) -> bool:
+        """Whether a call that has used up its attempts is repeated all the same."""
+        is_own_turn = len(events) == 1 and not isinstance(context, ReplayContext)
+        return self._options.poison == "wait" and is_own_turn and not self._asks_to_park(error)
+
+    def _asks_to_park(self, error: BaseException) -> bool:
+        asks = isinstance(error, Park) or (isinstance(error, LastAttempt) and error.parks)
+        return asks and self._position.can_replay
+
+    async def _wait_at(self, event: Event, error: BaseException, attempt: int, report: Report) -> int:
+        """Hold back the partition for the longest delay. Returns the number of attempts made."""
+        attempt = max(attempt, self._options.retry.attempts)
+        delay = Delay(time.monotonic(), error.seconds if isinstance(error, RetryAfter) else None)
+        report(_text_of(error), attempt, event, delay=delay)
+        await self._record_wait(event, await self._failure_at(event, error, attempt))
+        await self._delay(self._left_of(delay, attempt))
+        return attempt
+
     async def _may_replay(self, event: Event, *, is_first: bool) -> bool:
         """Prepare an attempt at a parked event. Returns False if the event has been discarded."""
         await (self._parking.replay_begins(event) if is_first else self._parking.read_discards())
@@ -499,32 +543,33 @@ class Attempts:
         return [*verdicts, *delays][0]
 
     async def _give_in(self, event: Event, error: BaseException, attempts: int) -> bool:
-        stored = await _stored_text(error, event)
-        parks = self._options.poison == "park"
-        if isinstance(error, LastAttempt):
-            attempts, parks = error.attempts, parks or (error.parks and self._position.can_replay)
-        if parks:
+        attempts = error.attempts if isinstance(error, LastAttempt) else attempts
+        if self._options.poison == "park" or self._asks_to_park(error):
+            stored = await _stored_text(error, event)
             if not await self._position.is_handled(event):
                 await self._position.park(event, stored, attempts)
                 LOG.get().warning(
                     "group %s: %s is parked, and holds back its stream", self._options.group, named(event)
                 )
             return True
+        self._stopping.handler_failed(event, await self._failure_at(event, error, attempts))
+        return False
+
+    async def _failure_at(self, event: Event, error: BaseException, attempts: int) -> HandlerFailed:
         what = (
             f"group {self._options.group!r}: the handler failed {pluralize(attempts, 'time')} at event "
             f"{event.version} of stream {event.stream!r}"
         )
         failure = HandlerFailed(
-            f"{what}: {error!r}",
+            f"{what}: {error!r}. {_WAITS if self._options.poison == 'wait' else _STOPS}",
             stream=event.stream,
             version=event.version,
             partition=event.partition,
             position=event.position,
         )
-        failure.stored_message = f"{what}: {stored}"
+        failure.stored_message = f"{what}: {await _stored_text(error, event)}"
         failure.__cause__ = error
-        self._stopping.handler_failed(event, failure)
-        return False
+        return failure
 
 
 async def was_removed(store: ConsumerStore, events: Sequence[Event]) -> bool:

@@ -48,6 +48,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event
+from allsource.storage.model.queries import MarksIn
 from allsource.storage.model.reads.subscriptions import EventSource
 from allsource.storage.model.stream_names.group_filter import Activity, Definition, decide_filter
 from allsource.storage.model.stream_names.groups import DELETED, PAUSED, stream_of_group
@@ -301,10 +302,13 @@ class Consumer(Generic[_H]):
         cluster is unreachable, another member handles again whatever could not be recorded."""
         self._stop.set()
         self._wakeup.set()
+        for worker in self._held.values():
+            worker.note_stop()
 
     async def run(self) -> None:
-        """Join the group and handle its events. Raises `HandlerFailed` if the handler uses up its attempts,
-        after the other events in progress have finished. Also raises the cluster's permanent rejections.
+        """Join the group and handle its events. With `poison="stop"`, raises `HandlerFailed` if the
+        handler uses up its attempts, after the other events in progress have finished. Also raises the
+        cluster's permanent rejections.
 
         Cancelling it cancels the handlers in progress, and another member handles their events again.
         """
@@ -609,6 +613,11 @@ def waits_for(consumer: Consumer[Any]) -> str:
         group = consumer._options.group
         return f"a member with its wider filter, or for `allsource groups reset-filter {group}`"
     return "" if consumer._shared.database.error is None else "its database"
+
+
+def endings_of_attempts(consumer: Consumer[Any]) -> list[tuple[int, MarksIn]]:
+    """The marks that a stop has yet to store, with their partitions. Any thread may ask."""
+    return [ending for worker in list(consumer._held.values()) for ending in worker.endings()]
 
 
 def release(consumer: Consumer[Any], partition: int) -> None:

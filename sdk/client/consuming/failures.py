@@ -1,4 +1,4 @@
-"""Records why a group's members stopped, so that the group's state can show it.
+"""Records why a group's members have stopped or wait, so that the group's state can show it.
 
 A failure is an event in a separate stream of the group. Nothing is written when its cause is gone: the
 partition's marks show whether it still applies (`storage.groups.group_records`).
@@ -24,9 +24,9 @@ RECORDING_S = 5.0
 
 async def record_failure(
     store: ConsumerStore, group: str, partition: int, failure: AllsourceError, quoted: Event | None = None
-) -> None:
-    """Store a failure. If the cluster does not accept it, that is only logged. Its message may quote an
-    event that was removed while the member finished its other work."""
+) -> bool:
+    """Store a failure. If the cluster does not accept it, log that and return False. Its message may quote
+    an event that was removed while the member finished its other work."""
     event, message = {}, failure.message
     if isinstance(failure, HandlerFailed):
         event, message = failure.details, failure.stored_message or message
@@ -46,3 +46,5 @@ async def record_failure(
             await store.append(failures_stream(group), NewEvent.json(FAILED, record, metadata))
     except (AllsourceError, TimeoutError) as error:
         LOG.get().warning("group %s: the failure was not recorded in the store: %r", group, error)
+        return False
+    return True

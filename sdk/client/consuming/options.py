@@ -32,7 +32,7 @@ class Backoff(NamedTuple):
         return backoff_s(attempt, self.first_s, self.most_s)
 
 
-Poison: TypeAlias = Literal["stop", "park"]
+Poison: TypeAlias = Literal["stop", "wait", "park"]
 OnEmptyTable: TypeAlias = Literal["replay", "raise"]
 
 
@@ -179,8 +179,10 @@ class Options(NamedTuple):
             whole_number("total_concurrency", self.total_concurrency)
         whole_number("prefetch_bytes", self.prefetch_bytes)
         whole_number("batch", self.batch, 0, BATCH_MAX)
-        if self.poison not in ("stop", "park"):
-            raise InvalidRequest(f'poison must be "stop" or "park", not {describe_value(self.poison)}')
+        if self.poison not in ("stop", "wait", "park"):
+            raise InvalidRequest(
+                f'poison must be "stop", "wait" or "park", not {describe_value(self.poison)}'
+            )
         if self.on_empty_table not in ("replay", "raise"):
             raise InvalidRequest(
                 f'on_empty_table must be "replay" or "raise", not {describe_value(self.on_empty_table)}'

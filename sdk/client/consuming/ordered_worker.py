@@ -33,6 +33,7 @@ from allsource.storage.model.errors import AllsourceError, EventsDeleted, MarkRe
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import current_history
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.queries import MarksIn
 from allsource.storage.model.reads.subscriptions import Delivery, write_cursor
 from allsource.storage.model.stream_names.groups import cut_mark, skip_mark
 from allsource.storage.subscriptions.ordered import OrderedSubscription
@@ -108,6 +109,15 @@ class OrderedWorker:
     def give_up(self) -> None:
         """Finish the events in progress and release the partitions."""
         self._release.begin(Reason.REQUESTED)
+
+    def note_stop(self) -> None:
+        """See `PartitionWorker.note_stop`."""
+        for partition in self._partitions:
+            partition.note_stop()
+
+    def endings(self) -> list[tuple[int, MarksIn]]:
+        """See `PartitionWorker.endings`."""
+        return [ending for partition in self._partitions for ending in partition.endings()]
 
     def look_at_claim(self) -> None:
         """Check that the claims are still valid."""

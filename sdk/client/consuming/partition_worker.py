@@ -6,9 +6,9 @@ caught up, and at the end. A partition without events has no timer.
 
 The work ends in one of three ways. *Released*: the events in progress finish, the mark moves, and the next
 member may claim the partition. *Lost*: the mark rejects a move because another member has claimed it, and
-the events in progress are cancelled. *Failed*: the handler used up its attempts and the group does not park
-events, or the group has `on_deleted="raise"` and reached deleted events, so the partition is released and
-the failure is raised.
+the events in progress are cancelled. *Failed*: the handler used up its attempts and the group has
+`poison="stop"`, or the group has `on_deleted="raise"` and reached deleted events, so the partition is
+released and the failure is raised.
 
 A forced recovery of the partition also ends the claim as lost: what this member has handled may no longer
 exist, so the node rejects its writes (`bound_store`). The next claim starts from the mark that the recovery
@@ -66,6 +66,7 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.queries import MarksIn
 from allsource.storage.model.reads.notices import Notice
 from allsource.storage.model.reads.subscriptions import EventSource, Span, write_cursor
 from allsource.storage.model.stream_names.groups import (
@@ -164,6 +165,11 @@ class PartitionWorker:
         """The partition's lineage, read before the claim."""
         self._attempt: Mark | None = None
         """The last attempt that was recorded."""
+        self._ended: Mark | None = None
+        """The last attempt whose end was recorded before the release."""
+        self._is_stopping = False
+        self._waits_at = 0
+        """The position of the last event that was recorded as holding back the partition."""
         self._stream_queues: dict[str, deque[Event]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._handle = handle
@@ -220,6 +226,17 @@ class PartitionWorker:
     def give_up(self) -> None:
         """Finish the events in progress and release the partition."""
         self._release.begin(Reason.REQUESTED)
+
+    def note_stop(self) -> None:
+        """Record soon that the member stops. However its process ends then, that is not a crash."""
+        self._is_stopping = True
+        self.progress.changed.set()
+
+    def endings(self) -> list[tuple[int, MarksIn]]:
+        """The partition and the mark that end an unfinished attempt. Any thread may ask."""
+        if (attempt := self._attempt) is None or attempt == self._ended:
+            return []
+        return [(self.source.partition, MarksIn(current_history(self.lineage), [attempt_ended(attempt)]))]
 
     def look_at_claim(self) -> None:
         """Check that the claim is still valid, because the group's mark may have been reset."""
@@ -318,6 +335,7 @@ class PartitionWorker:
             self._member_slots,
             reports=self._reports,
             shared=self._shared,
+            record_wait=self._record_wait,
         )
         self._update_unchecked()
         self.progress = HandledPositions(self._claim.position)
@@ -359,6 +377,18 @@ class PartitionWorker:
         if len(events) == 1 and await persist(lambda: was_removed(self._store, events)):
             return REMOVED
         return await redact(text, *events)
+
+    async def _record_wait(self, event: Event, failure: HandlerFailed) -> None:
+        """The advice is to skip the event, so it becomes a failure only after all earlier events."""
+        self._isolation.unchecked.discard(self)
+        if self._options.concurrency == 1:
+            self.progress.report(event.position - 1)  # the earlier events of its batch are handled
+        if self._waits_at == event.position or self.progress.position < event.position - 1:
+            return
+        LOG.get().error("%s", failure.message)
+        await self._move_mark(given_up=self._given_up)
+        if await record_failure(self._access.store, self._options.group, event.partition, failure, event):
+            self._waits_at = event.position
 
     def _update_unchecked(self) -> None:
         """Let events with a counted crash run, unless this partition has suspects without one."""
@@ -599,12 +629,21 @@ class PartitionWorker:
                 self._is_doubtful = False
                 await self._check_claim()
             await self._move_mark()
+            if self._is_stopping:
+                await self._end_attempt()
             await self.progress.changed.wait()
+
+    async def _end_attempt(self) -> None:
+        if (attempt := self._attempt) is not None and attempt != self._ended:
+            await self._move_mark(attempt_ended(attempt))
+            self._ended = attempt
 
     async def _save_final_position(self) -> None:
         """Record the final position, and that the last attempt did not crash this process."""
         attempt = self._attempt
-        await self._move_mark(*([attempt_ended(attempt)] if attempt is not None else []))
+        await self._move_mark(
+            *([] if attempt is None or attempt == self._ended else [attempt_ended(attempt)])
+        )
 
     async def _move_mark(self, *others: Mark, given_up: asyncio.Event | None = None) -> None:
         """Move the group's mark to the end of the handled prefix. Raises `PartitionLost`, and as `persist`
@@ -629,8 +668,8 @@ class PartitionWorker:
                 raise PartitionLost(
                     f"another member has claimed {self.source}", **refused.details
                 ) from refused
-            if others and len(marks) > len(others):  # the group's mark is already there
-                self._marked = max(self._marked, position)
+            if others and len(marks) > len(others):  # one of them is already there
+                await self._move_mark(given_up=given_up)
                 await self._move_mark(*others, given_up=given_up)
         self._marked = max(self._marked, position)
 

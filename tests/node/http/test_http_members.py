@@ -411,6 +411,18 @@ async def test_the_last_attempt_stops_the_member_by_default(client, http):
     assert data_of(await (await join(http)).next())[-1] == 2
 
 
+async def test_an_event_that_waits_is_delivered_until_it_succeeds(client, http):
+    await fill(client, "s-1", 1, 2, 3)
+    member = await join(http, attempts=1, poison="wait", backoff_max_ms=1)
+    await member.send("retry", await member.next(), index=1, error="no")
+    for attempt, outcome in ((2, "retry"), (3, "ack")):
+        fetched = await member.next()
+        assert (data_of(fetched), fetched["attempt"]) == ([2], attempt)
+        assert "no" in (await client.group("g").state()).last_error
+        await member.send(outcome, fetched)
+    assert data_of(await member.next()) == [3]
+
+
 async def test_a_batch_that_fails_as_a_whole_parks_only_the_event_that_fails_alone(client, http):
     member = await join(http, attempts=1, poison="park")
     fetched, handled = await joined_batch(member, client, STREAMS), []

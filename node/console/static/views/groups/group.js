@@ -12,7 +12,7 @@ import { errorText, failed, oldestOf, statusBadge, streamLink } from "./parts.js
 import { follow, getGroup, HISTORY_MS, record, watch } from "./sampling.js";
 
 const MEANINGS = {
-  failing: "A worker has stopped at an event that is still not handled. Fix the handler, or skip the event.",
+  failing: "A worker has stopped or waits at an event that is still not handled. Fix the handler, or skip the event.",
   stopped: "No worker holds a partition. The group continues when one starts.",
   paused: "The workers start no events until the group is resumed.",
 };

@@ -1,0 +1,103 @@
+"""With `poison="wait"`, an event that keeps failing holds back only its partition."""
+
+import asyncio
+
+import pytest
+
+from allsource.cli.consumers.stuck_work import stuck_in
+from allsource.client import Backoff, HandlerFailed, NewEvent, Park
+from allsource.client.consuming import consumer, retry_reports
+from allsource.cluster.consumer_groups import coordinator
+from allsource.storage.model.partition import partition_of
+from tests.client.consuming.members import running, until_state
+from tests.support.consumers import until_parked
+from tests.waiting import DEADLINE_S, until
+
+HERE, ELSEWHERE = (next(f"s-{n}" for n in range(99) if partition_of(f"s-{n}", 2) == p) for p in range(2))
+HOURLY = Backoff(2, 0.001, 3600)
+
+
+@pytest.fixture
+async def client(new_store, monkeypatch):
+    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
+    monkeypatch.setattr(coordinator, "SETTLING_US", 50_000)
+    monkeypatch.setattr(retry_reports, "QUIET_S", 0.02)
+    with new_store(partitions=2) as node:
+        async with node.client(timeout_s=60) as client:
+            yield client
+
+
+class Handler:
+    """Fails at the event "bad" until `error` is None."""
+
+    def __init__(self, error=ValueError):
+        self.error, self.handled, self.attempts = error, [], []
+
+    async def handle(self, given, context):
+        values = [event.json() for event in (given if isinstance(given, list) else [given])]
+        if values == ["bad"]:
+            self.attempts.append(context.attempt)
+        if "bad" in values and self.error:
+            raise self.error
+        self.handled += values
+
+    def member(self, client, **options):
+        return client.consumer("g", **{"poison": "wait", "retry": HOURLY, **options})(self.handle)
+
+
+async def append(client, stream, *values):
+    return await client.append(stream, [NewEvent.json("T", value) for value in values])
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"batch": 10}, {"concurrency": 4}, {"ordered": True, "batch": 10}], ids=str
+)
+async def test_the_group_is_stuck_at_the_event_until_a_skip(client, options):
+    handler, group = Handler(), client.group("g")
+    before = await append(client, HERE, "before")
+    await append(client, HERE, "bad", "after")
+    async with running(handler.member(client, **options)):
+        state = await until_state(client, lambda state: state.failures and state.retries)
+        assert [each.kind for each in stuck_in([state])] == ["failed"]
+        await group.wait_for(before, timeout_s=DEADLINE_S)
+        other = await append(client, ELSEWHERE, "other")
+        if not options.get("ordered"):
+            await group.wait_for(other, timeout_s=DEADLINE_S)
+        assert handler.handled == (["before"] if options.get("ordered") else ["before", "other"])
+        await group.skip(state.failures[0].partition, state.failures[0].position)
+        await group.caught_up(timeout_s=DEADLINE_S)
+        assert not list(stuck_in([await group.state()]))
+    assert sorted(handler.handled) == ["after", "before", "other"]
+    assert handler.attempts == [1, 2]
+
+
+async def test_the_event_is_attempted_until_it_succeeds(client):
+    handler = Handler()
+    await append(client, HERE, "bad", "after")
+    async with running(handler.member(client, retry=Backoff(2, 0.001, 0.001))):
+        await until(lambda: len(handler.attempts) >= 4)
+        handler.error = None
+        await client.group("g").caught_up(timeout_s=DEADLINE_S)
+    assert (handler.attempts[:4], handler.handled) == ([1, 2, 3, 4], ["bad", "after"])
+    assert not (await client.group("g").state()).failures
+
+
+async def test_each_new_member_attempts_the_event_at_once(client):
+    handler = Handler()
+    await append(client, HERE, "bad")
+    for attempt in (2, 3):
+        async with running(handler.member(client)):
+            await until_state(client, lambda state, n=attempt: [r.attempt for r in state.retries] == [n])
+    assert handler.attempts == [1, 2, 3]
+
+
+async def test_a_handler_can_still_park_its_event(client):
+    await append(client, HERE, "bad", "after")
+    async with running(Handler(Park("never")).member(client)):
+        await until_parked(client, 1, 2)
+
+
+async def test_a_member_that_stops_names_the_other_policies(client):
+    await append(client, HERE, "bad")
+    with pytest.raises(HandlerFailed, match=r'poison="wait".*poison="park"'):
+        await asyncio.wait_for(Handler().member(client, poison="stop").run(), DEADLINE_S)
