@@ -1,14 +1,15 @@
 """The background task that fires the timers of a repository while it is open.
 
 A backend supplies the streams that are due. Their firings are ordinary appends (`timed_append`), so
-a timer fires once even if several processes on one database try.
+a timer fires once even if several processes on one database try. A firing that waits, as for a lock, holds
+back only the timers of its partition.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from contextvars import Context
 from time import monotonic
@@ -18,11 +19,15 @@ from allsource.storage.concurrency.event_loop import keep_running
 from allsource.storage.concurrency.tasks import has_ended_elsewhere
 from allsource.storage.model.appends.append import AppendRequest
 from allsource.storage.model.errors import AllsourceError, EventIdConflict, NotFound
+from allsource.storage.model.partition import partition_of
+from allsource.storage.model.timer_rules.timed_append import DueStream
 from allsource.storage.reading.timers import NEVER, QueuePage
 
 POLL_S = 1.0
 """The longest pause, after which a step of the clock or another process's timer is noticed."""
 AFTER_FAILURE_S = 5.0
+LATE_S = 1.0
+"""If no firing ends for this long, a round goes on without the unfinished ones."""
 _LIMITS = Limits()
 
 _log = logging.getLogger("allsource")
@@ -44,6 +49,8 @@ class TimerFiring:
         self._is_open = False
         self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
+        self._unfinished: dict[asyncio.Task[object], int] = {}
+        """The firings whose outcome no round has seen, with their partitions."""
 
     def open(self, *, is_needed: bool) -> None:
         """Allow the task, and start it if the store may have timers."""
@@ -73,6 +80,15 @@ class TimerFiring:
             await asyncio.wait([task])
 
     async def _repeat(self) -> None:
+        unfinished = self._unfinished = {}
+        try:
+            await self._make_rounds()
+        finally:
+            for firing in unfinished:
+                firing.cancel()
+            await asyncio.gather(*unfinished, return_exceptions=True)
+
+    async def _make_rounds(self) -> None:
         while True:
             self._changed.clear()
             try:
@@ -91,18 +107,38 @@ class TimerFiring:
     async def _round(self, now_us: int) -> int:
         """Fire what is due. Returns when to look again. A failure is raised last, so that it does not hold
         up other streams."""
-        next_us, failure = NEVER, None
+        next_us, failure = NEVER, self._take_failure()
         async with aclosing(self._due(now_us)) as pages:
             async for page in pages:
-                firings = [self._append(stream.firing(now_us, _LIMITS)) for stream in page.due]
-                for outcome in await asyncio.gather(*firings, return_exceptions=True):
-                    # The two errors mean that the timers have changed since they were read.
-                    if isinstance(outcome, BaseException) and not isinstance(
-                        outcome, NotFound | EventIdConflict
-                    ):
-                        failure = outcome
+                await self._fire(page.due, now_us)
+                failure = self._take_failure() or failure
                 next_us = min(next_us, now_us if page.due else page.next_us)
                 await asyncio.sleep(0)
         if failure is not None:
             raise failure
-        return next_us
+        # The timers of a late firing are still due, and must not cause one round after another.
+        return max(next_us, now_us + int(LATE_S * 1e6)) if self._unfinished else next_us
+
+    async def _fire(self, streams: Iterable[DueStream], now_us: int) -> None:
+        late = set(self._unfinished.values())
+        firings = {
+            asyncio.ensure_future(self._append(stream.firing(now_us, _LIMITS))): partition
+            for stream in streams
+            if (partition := partition_of(stream.timers.stream)) not in late
+        }
+        self._unfinished.update(firings)
+        pending = set(firings)
+        while pending:  # as long as any of them makes progress
+            done, pending = await asyncio.wait(pending, timeout=LATE_S)
+            if not done:
+                return
+
+    def _take_failure(self) -> BaseException | None:
+        """Forget the firings that have ended, and return one of their errors."""
+        failure = None
+        for firing in [each for each in self._unfinished if each.done()]:
+            del self._unfinished[firing]
+            # These two errors mean that the timers have changed since they were read.
+            if not isinstance(error := firing.exception(), NotFound | EventIdConflict):
+                failure = error or failure
+        return failure

@@ -5,10 +5,11 @@ from tests.storage.conftest import (
     postgres_server,
     postgres_url,
 )
-from tests.support.stores import few_partitions
+from tests.support.stores import few_partitions, new_store
 
 __all__ = [
     "few_partitions",
+    "new_store",
     "own_url",
     "postgres_own_schemas",
     "postgres_schemas",

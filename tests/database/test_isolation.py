@@ -8,12 +8,13 @@ import asyncio
 import threading
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from itertools import count
 
 import asyncpg
 import pytest
 
-from allsource.client import AllsourceError, Client, Mark, NewEvent, Timer
+from allsource.client import AllsourceError, Backoff, Client, Mark, NewEvent, Timer
 from allsource.client.client import without_maintenance
 from allsource.client.consuming.saves import Saves
 from allsource.database import heartbeats, hints, suspended
@@ -26,6 +27,7 @@ from allsource.storage.postgres.group_commit import ROWS_MAX
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
 from allsource.storage.postgres.target import parse_target
 from allsource.testing.node import MemoryNode
+from tests.client.consuming.members import running
 from tests.storage.postgres_proxies import Relay
 from tests.support.postgres import sql
 from tests.waiting import DEADLINE_S, until
@@ -38,6 +40,7 @@ BY_PARTITION = {
 STUCK = [BY_PARTITION["stuck"][partition] for partition in range(POOL_SIZE + 1)]
 """More than the pool has connections. Each participant has a partition of its own."""
 WELL = [BY_PARTITION["well"][partition] for partition in (30, 31)]
+_PENDING = "SELECT count(queued_us) FROM timers"
 _numbers = count(1)
 
 
@@ -227,6 +230,28 @@ async def test_the_other_calls_to_a_database_finish(postgres_server, own_url, mo
                     await call(client, name)
 
 
+async def test_the_other_timers_fire_beside_locked_streams(own_url, monkeypatch):
+    monkeypatch.setattr("allsource.storage.embedded.firing.LATE_S", 0.1)
+
+    async def set_due_timer(client, name):
+        await client.append(name, event(), timers=[Timer("t", timedelta(0), event())])
+
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(asyncio.timeout(DEADLINE_S))
+        writer = await stack.enter_async_context(without_maintenance(Client(own_url, timeout_s=NEVER_S)))
+        for name in STUCK:
+            await set_due_timer(writer, name)
+        other = await connect(parse_target(own_url))
+        stack.callback(other.terminate)
+        await other.execute("BEGIN; SELECT FROM event_streams FOR UPDATE")
+        await stack.enter_async_context(Client(own_url, timeout_s=NEVER_S))
+        for name in WELL:
+            await set_due_timer(writer, name)
+            await until(lambda: sql(own_url, _PENDING) == len(STUCK), pause_s=0.1)
+        await other.execute("COMMIT")
+        await until(lambda: sql(own_url, _PENDING) == 0, pause_s=0.1)
+
+
 # -- the listener
 
 
@@ -299,3 +324,41 @@ async def test_the_other_calls_on_a_nodes_connection_finish(trouble):
             stuck.cancel()
             with suppress(AllsourceError, asyncio.CancelledError):
                 await stuck
+
+
+# -- a worker
+
+
+@pytest.mark.parametrize("trouble", ["fails", "hangs", "is cancelled", "is suspended"])
+async def test_the_other_partitions_and_groups_of_a_worker_finish(new_store, trouble):
+    """The group "troubled" has trouble with one stream. It shares its client with the group "well"."""
+    stuck, well = (
+        next(n for n in BY_PARTITION["well"].values() if partition_of(n, 2) == p) for p in (0, 1)
+    )
+    handled, has_trouble, may_continue = set(), asyncio.Event(), threading.Event()
+
+    async def handle(group, received, context):
+        if (group, received.stream) == ("troubled", stuck) and not may_continue.is_set():
+            has_trouble.set()
+            if trouble == "fails":
+                raise ValueError
+            if trouble == "is cancelled":
+                raise asyncio.CancelledError
+            await (
+                until(may_continue.is_set) if trouble == "hangs" else asyncio.to_thread(may_continue.wait)
+            )
+        handled.add((group, received.stream, received.version))
+
+    with new_store(partitions=2) as store:
+        async with store.client(timeout_s=NEVER_S) as client, AsyncExitStack() as stack:
+            for group in ("troubled", "well"):
+                declare = client.consumer(group, poison="wait", retry=Backoff(1, 0.01, 0.01))
+                await stack.enter_async_context(running(declare(partial(handle, group))))
+            stack.callback(may_continue.set)
+            await append(client, stuck)
+            await until(has_trouble.is_set)
+            await asyncio.gather(append(client, stuck), append(client, well))
+            others = {("troubled", well, 1), ("well", well, 1), ("well", stuck, 1), ("well", stuck, 2)}
+            await until(lambda: handled == others)
+            may_continue.set()
+            await until(lambda: ("troubled", stuck, 2) in handled)
