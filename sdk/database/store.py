@@ -91,9 +91,9 @@ class _ClientPool(Pool):
     _session_setup = suspended.SESSION_SETUP
 
     @asynccontextmanager
-    async def connection(self) -> AsyncIterator[Any]:
+    async def connection(self, pool: Any = None) -> AsyncIterator[Any]:
         with untraced():
-            async with super().connection() as connection:
+            async with super().connection(pool) as connection:
                 yield connection
 
 

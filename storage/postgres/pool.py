@@ -110,7 +110,7 @@ class Pool:
         self._draining: _Draining | None = None
         self._pool: Any = None
         self._callers = 0
-        """The number of callers that hold or wait for a connection."""
+        """The number of callers that hold or wait for a connection, and of those that wait for a lock."""
         self._kept: Any = None
         """The last caller's connection, kept while the pool is idle. Releasing and reacquiring it would
         cost a task, two timers and three loop iterations."""
@@ -234,7 +234,7 @@ class Pool:
                 await self._until_idle()
 
     async def _until_idle(self) -> None:
-        if self._callers:
+        while self._callers:
             self._idle = asyncio.Event()
             await self._idle.wait()
 
@@ -265,11 +265,12 @@ class Pool:
         self._pool.terminate()
 
     @asynccontextmanager
-    async def connection(self) -> AsyncIterator[Any]:
-        """A connection; raises `Overloaded` if none becomes free in time."""
-        if self._draining is not None:
+    async def connection(self, pool: Any = None) -> AsyncIterator[Any]:
+        """A connection; raises `Overloaded` if none becomes free in time. An operation in flight passes the
+        driver's `pool`, because `close` clears that attribute before it waits."""
+        if pool is None and self._draining is not None:
             await self._draining.hold_back()
-        pool = self._pool  # `close` clears the attribute, then waits for operations in flight
+        pool = pool or self._pool
         if pool is None:
             raise StorageFault("this repository is not open; use it in `async with`")
         if self._opened_in != os.getpid():
@@ -302,9 +303,12 @@ class Pool:
                     with suppress(*connection_errors()):  # it must not hide the caller's outcome
                         await pool.release(connection, timeout=RESPONSE_S)
             finally:
-                self._callers -= 1
-                if self._idle is not None and not self._callers:
-                    self._idle.set()
+                self._leave()
+
+    def _leave(self) -> None:
+        self._callers -= 1
+        if self._idle is not None and not self._callers:
+            self._idle.set()
 
     def _take_kept(self) -> Any:
         """The connection that was kept; None if there is none, or it broke."""
@@ -435,16 +439,27 @@ class Pool:
     async def _waiting_for_locks(self, attempt: Callable[[Any, float | None], Awaitable[T]]) -> T:
         """Call `attempt` with a connection and a lock timeout, which is None for the session's. Repeat it
         after each lock timeout, until the statement timeout has passed."""
+        pool = self._pool
         try:
             async with self.connection() as connection:
                 deadline = monotonic() + self._statement_timeout_s
                 return await attempt(connection, None)
         except driver().LockNotAvailableError:
-            waits = self._lock_waits
+            self._callers += 1  # also between its attempts
+        try:
+            return await self._attempts_in_turns(attempt, pool, deadline)
+        finally:
+            self._leave()
+
+    async def _attempts_in_turns(
+        self, attempt: Callable[[Any, float], Awaitable[T]], pool: Any, deadline: float
+    ) -> T:
+        waits = self._lock_waits
         while True:
-            async with waits.turn(), self.connection() as connection:
+            async with waits.turn(), self.connection(pool) as connection:
                 traffic = _opened(connection).traffic
-                traffic.expected_s = waits.attempt_s(is_connection_needed=self._size == 1 < self._callers)
+                has_others = self._callers > 2  # this call counts twice
+                traffic.expected_s = waits.attempt_s(is_connection_needed=self._size == 1 and has_others)
                 try:
                     return await attempt(connection, traffic.expected_s)
                 except driver().LockNotAvailableError:

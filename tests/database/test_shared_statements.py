@@ -19,7 +19,6 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.postgres import timers
 from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.group_commit import ROWS_MAX, Deferred, store_all
-from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.target import parse_target
 from tests.storage.postgres_proxies import Relay, pgbouncer
 from tests.support.postgres import sql, wait_for
@@ -174,17 +173,15 @@ async def test_many_groups_store_their_positions_without_a_transaction_each(own_
 
 
 async def test_later_appends_do_not_wait_for_a_hung_connection(postgres_server, own_url, monkeypatch):
+    """Even if nothing finds out that the connection is dead."""
     monkeypatch.setattr("allsource.storage.postgres.pool.RESPONSE_S", 10 * DEADLINE_S)
-    sent, autocommit = [], Pool.autocommit
+    monkeypatch.setattr("allsource.storage.postgres.liveness.SILENT_S", 10 * DEADLINE_S)
     with Relay(postgres_server) as relay:
         url = f"{relay.url}&schema={parse_target(own_url).schema}"
         async with without_maintenance(Client(url, timeout_s=DEADLINE_S)) as client:
-            await client.append("a", NewEvent.json("T"))
-            relay.go_silent()
-            relay.server = postgres_server
-            monkeypatch.setattr(Pool, "autocommit", lambda *given: sent.append(1) or autocommit(*given))
-            hung = asyncio.create_task(client.append("a", NewEvent.json("T")))
-            await until(lambda: sent)
+            relay.forgets_at = b"hung-stream"
+            hung = asyncio.create_task(client.append("hung-stream", NewEvent.json("T")))
+            await until(lambda: relay.forgets_at is None)
             await client.append("b", NewEvent.json("T"))
             assert not hung.done()
         with pytest.raises(OutcomeUnknown):
@@ -252,14 +249,14 @@ async def test_an_append_does_not_overtake_a_cancelled_one(own_url, monkeypatch,
     assert second.streams[0].last_version == count + 1
 
 
-async def test_an_append_is_not_sent_while_a_table_lock_delays_a_cancelled_one(own_url):
+async def test_an_append_is_not_sent_while_a_lock_delays_a_cancelled_one(own_url):
     async with without_maintenance(Client(own_url, timeout_s=DEADLINE_S)) as client:
         with ExitStack() as stack:
             other = await connect(parse_target(own_url))
             stack.callback(other.terminate)
-            await other.execute("BEGIN; LOCK events IN SHARE MODE")
+            await other.execute("BEGIN; SELECT FROM partitions FOR UPDATE")
             abandoned = asyncio.create_task(client.append("s", NewEvent.json("First")))
-            blocked = "SELECT count(*) FROM pg_locks WHERE relation = 'events'::regclass AND NOT granted"
+            blocked = "SELECT count(*) FROM pg_locks WHERE NOT granted"
             await asyncio.to_thread(wait_for, own_url, blocked, 1)
             abandoned.cancel()
             with pytest.raises(Unavailable):

@@ -232,17 +232,23 @@ async def test_a_full_disk_is_reported_and_reads_continue(own_url: str, other: A
         assert (await events.append_to_stream("a", new())).first_position == 2
 
 
-async def test_an_exhausted_pool_rejects_requests(own_url: str, other: Any) -> None:
+async def test_an_exhausted_pool_rejects_requests(own_url: str) -> None:
     async with repository(own_url, pool_size=1, acquire_timeout_s=BUSY_S) as events:
+        async with events._pool.connection():
+            with pytest.raises(Overloaded, match="the pool has 1"):
+                await events.append_to_stream("a", new())
+        with pytest.raises(NotFound):
+            await events.read_stream("a")
+
+
+async def test_a_wait_for_a_lock_leaves_the_only_connection_to_others(own_url: str, other: Any) -> None:
+    async with repository(own_url, pool_size=1, acquire_timeout_s=60, statement_timeout_s=600) as events:
         await hold_partition(other, "a")
         first = asyncio.create_task(events.append_to_stream("a", new()))
         await somebody_waits(other)
-        with pytest.raises(Overloaded, match="the pool has 1"):
-            await events.append_to_stream("elsewhere", new())
+        await events.append_to_stream("elsewhere", new())
         await other.execute("COMMIT")
         assert (await first).first_position == 1
-        with pytest.raises(NotFound):
-            await events.read_stream("elsewhere")
 
 
 async def test_a_statement_that_takes_too_long_is_rolled_back(own_url: str, other: Any) -> None:
