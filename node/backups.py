@@ -8,23 +8,30 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from allsource.node.cut import CutParticipant
-from allsource.node.http.backups import LogPage
+from allsource.node.http.backups import LogPage, WaitingDeletion, WaitingDeletions
+from allsource.node.replica.last_backup import note_backup
 from allsource.node.replica.member import ServingNode
 from allsource.storage.interface import Storage
-from allsource.storage.model.cleanup.backup_wait import LAST_BACKUP
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.cleanup.backup_wait import LAST_BACKUP, BackupWait
 from allsource.storage.model.cleanup.scavenge import pending_barrier, progress_of, rewritten_as_of
 from allsource.storage.model.clock import AHEAD_MAX_US
-from allsource.storage.model.deletion.deletions import record_of
+from allsource.storage.model.deletion.deletions import Deletion, record_in, record_of
 from allsource.storage.model.errors import Corrupt, Unavailable
 from allsource.storage.model.history import pairs_of
 from allsource.storage.model.log import StreamSlice
 from allsource.storage.model.partition import deletions_stream
+from allsource.storage.model.times import rfc3339
 
 PAGE_BYTES = 512 << 10
+LISTED_MAX = 100
+EXAMINED_MAX = 50_000
+"""The most deletion records that one request reads, over all partitions. Retention can write millions."""
+_RECORDS_AT_ONCE = 32
 
 
 class Backups:
@@ -106,17 +113,79 @@ class Backups:
         version = progress_of(storage, partition).cleared + 1
         return version, storage.slices(partition, stream, version, forward=True, slices_max=1)
 
+    async def waiting(self) -> WaitingDeletions:
+        """The deletions in this node's replicas that wait for the next backup."""
+        member, counts = self._member(), [0] * self._storage.partition_count
+        wait = member.scavenger.last_backup.wait() if member and self._storage.has_deletions else None
+        if member is None or wait is None:
+            return WaitingDeletions(counts, [], is_complete=True)
+        hosted = [partition for partition in range(len(counts)) if member.replica.hosts(partition)]
+        found: list[tuple[int, int, int, Deletion]] = []
+        is_complete = True
+        for partition in hosted:
+            for step, records in enumerate(self._waiting_in(member, partition, wait), 1):
+                found += [(at.timestamp_us, partition, at.first_version, each) for at, each in records]
+                counts[partition] += len(records)
+                await asyncio.sleep(0)
+                if step * _RECORDS_AT_ONCE * len(hosted) >= EXAMINED_MAX:
+                    is_complete = False
+                    break
+        wait_us = member.scavenger.last_backup.wait_us
+        listed = [
+            WaitingDeletion(
+                each.stream, each.operation, p, number, rfc3339(at_us), rfc3339(at_us + wait_us)
+            )
+            for at_us, p, number, each in sorted(found)[-LISTED_MAX:]
+        ]
+        return WaitingDeletions(counts, listed, is_complete)
+
+    def _waiting_in(
+        self, member: ServingNode, partition: int, wait: BackupWait
+    ) -> Iterator[list[tuple[StreamSlice, Deletion]]]:
+        """A partition's waiting deletions, newest first and in short steps."""
+        storage, version = self._storage, NUMBER_MAX
+        stream = deletions_stream(partition, storage.partition_count)
+        while version and member.replica.hosts(partition):
+            cleared, commit = (
+                progress_of(storage, partition).cleared,
+                member.replica.commit_index(partition),
+            )
+            try:
+                pieces = [
+                    piece
+                    for piece in storage.slices(
+                        partition, stream, version, forward=False, slices_max=_RECORDS_AT_ONCE
+                    )
+                    if piece.first_version > cleared and piece.timestamp_us >= wait.period_us.start
+                ]
+                records = list(self._held(partition, [p for p in pieces if p.index <= commit], wait))
+            except Corrupt as error:
+                member.driver.quarantine(partition, error)
+                return
+            yield records
+            version = pieces[-1].first_version - 1 if len(pieces) == _RECORDS_AT_ONCE else 0
+
+    def _held(
+        self, partition: int, pieces: Sequence[StreamSlice], wait: BackupWait
+    ) -> Iterator[tuple[StreamSlice, Deletion]]:
+        indexes = sorted({piece.index for piece in pieces})
+        entries = dict(zip(indexes, self._storage.entries_at(partition, indexes), strict=True))
+        for piece in pieces:
+            entry = entries[piece.index]
+            for chunk in entry.chunks(entry.located_parts()[piece.part]):
+                command, state = record_in(chunk)
+                if piece.timestamp_us in wait.period_us and wait.holds(command, state):
+                    yield piece, command
+
     async def completed(self, age_s: float) -> None:
         """Remember a complete backup of the cluster as it was `age_s` ago."""
-        now_us, stored_us = self._wall_us(), int(self._storage.get_meta(LAST_BACKUP) or 0)
-        at_us = now_us - int(age_s * 1e6)
-        if not at_us <= stored_us <= now_us:  # a later time is from a clock that was ahead
-            self._storage.stage_meta({LAST_BACKUP: b"%d" % at_us})
+        now_us = self._wall_us()
+        note_backup(self._storage, max(1, now_us - int(age_s * 1e6)), now_us)
         await asyncio.to_thread(self._storage.sync_meta)
 
 
 def backup_age_s(storage: Storage, now_s: float) -> float:
-    """The age of the newest backup that this node was told of; NaN if there is none, or if a clock that was
+    """The age of the newest backup that this node knows of; NaN if there is none, or if a clock that was
     ahead has dated it."""
     stored = storage.get_meta(LAST_BACKUP)
     if stored is None or int(stored) > now_s * 1e6 + AHEAD_MAX_US:

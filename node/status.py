@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import time
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any, TypeVar
@@ -17,8 +16,8 @@ from typing import Any, TypeVar
 import msgspec
 
 from allsource.cluster.consensus.group import Group
-from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.consensus.reassignment import Reassignment
+from allsource.cluster.consensus.stopping import BEHIND_MAX, can_elect, stop_waits_for
 from allsource.cluster.consumer_groups.coordinator import GroupMetrics
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
@@ -75,8 +74,6 @@ _STORED_BYTES_US = 1_000_000
 
 STATUS_CACHE_US = 10_000
 """How long a description of the cluster is cached, unless something changes."""
-BEHIND_MAX = 1_000
-"""The most entries, over all partitions, that a ready node may lack. A busy follower always lacks some."""
 
 _NOT_JOINED = "this node has not joined the cluster yet"
 _LEAVING = "this node is shutting down"
@@ -255,6 +252,7 @@ class NodeStatus:
         if (member := self._member()) is not None:
             yield from member.activity.stalls.warnings()
             yield from pause_warnings(member.core)
+            yield from member.damage.corruptions.warnings(self._node_id)
             yield from (_cordon_warning(node, member.core.outdated_peers) for node in self._map().cordoned)
         yield from self.reloads.warnings()
         running = self._running()
@@ -268,20 +266,23 @@ class NodeStatus:
 
     def _node(self, node: MapMember) -> NodeView:
         node_id, member, at = node.id, self._member(), self.locate(node)
+        is_full = self._is_stuck(node_id)
         return NodeView(
             id=node_id,
             state=self._state(node_id),
-            silent_s=member.core.detector.silent_us(node_id) // 1_000_000 if member is not None else 0,
+            silent_s=0 if member is None or is_full else member.core.detector.silent_us(node_id) // 10**6,
             membership=node.state.value,
             zone=node.zone,
             machine=node.machine,
-            yields=self._readiness(node_id) is Readiness.YIELDS,
+            yields=self._readiness(node_id) is Readiness.YIELDS or is_full,
+            full=is_full,
             pausing=self._readiness(node_id) is Readiness.PAUSES,
             cordoned=node_id in self._map().cordoned,
             damaged=tuple(member.core.damaged.get(node_id, ())) if member is not None else (),
             incarnation=self._incarnations.get(node_id, 0),
             compiled=self._compiled.get(node_id),
             log_format=self.format_of(node_id),
+            stop_waits_for=tuple(self.stop_waits_for()) if node_id == self._node_id else None,
             address=written_address(at.host, at.port),
             http_address=written_address(at.host, at.http_port),
         )
@@ -290,8 +291,15 @@ class NodeStatus:
         member = self._member()
         return Readiness.WILLING if member is None else member.core.registry.readiness(node_id)
 
+    def _is_stuck(self, node_id: str) -> bool:
+        if (member := self._member()) is None:
+            return False
+        is_own = node_id == self._node_id
+        return member.replica.stuck is not None if is_own else node_id in member.core.stuck_peers
+
     def _state(self, node_id: str) -> str:
-        if node_id == self._node_id:
+        """A stuck peer is down for consensus, but an operator need not start it."""
+        if node_id == self._node_id or self._is_stuck(node_id):
             return UP
         member = self._member()
         return _UNJOINED_PEER_STATE if member is None else member.core.detector.state(node_id)
@@ -367,7 +375,7 @@ class NodeStatus:
             faults.append(_SERVES_NOTHING)
         elif not self._has_caught_up_in_part:
             # Without the leader, this node does not know how much it lacks.
-            awaited = [p for p in unavailable if p in member.core.groups and self._can_elect(member, p)]
+            awaited = [p for p in unavailable if p in member.core.groups and can_elect(member.core, p)]
             behind = [_no_leader(awaited)] if awaited else self._lag_faults(member)
             self._has_caught_up_in_part = not behind
             faults += behind
@@ -378,39 +386,13 @@ class NodeStatus:
         return len(self._unavailable(self._member())) == self._settings.partitions
 
     def stop_waits_for(self) -> list[str]:
-        """The reasons to keep this node running for now, one sentence for each peer that must return or
-        catch up first.
-
-        A partition is a reason only if waiting can help it. So it is none if it needs every voter anyway,
-        or has lost its quorum already.
-        """
+        """The reasons to keep this node running for now (`stopping`). No quorum has a stuck node."""
         member = self._member()
-        if member is None:
+        if member is None or member.replica.stuck is not None:
             return []
-        core, newest = member.core, self._map()
-        lags = member.activity.lags([core.leader_of(p) for p in range(newest.control + 1)])
-        behind = sum(map(Counter, lags), Counter[str]())
-        staying = {
-            node.id
-            for node in newest.members
-            if node.id != self._node_id
-            and core.detector.is_up(node.id)
-            and core.registry.readiness(node.id) is not Readiness.LEAVES
-            and behind[node.id] <= BEHIND_MAX
-        }
-        needed: Counter[str] = Counter()
-        for partition, group in core.groups.items():
-            voters = group.log.configuration
-            others = {name for name in (*voters.voters, *voters.outgoing) if node_of(name) != self._node_id}
-            current = {name for name in others if node_of(name) in staying & lags[partition].keys()}
-            can_help = has_majority(voters, others) and self._can_elect(member, partition)
-            if can_help and not has_majority(voters, current):
-                needed.update({node_of(name) for name in others - current})
-        return [
-            f"{pluralize(count, 'partition needs', 'partitions need')} this node for a quorum until"
-            f" {peer} is up and has caught up"
-            for peer, count in sorted(needed.items())
-        ]
+        core = member.core
+        lags = member.activity.lags([core.leader_of(p) for p in range(self._map().control + 1)])
+        return stop_waits_for(core, lags, member.replica.now())
 
     def _own_faults(self, member: ServingNode) -> list[str]:
         faults = ["the disk is full: the log cannot be written"] if member.replica.stuck is not None else []
@@ -424,18 +406,6 @@ class NodeStatus:
         behind = sum(_lag(member.core.groups[p], replica.commit_index(p)) for p in kept)
         fault = f"this node is catching up after its start: it lacks {behind} entries"
         return [fault] if behind > BEHIND_MAX else []
-
-    def _can_elect(self, member: ServingNode, partition: int) -> bool:
-        """Whether a majority of a hosted partition's voters is intact and not down."""
-        core = member.core
-        voters = core.groups[partition].log.configuration
-        intact = {
-            name
-            for name in (*voters.voters, *voters.outgoing)
-            if core.detector.state(node_of(name)) != DOWN
-            and partition not in core.damaged.get(node_of(name), ())
-        }
-        return has_majority(voters, intact)
 
     def _unavailable(self, member: ServingNode | None) -> list[int]:
         """The data partitions, hosted here or not, for which this node knows no live leader."""
@@ -481,6 +451,8 @@ class NodeStatus:
         hosted = [group for partition, group in groups.items() if partition != self._map().control]
         yield "partitions_without_owner", sum(group.leader is None for group in hosted)
         yield "partitions_damaged", len(self.damaged)
+        yield "corruptions", member.damage.corruptions.total if member is not None else 0
+        yield "log_write_failures", member.write_failures if member is not None else 0
         yield from self._membership_samples()
         yield "subscription_reads_waiting", member.service.long_polls.count if member is not None else 0
         yield from self._group_samples()

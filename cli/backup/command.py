@@ -15,6 +15,7 @@ from allsource.cli.backup.archive import Archive, Findings, Pruning, Remains, de
 from allsource.cli.backup.copying import take_backup
 from allsource.cli.backup.manifest import BACKUPS, Manifest, deleted_since
 from allsource.cli.backup.stores import Archival, Archived, Retained
+from allsource.cli.backup.waiting import Waiting, waiting_deletions
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
 from allsource.cli.numbers import duration
@@ -30,7 +31,7 @@ from allsource.cli.output import echo_json, echo_table, note, say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.storage.model.errors import Corrupt
-from allsource.storage.model.printable import pluralize
+from allsource.storage.model.printable import pluralize, printable
 from allsource.storage.model.times import as_microseconds, rfc3339
 
 _destination = click.argument("destination", metavar="DEST")
@@ -107,26 +108,41 @@ backup.shorthand = create
 @target_options
 @json_option()
 def status(target: Target, as_json: bool) -> int:
-    """Show the age of the cluster's newest backup.
+    """Show the age of the cluster's newest backup, and the deletions that wait for the next.
 
     The nodes remember each complete backup, but not its DEST; `allsource backup list DEST` shows what a
     destination holds now. The command needs the role `ops`, or the cluster secret in the config file.
     """
-    age_s, failures = run_loop(_newest_backup_age(target))
+    age_s, failures, waiting = run_loop(_status(target))
     if as_json:
-        echo_json({"age_s": age_s, "failures": failures})
+        echo_json({"age_s": age_s, "failures": failures, "waiting": waiting._asdict()})
         return 0
     say("the nodes know of no backup" if age_s is None else f"the newest backup is {duration(age_s)} old")
     for node, reason in failures.items():
         note(f"{node} may know of a newer backup: {reason}")
+    if waiting.total:
+        say(f"the nodes keep the events of {waiting.describe()} for the next backup")
+        rows = [
+            [printable(each["stream"]), each["operation"], each["deleted_at"], each["until"]]
+            for each in waiting.deletions
+        ]
+        title = f"the newest {len(rows)}" if len(rows) < waiting.total else ""
+        echo_table(title, ("stream", "operation", "deleted at", "kept until"), rows)
+    for node, reason in waiting.failures.items() if age_s is not None else ():
+        if node not in failures:
+            note(f"{node} does not list the deletions that wait for a backup: {reason}")
     return 0
 
 
-async def _newest_backup_age(target: Target) -> tuple[float | None, dict[str, str]]:
-    """The lowest age that a node reports, since one that was down has missed a backup, and by node why it
-    reports none. Raises `ClickException` if every node fails."""
+async def _status(target: Target) -> tuple[float | None, dict[str, str], Waiting]:
     async with target.connect() as client:
         cluster = ClusterStatus.read(await client.cluster())
+    return *await _newest_backup_age(target, cluster), await waiting_deletions(target, cluster)
+
+
+async def _newest_backup_age(target: Target, cluster: ClusterStatus) -> tuple[float | None, dict[str, str]]:
+    """The lowest age that a node reports, since one of 0.8 can have missed a backup, and by node why it
+    reports none. Raises `ClickException` if every node fails."""
     ages: list[float] = []
     errors: dict[str, AdminError] = {}
 

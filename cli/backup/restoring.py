@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property
 from itertools import chain, islice, takewhile
 
 from allsource.cli.backup.archive import Archive, describe_archived
+from allsource.cli.backup.finding_deletion import FoundDeletion, find_deletion
 from allsource.cli.backup.manifest import LogEnd, Manifest, Segment, periods_in
 from allsource.cli.backup.stores import Archived
 from allsource.cli.backup.unhandled import groups_in, groups_that_need
@@ -17,6 +19,7 @@ from allsource.storage.model.deletion.retention import Policies, StoredPolicies,
 from allsource.storage.model.entry import GAP, Entry, NewAppend
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
+from allsource.storage.model.recovery.before_deletion import appends_before
 from allsource.storage.model.recovery.restore_deletions import LaterDeletions
 from allsource.storage.model.recovery.restore_point import MARGIN_US, RestorePoint
 from allsource.storage.model.timer_state.restore_timers import ErasedTimers, ScavengedTimers
@@ -35,7 +38,8 @@ _ADVICE = "`allsource backup verify` shows which backups are intact, and --backu
 
 
 class BackupRestore(Restore):
-    """The restore of one backup: by default the newest, or the oldest that reaches `until_us`."""
+    """The restore of one backup: by default the newest, or the oldest that reaches `until_us` or the
+    deletion from the stream `before_deletion`. The latter needs `undelete`."""
 
     def __init__(
         self,
@@ -47,6 +51,7 @@ class BackupRestore(Restore):
         revive_timers: bool,
         progress: Callable[[int, float | None], None],
         rewind_groups: bool | None = None,
+        before_deletion: str | None = None,
     ) -> None:
         """Changes nothing. Raises `InvalidRequest` for a point that cannot or must not be restored,
         `Corrupt`, and `Archived`."""
@@ -59,7 +64,15 @@ class BackupRestore(Restore):
         ids = archive.complete(backup_id)
         if backup_id is None and (lost := archive.lost()):
             raise Corrupt(f"the manifest of the newest backup, {lost[-1]}, is missing; {_ADVICE}")
-        self.manifest = manifest = self._choose([backup_id] if backup_id else ids, until_us)
+        candidates = [backup_id] if backup_id else ids
+        self.found = None if before_deletion is None else self._find_deletion(candidates, before_deletion)
+        """The deletion that the restore undoes."""
+        self._partial: dict[int, Entry] = {}
+        """By partition, the part of the entry after `_ends` that is restored too."""
+        if self.found:
+            until_us = self.found.deletion.timestamp_us - 1
+        self.manifest = manifest = self.found.manifest if self.found else self._choose(candidates, until_us)
+        self.backup_us = min(manifest.taken_us, time.time_ns() // 1000)
         if self._passed_over:
             self.warnings.append(_PASSED_OVER.format(self._passed_over))
         partitions = range(len(manifest.logs))
@@ -67,19 +80,9 @@ class BackupRestore(Restore):
         self.origin = f"backup {manifest.id} of cluster {manifest.cluster_id!r}"
         self._check_readable(until_us)
         self._ends = [self._end(partition, until_us) for partition in partitions]
-        ends = tuple(end.index for end in self._ends)
-        if until_us is None or ends == tuple(manifest.end(partition).index for partition in partitions):
-            self.point = RestorePoint(ends)
-        else:
-            no_cut = f"each partition ends at {rfc3339(until_us)} by its own timestamps"
-            complete_us = (
-                until_us if rewind_groups is False else self._complete_until(until_us, rewind_groups)
-            )
-            self.point = RestorePoint(ends, no_cut, max(0, complete_us - MARGIN_US))
-        if until_us is not None and (0 in ends or all(end.next_position == 1 for end in self._ends)):
-            raise InvalidRequest(f"the backup begins after {rfc3339(until_us)}; pass a later time")
-        if until_us is not None and until_us > manifest.taken_us:
-            self.warnings.append(f"the backup was taken at {manifest.taken}, and holds nothing later")
+        if self.found:
+            self._end_before(self.found)
+        self.point = self._point(until_us, rewind_groups)
         archive.check_present([segment for p in partitions for segment in self._segments(p)], _ADVICE)
         known = self._manifests([backup_id for backup_id in ids if backup_id > manifest.id])
         self._newest = known[-1]
@@ -95,6 +98,45 @@ class BackupRestore(Restore):
         self.missing = sorted(gap for later in self._later.values() for gap in later.missing())
         if self.missing:
             self._check_groups(undelete=undelete)
+
+    def _find_deletion(self, ids: list[str], stream: str) -> FoundDeletion:
+        manifests = []
+        for backup_id in ids[:-1]:
+            with suppress(Corrupt):
+                manifests.append(self._archive.manifest(backup_id))
+        return find_deletion(self._archive, [*manifests, self._choose(ids, None)], stream)
+
+    def _end_before(self, found: FoundDeletion) -> None:
+        """End the deletion's partition by index, because entries can have the same timestamp."""
+        end, index = LogEnd(), found.deletion.log_index
+        for segment in self.manifest.logs[found.partition]:
+            for entry in self._entries(segment) if segment.first <= index <= segment.end.index else ():
+                if entry.index == index:
+                    self._ends[found.partition] = end
+                    if partial := appends_before(entry, found.deletion, found.stream):
+                        self._partial[found.partition] = partial
+                    return
+                end = LogEnd.at(entry)
+            end = segment.end
+
+    def _point(self, until_us: int | None, rewind_groups: bool | None) -> RestorePoint:
+        manifest = self.manifest
+        ends = tuple(self._partial.get(p, end).index for p, end in enumerate(self._ends))
+        if until_us is None:
+            return RestorePoint(ends)
+        if all(end.index == manifest.end(p).index for p, end in enumerate(self._ends)):
+            point = RestorePoint(ends)
+        else:
+            no_cut = f"each partition ends at {rfc3339(until_us)} by its own timestamps"
+            complete_us = (
+                until_us if rewind_groups is False else self._complete_until(until_us, rewind_groups)
+            )
+            point = RestorePoint(ends, no_cut, max(0, complete_us - MARGIN_US))
+        if 0 in ends or not (self.found or any(end.next_position > 1 for end in self._ends)):
+            raise InvalidRequest(f"the backup begins after {rfc3339(until_us)}; pass a later time")
+        if until_us > manifest.taken_us and not self.found:
+            self.warnings.append(f"the backup was taken at {manifest.taken}, and holds nothing later")
+        return point
 
     def _check_groups(self, *, undelete: bool) -> None:
         """Report the groups that need missing events, if retention waits for groups in those streams.
@@ -361,8 +403,8 @@ class BackupRestore(Restore):
 
     @cached_property
     def _policy_history(self) -> list[tuple[int, Policies]]:
-        """Each set of policies that the cluster has had, with its timestamp. A deletion record does not say
-        who wrote it."""
+        """Each set of policies that the cluster has had, with its timestamp. A deletion record of 0.8 does
+        not say who wrote it."""
         return [
             (entry.timestamp_us, StoredPolicies.of(event).policies)
             for segment in self._newest.logs[partition_of(POLICY_STREAM, len(self._newest.logs))]
@@ -383,9 +425,13 @@ class BackupRestore(Restore):
         ]
 
     def _restored(self, partition: int) -> Iterator[Entry]:
-        end = self._ends[partition].index
         for segment in self._segments(partition):
-            yield from takewhile(lambda entry: entry.index <= end, self._entries(segment))
+            yield from self._up_to_point(partition, segment)
+
+    def _up_to_point(self, partition: int, segment: Segment) -> Iterator[Entry]:
+        end, partial = self.point.ends[partition], self._partial.get(partition)
+        for entry in takewhile(lambda entry: entry.index <= end, self._entries(segment)):
+            yield partial if partial and entry.index == end else entry
 
     def _entries(self, segment: Segment) -> Iterator[Entry]:
         try:
@@ -400,7 +446,8 @@ class BackupRestore(Restore):
             f"{partition}: {len(records)} timer records" for partition, records in self._timers.items()
         ]
         extended = [stream for later in self._later.values() for stream in later.extended()]
-        return [self.manifest.id, *map(repr, self.missing), *timers, *extended]
+        partial = [f"{partition}: {len(each.appends)} appends" for partition, each in self._partial.items()]
+        return [self.manifest.id, *map(repr, self.missing), *timers, *extended, *partial]
 
     def _timer_records(self, partition: int) -> list[NewAppend]:
         return self._timers.get(partition, [])
@@ -422,7 +469,7 @@ class BackupRestore(Restore):
         for segment in self._segments(partition):
             if min(segment.end.index, last) <= written:
                 continue
-            needed = takewhile(lambda entry: entry.index <= last, self._entries(segment))
+            needed = self._up_to_point(partition, segment)
             later = self._later.get(partition)
             filled = chain.from_iterable(map(later.filled, needed)) if later else needed
             entries = (entry for entry in filled if entry.index > written)

@@ -84,9 +84,25 @@ def merge_statuses(statuses: Sequence[ClusterStatus]) -> ClusterStatus | None:
     return replace(
         newest,
         partitions=tuple(map(leader_view, newest.partitions)),
+        nodes=with_stop_reasons(newest.nodes, statuses),
         moves=tuple(moves[partition] for partition in sorted(moves)),
         warnings=merge_warnings(statuses),
     )
+
+
+def with_stop_reasons(nodes: Iterable[NodeView], statuses: Iterable[ClusterStatus]) -> tuple[NodeView, ...]:
+    """The nodes, each with the `stop_waits_for` that it reports itself."""
+    own = {node.id: node.stop_waits_for for view in statuses for node in view.nodes if node.id == view.node}
+    return tuple(replace(node, stop_waits_for=own.get(node.id)) for node in nodes)
+
+
+def stop_lines(status: ClusterStatus) -> list[str]:
+    """A line for each node whose `/health/stoppable` fails."""
+    return [
+        f"DO NOT STOP {node.id}: {'; '.join(node.stop_waits_for)}"
+        for node in status.nodes
+        if node.stop_waits_for
+    ]
 
 
 def merge_warnings(statuses: Iterable[ClusterStatus]) -> tuple[ClusterWarning, ...]:
@@ -137,7 +153,7 @@ def _state(node: NodeView) -> str:
     if node.membership != "member":
         words.append(node.membership)
     if node.yields:
-        words.append("disk nearly full")
+        words.append("disk full" if node.full else "disk nearly full")
     if node.pausing:
         words.append("pauses repeatedly")
     if node.cordoned:

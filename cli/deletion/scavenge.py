@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from allsource.cli.admin import AdminClient, AdminError
+from allsource.cli.backup.waiting import waiting_deletions
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
 from allsource.cli.options import (
@@ -45,7 +46,8 @@ def scavenge(target: Target, wait: bool, yes: bool, dry_run: bool, as_json: bool
 
     Nodes also do this in the background. This command makes them do all of it now: apply the retention
     policies, rewrite their logs, prune old moves of marks, and purge their files. The first scavenge raises
-    the log format, even if nothing was deleted, which can prevent the rollback of an upgrade.
+    the log format, even if nothing was deleted, which can prevent the rollback of an upgrade. Deletions
+    that wait for a backup become final; --dry-run says how many.
 
     With --wait, the exit status is 0 only if no file of any node holds what was deleted before the call.
     Otherwise it is 1, and the report names the nodes and checkpoints that may still hold it. Backups,
@@ -84,12 +86,13 @@ async def _on_database(url: str, *, dry_run: bool, as_json: bool) -> None:
 
 
 def _on_nodes(target: Target, *, wait: bool, dry_run: bool, as_json: bool) -> int:
-    nodes = run_loop(_run(target, starts=not dry_run, waits=wait))
+    nodes, final = run_loop(_run(target, starts=not dry_run, waits=wait))
     checkpoints = [checkpoint for node in nodes for checkpoint in node.report.get("checkpoints", ())]
     has_problems = any(node.problems for node in nodes)
     ok = not has_problems and not (wait and checkpoints)
     if as_json:
-        echo_json({"ok": ok, "nodes": [{**n.report, "node": n.id, "problems": n.problems} for n in nodes]})
+        reports = [{**node.report, "node": node.id, "problems": node.problems} for node in nodes]
+        echo_json({"ok": ok, "nodes": reports, "final_deletions": final})
         return int(not ok)
     columns = ("node", "state", "pending deletions", "entries rewritten", "MiB removed")
     echo_table("", columns, [node.row(waited=wait) for node in nodes])
@@ -174,22 +177,29 @@ class _Node:
         self.problems = self.problems or self.report["problems"]
 
 
-async def _run(target: Target, *, starts: bool, waits: bool) -> list[_Node]:
+async def _run(target: Target, *, starts: bool, waits: bool) -> tuple[list[_Node], int]:
+    """Returns the nodes, and the number of deletions that waited for a backup."""
     async with target.connect() as client:
         described = await client.cluster()
         status = ClusterStatus.read(described)
         if not described.get("has_deletions"):
             note("note: after a scavenge, the cluster cannot be rolled back to release 0.2")
+        waiting = await waiting_deletions(target, status)
+        if waiting.total:
+            note(
+                f"warning: {'this' if starts else 'a'} scavenge makes {waiting.describe()} final, which no"
+                " backup has yet. A restore cannot bring back their events since the last backup"
+            )
         for _ in range(ATTEMPTS):
             nodes = await _scavenge(target, status, starts=starts, waits=waits)
             if not waits or any(node.problems for node in nodes):
-                return nodes
+                return nodes, waiting.total
             before, status = status, ClusterStatus.read(await client.cluster())
             if status.map_version == before.map_version:
-                return nodes
+                return nodes, waiting.total
     for node in nodes:
         node.problems = ["the members or replicas of the cluster kept changing"]
-    return nodes
+    return nodes, waiting.total
 
 
 async def _scavenge(target: Target, status: ClusterStatus, *, starts: bool, waits: bool) -> list[_Node]:

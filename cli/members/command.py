@@ -15,7 +15,7 @@ import click
 
 from allsource.cli.admin import AdminError
 from allsource.cli.config_file import config_argument, config_option
-from allsource.cli.control.status import ClusterStatus, warning_lines
+from allsource.cli.control.status import ClusterStatus, merge_statuses, stop_lines, warning_lines
 from allsource.cli.loop import run_loop
 from allsource.cli.members.api import ClusterApi, NoResponse, OutdatedPlan
 from allsource.cli.members.founding import found
@@ -204,7 +204,7 @@ async def _cordon(settings: Settings, verb: str, node: str, *, waits: bool) -> N
         if waits:
             status = (await watch(api, version, until_done=True)).newest
             say(f"{node} leads {pluralize(len(status.owned_by(node)), 'partition')}")
-            for line in warning_lines(status):
+            for line in (*warning_lines(status), *stop_lines(status)):
                 say(line)
 
 
@@ -343,6 +343,9 @@ def _review(change: _Change, plan: _Plan) -> None:
     if not change.as_json:
         say(f"cluster {change.settings.cluster_name!r}, version {before.version} of the map")
         _show(planned, has_changes=plan.has_changes)
+        newest = merge_statuses(statuses)
+        for line in stop_lines(newest) if newest else ():
+            say(line)
     try:  # after the plan, which shows the addresses
         addresses = {node: at.address for node, at in listening(statuses).items()}
         check_reachable(before, after, addresses, voters(statuses))
@@ -484,7 +487,8 @@ def show(now: ChangeProgress) -> None:
     echo_table("", MEMBER_COLUMNS, member_rows(now))
     if now.newest.moves:
         echo_table("moves", MOVE_COLUMNS, move_rows(now))
-    for line in (*warning_lines(now.newest), *waiting_moves(now), *missing_replicas(now)):
+    notes = *warning_lines(now.newest), *waiting_moves(now), *missing_replicas(now)
+    for line in (*notes, *stop_lines(now.newest)):
         say(line)
     if not now.is_done:
         say(progress_line(now, None))
@@ -496,7 +500,7 @@ def _lines(now: ChangeProgress, left_s: float | None) -> list[str]:
     more = [f"... and {len(rows) - _MOVES_SHOWN} more"] if len(rows) > _MOVES_SHOWN else []
     members = plain_table(MEMBER_COLUMNS, member_rows(now))
     notes = [*warning_lines(now.newest), *waiting_moves(now)[:_MOVES_SHOWN], *missing_replicas(now)]
-    return [head(now), *members, *moves, *more, *notes, progress_line(now, left_s)]
+    return [head(now), *members, *moves, *more, *notes, *stop_lines(now.newest), progress_line(now, left_s)]
 
 
 class _Screen:

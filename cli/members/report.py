@@ -178,7 +178,11 @@ def problems(now: ChangeProgress) -> list[str]:
         *_outages(now),
         *(f"{node.id} is down" for node in nodes if node.state == DOWN and node.id not in now.awaited),
         *(f"{node.id} is damaged: {describe_partitions(node.damaged)}" for node in nodes if node.damaged),
-        *(f"{node} has a nearly full disk" for node in now.nearly_full),
+        *(
+            f"{node.id} has a {'full' if node.full else 'nearly full'} disk"
+            for node in nodes
+            if node.id in now.nearly_full
+        ),
         *(warning.message for warning in now.newest.warnings if warning.fails_check),
     ]
 
@@ -316,6 +320,7 @@ def status_json(now: ChangeProgress) -> dict[str, Any]:
         "without_owner": newest.ownerless(),
         "without_copy": now.without_copy,
         "warnings": to_builtins(newest.warnings),
+        "stop_waits_for": {node.id: node.stop_waits_for for node in newest.nodes},
         "members": [
             _member_json(row, node.machine)
             for row, node in zip(member_rows(now), newest.nodes, strict=True)

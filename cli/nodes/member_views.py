@@ -14,7 +14,12 @@ from typing import Any, NamedTuple
 from msgspec import to_builtins
 
 from allsource.cli.admin import AdminClient, AdminError
-from allsource.cli.control.status import ClusterStatus, merge_warnings, with_expired_members
+from allsource.cli.control.status import (
+    ClusterStatus,
+    merge_warnings,
+    with_expired_members,
+    with_stop_reasons,
+)
 from allsource.cli.web import Web
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.membership.status import NodeView
@@ -50,7 +55,7 @@ async def ask_members(web: Web, members: Sequence[NodeView], timeout_s: float) -
 
 
 def with_warnings_of_members(view: dict[str, Any], answers: Sequence[MemberView]) -> dict[str, Any]:
-    """One node's view, with the warnings of all members."""
+    """One node's view, with the warnings of all members, and the reasons not to stop each."""
     status = ClusterStatus.read(view)
     statuses = [with_expired_members(status, {answer.node: answer.error for answer in answers})]
     for answer in answers:
@@ -58,6 +63,8 @@ def with_warnings_of_members(view: dict[str, Any], answers: Sequence[MemberView]
             theirs = ClusterStatus.read(answer.view)
             if theirs.cluster_id == status.cluster_id and theirs.node != status.node:
                 statuses.append(theirs)
+    reasons = {node.id: node.stop_waits_for for node in with_stop_reasons(status.nodes, statuses)}
+    view = {**view, "nodes": [{**node, "stop_waits_for": reasons[node["id"]]} for node in view["nodes"]]}
     warnings = merge_warnings(statuses)
     return {**view, "warnings": to_builtins(list(warnings))} if warnings else view
 

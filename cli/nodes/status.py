@@ -16,7 +16,14 @@ from click.core import ParameterSource
 
 from allsource.cli.consumers.groups import echo_groups, states_of_groups
 from allsource.cli.consumers.stuck_work import StuckWork, stuck_in
-from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows, owner_map, warning_lines
+from allsource.cli.control.status import (
+    NODE_COLUMNS,
+    ClusterStatus,
+    node_rows,
+    owner_map,
+    stop_lines,
+    warning_lines,
+)
 from allsource.cli.loop import run_loop
 from allsource.cli.members.progress import ChangeProgress
 from allsource.cli.members.report import check_health
@@ -166,7 +173,8 @@ def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[Group
         say(f"INSECURE: {status.open_to_others}")
     if status.transition:
         say(f"TRANSITIONAL: {status.transition}")
-    for line in (*warning_lines(status), *(f"CLOCK: {sentence}" for sentence in status.clock_warnings)):
+    clocks = (f"CLOCK: {sentence}" for sentence in status.clock_warnings)
+    for line in (*warning_lines(status), *clocks, *stop_lines(status)):
         say(line)
     for line in _retention_notes(view):
         say(f"RETENTION: {line}")

@@ -83,6 +83,12 @@ class _Source(click.Path):
     help="Restore only what a backup in DEST holds up to this time, such as 2026-01-31T12:00:00Z.",
 )
 @click.option(
+    "--before-deletion",
+    metavar="STREAM",
+    help="Restore a backup in DEST up to just before a user last deleted or truncated this stream. Implies"
+    " --undelete.",
+)
+@click.option(
     "--undelete",
     is_flag=True,
     help="With --until or --backup, bring back events that a user or retention deleted or erased later.",
@@ -134,6 +140,7 @@ def restore(
     require_rocksdb()
     archive, options = _archive_in(checkpoints), _PointOptions(**point_options)
     options.check(is_backup=archive is not None)
+    options = options._replace(undelete=options.undelete or options.before_deletion is not None)
     settings = load_settings(file)
     nodes = _chosen_nodes(settings, file, wanted)
     reject_leaving_a_volume(settings, nodes)
@@ -164,16 +171,22 @@ class _PointOptions(NamedTuple):
     revive_timers: bool
     all_events: bool
     rewind_groups: bool | None
+    before_deletion: str | None
 
     def check(self, *, is_backup: bool) -> None:
         if not is_backup and (self.backup_id is not None or self.until_us is not None or self.undelete):
             raise click.UsageError(
                 "--backup, --until and --undelete need a DEST that `allsource backup` wrote to"
             )
-        if self.revive_timers and self.until_us is None:
-            raise click.UsageError("--revive-timers applies only with --until")
-        if self.rewind_groups and self.until_us is None:
-            raise click.UsageError("--rewind-groups applies only with --until")
+        if self.before_deletion is not None and not is_backup:
+            raise click.UsageError("--before-deletion needs a DEST that `allsource backup` wrote to")
+        if self.before_deletion is not None and self.until_us is not None:
+            raise click.UsageError("--before-deletion finds the time itself; leave out --until")
+        has_time = self.until_us is not None or self.before_deletion is not None
+        if self.revive_timers and not has_time:
+            raise click.UsageError("--revive-timers applies only with --until or --before-deletion")
+        if self.rewind_groups and not has_time:
+            raise click.UsageError("--rewind-groups applies only with --until or --before-deletion")
         if is_backup and self.all_events:
             raise click.UsageError("--all-events applies only to checkpoints; a backup ends at its cut")
 
@@ -205,9 +218,16 @@ def _open_backup(archive: Archive, options: _PointOptions, undo: ExitStack) -> O
         revive_timers=options.revive_timers,
         progress=line.passed,
         rewind_groups=options.rewind_groups,
+        before_deletion=options.before_deletion,
     )
     return OpenSource(
-        restoring, restoring.highest_copy, {}, restoring.manifest.id, restoring.warnings, restoring.missing
+        restoring,
+        restoring.highest_copy,
+        {},
+        restoring.manifest.id,
+        restoring.warnings,
+        restoring.missing,
+        restoring.found,
     )
 
 

@@ -14,6 +14,7 @@ from allsource.storage.model.recovery.restore_point import RestorePoint
 from allsource.storage.model.times import rfc3339
 
 if TYPE_CHECKING:
+    from allsource.cli.backup.finding_deletion import FoundDeletion
     from allsource.storage.rocksdb.restoring import Restore, Restored
 
 
@@ -28,6 +29,8 @@ class OpenSource(NamedTuple):
     """None for checkpoints."""
     warnings: Sequence[str] = ()
     missing: Sequence[Missing] = ()
+    found: FoundDeletion | None = None
+    """The deletion that `--before-deletion` has found."""
 
 
 class RestoreReport:
@@ -64,6 +67,7 @@ class RestoreReport:
                 if source.backup_id is None
                 else {"backup": source.backup_id, "warnings": source.warnings}
             ),
+            **({"before_deletion": _deletion_json(source.found)} if source.found else {}),
         }
 
     def show(self, file: Path, *, is_partial: bool, undelete: bool) -> None:
@@ -80,6 +84,8 @@ class RestoreReport:
 
     def _contents(self, *, is_partial: bool, undelete: bool) -> Iterator[str]:
         source = self._source
+        if found := source.found:
+            yield printable(f"{found.deletion.describe(found.stream)}; the restore ends just before that")
         for removed in source.missing:
             yield printable(f"missing in {removed.stream}: {_versions(removed)}")
         yield (
@@ -116,6 +122,11 @@ class RestoreReport:
                 f"{pluralize(self._timers, 'timer is', 'timers are')} pending; the overdue ones fire as"
                 " soon as the new cluster starts"
             )
+
+
+def _deletion_json(found: FoundDeletion) -> dict[str, str]:
+    deleted_at = rfc3339(found.deletion.timestamp_us)
+    return {"stream": found.stream, "operation": found.deletion.operation, "deleted_at": deleted_at}
 
 
 def _versions(missing: Missing) -> str:

@@ -31,22 +31,23 @@ class UsersDocument(NamedTuple):
 
     def with_user(self, user: User) -> UsersDocument:
         """Add a user at the end."""
-        lines = self.text if self.text.endswith("\n") or not self.text else f"{self.text}\n"
+        text = self.text if self.users else _EMPTY_LIST.sub("", self.text)
+        lines = text if text.endswith("\n") or not text else f"{text}\n"
         entry = textwrap.indent(_in_yaml([_entry_of(user)]), " " * _margin(self.text))
         end = _CLOSING.search(lines) if self.users else None
         at = end.start() if end else len(lines)
         return UsersDocument(f"{lines[:at]}{entry}\n{lines[at:]}", (*self.users, user))
 
     def without(self, user: User) -> UsersDocument:
-        """Remove a user. Comments above it stay."""
+        """Remove a user. Comments above it stay. The last one leaves an empty list, because a node does not
+        reload a file without content."""
         number = self.users.index(user)
         left = self.users[:number] + self.users[number + 1 :]
         if number >= len(spans := _spans(self.text)):
             return UsersDocument(self.text, left)
         start = self.text.rfind("\n", 0, spans[number].start) + 1
-        return UsersDocument(
-            self.text[:start] + self.text[_end_of_line(self.text, spans[number].end) + 1 :], left
-        )
+        rest = self.text[_end_of_line(self.text, spans[number].end) + 1 :]
+        return UsersDocument(self.text[:start] + ("" if left else "[]\n") + rest, left)
 
     def with_tokens(self, user: User, digests: tuple[str, ...]) -> UsersDocument:
         """Replace a user's tokens."""
@@ -59,6 +60,7 @@ class UsersDocument(NamedTuple):
         )
 
 
+_EMPTY_LIST = re.compile(r"^\[\]\r?$\n?", re.MULTILINE)
 _CLOSING = re.compile(r"^(?:\.\.\.|---)\s*\Z", re.MULTILINE)
 """A document marker after the last user."""
 _ENDS = (yaml.BlockEndToken, yaml.DocumentStartToken, yaml.DocumentEndToken, yaml.StreamEndToken)

@@ -16,6 +16,7 @@ In reading order:
   leadership       leader state: the commit rule, CheckQuorum, leadership transfer
   progress         flow control: the leader's view of one follower, and the node's send budget
   multiraft        all groups of a node, with the failure detector and the registry
+  stopping         whether the node can be stopped without costing a partition its quorum
   syncs            holds back messages until the writes that they depend on are synced
   reads            linearizable reads (ReadIndex)
   link_health      whether messages reach each peer

@@ -73,6 +73,8 @@ class _Link:
     """The smallest send backlog reported since `asked_us`; None before the first report."""
     answers: int = 0
     """`Traffic.answers` of the last report."""
+    is_proven: bool = False
+    """Whether a message has arrived since the link was last found broken. A handshake proves nothing."""
     renewed_us: int = NEVER
     renewals: int = 0
 
@@ -113,14 +115,19 @@ class LinkHealth:
 
     def moved(self, peer: str, now: int) -> None:
         """A message has reached the peer."""
-        self._links[peer].moved_us = now
+        link = self._links[peer]
+        link.moved_us, link.is_proven = now, True
+
+    def broken(self, peer: str) -> None:
+        """The link does not carry messages, or the peer is down."""
+        self._links[peer].is_proven = False
 
     def echoed(self, peer: str, number: int, now: int) -> bool:
         """Record an echo reply. False if it is stale or a duplicate."""
         link = self._links[peer]
         if link.asked_us is None or number < link.first_asked:
             return False
-        link.heard_us, link.asked_us = now, None
+        link.heard_us, link.asked_us, link.is_proven = now, None, True
         return True
 
     def awaits_echo(self, peer: str) -> bool:
@@ -138,7 +145,7 @@ class LinkHealth:
         link.arriving_bytes = traffic.arriving_bytes
         if traffic.answers != link.answers:
             link.answers = traffic.answers
-            link.heard_us, link.asked_us = now, None
+            link.heard_us, link.asked_us, link.is_proven = now, None, True
         elif link.waiting_bytes is None or traffic.waiting_bytes < link.waiting_bytes:
             link.waiting_bytes = traffic.waiting_bytes
 
@@ -167,6 +174,10 @@ class LinkHealth:
         received = link.received_bytes + link.arriving_bytes
         size = inflight_bytes + received + (link.waiting_bytes or 0)
         return now - link.asked_us < self._suspicion_us + time_for(size)
+
+    def is_proven(self, peer: str) -> bool:
+        """Whether a message has arrived since the link was last `broken`."""
+        return self._links[peer].is_proven
 
     def in_doubt(self) -> list[str]:
         """The peers with an unanswered echo, for which the caller should report `traffic`."""

@@ -209,6 +209,16 @@ class Heartbeat(NativeStruct):
     """The sender yields because it pauses repeatedly. None from a release that does not know rule 48."""
     users_digest: Natural = 0
     """Identifies the sender's users; 0 without a users file. The shell fills this in."""
+    unreached: tuple[str, ...] | None = None
+    """The voters of its groups with which the sender does not exchange both heartbeats and messages. None
+    from a release before 0.9, which knows none of the fields from here on."""
+    cannot_store: bool = False
+    """The sender yields, and cannot be relied on to store entries either."""
+    stuck: bool = False
+    """The sender's disk is too full for its log. This only explains its silence: the heartbeat has no
+    groups, and is no sign of life for consensus (rule 25)."""
+    backup_us: Natural = 0
+    """The time of the cluster's newest backup by the sender's clock, or 0. The shell fills this in."""
 
     @property
     def readiness(self) -> Readiness:

@@ -64,6 +64,9 @@ __all__ = ["ConsensusConfig", "EntryReader", "MultiRaft"]
 OF_A_GROUP = (Append, AppendReply, CommitNotice, VoteReply, RequestVote, TimeoutNow)
 """`GroupMessage` as a tuple, for a faster `isinstance`, with the most frequent types first."""
 
+STUCK_REPORTED_US = 3_000_000
+"""How long a peer counts as stuck after it has said so. It repeats that several times a second."""
+
 BOOTSTRAP_INDEX = 1
 """The index of the first configuration, which all replicas of a new log write identically."""
 
@@ -121,6 +124,8 @@ class MultiRaft(Environment):
         """The peers whose latest heartbeat came from a release that does not know rule 48."""
         self._cordoned: tuple[str, ...] = ()
         self._is_full = False
+        self.cannot_store = False
+        """See `Heartbeat.cannot_store`. The node sets it."""
         self._random = random.Random(seed)
         self._now = now
         self._deadline = now
@@ -148,6 +153,11 @@ class MultiRaft(Environment):
         self._beat_sequence = incarnation << INCARNATION_SHIFT
         self._beats_heard: dict[str, int] = {}
         """The sequence number of each peer's newest heartbeat."""
+        self.newest_beats: dict[str, Heartbeat] = {}
+        """Each peer's newest heartbeat."""
+        self._beats_heard_at: dict[str, int] = {}
+        self.stuck_peers: dict[str, int] = {}
+        """The peers whose disks are too full for their logs, and when each last said so."""
         self._notice_due = NEVER
         self._notice_for: dict[int, None] = {}
         self._beat_now = False
@@ -307,6 +317,17 @@ class MultiRaft(Environment):
             return
         self._beats_heard[sender] = beat.sequence
         self._now = now
+        if beat.stuck:
+            self.stuck_peers[sender] = now
+            self._beats_heard_at.pop(sender, None)
+            self.registry.set_node_readiness(sender, Readiness.YIELDS)
+        else:
+            self.stuck_peers.pop(sender, None)
+            self._beats_heard_at[sender] = now
+            self._on_beat(sender, beat, now)
+        self.newest_beats[sender] = beat
+
+    def _on_beat(self, sender: str, beat: Heartbeat, now: int) -> None:
         self.detector.heard(sender, now)
         self.registry.set_node_readiness(sender, beat.readiness)
         if (beat.pausing is None) != (sender in self.outdated_peers):
@@ -363,6 +384,7 @@ class MultiRaft(Environment):
             return
         self._now = now
         self.detector.refused(peer, now)
+        self.stuck_peers.pop(peer, None)
         self._judge(now)
 
     def pace_heartbeats(self, expected_us: list[int]) -> None:
@@ -413,6 +435,8 @@ class MultiRaft(Environment):
         self._beat_now = True
         self._beat_due = now + self._beat_interval_us
         self._check_links(now)
+        for peer in [peer for peer, at in self.stuck_peers.items() if now - at > STUCK_REPORTED_US]:
+            del self.stuck_peers[peer]
         self._release()
         for partition, group in self.groups.items():
             if group.commit_is_unsaved:
@@ -430,8 +454,10 @@ class MultiRaft(Environment):
             self._links.ask(peer, now)
             carries = self.link_carries(peer, now)
             self.registry.set_node_reached(peer, carries)
-            if not carries and self._links.renewal_due(peer, now):
-                self._renew.append(peer)
+            if not carries:
+                self._links.broken(peer)
+                if self._links.renewal_due(peer, now):
+                    self._renew.append(peer)
 
     def links_in_doubt(self) -> list[str]:
         """The peers for which the shell should call `link_traffic`."""
@@ -552,6 +578,7 @@ class MultiRaft(Environment):
             if state == DOWN:
                 self._balance.peer_down(peer)
                 self._links.forget_echoes(peer)
+                self._links.broken(peer)
                 self.registry.set_node_reached(peer, True)
                 for group in self.groups.values():
                     group.leader_down(peer, now)
@@ -632,6 +659,9 @@ class MultiRaft(Environment):
         self._balance.peer_down(peer)
         self._moves.forget(peer)
         self._beats_heard.pop(peer, None)
+        self._beats_heard_at.pop(peer, None)
+        self.newest_beats.pop(peer, None)
+        self.stuck_peers.pop(peer, None)
         self.outdated_peers.discard(peer)
         self.damaged.pop(peer, None)
         self._out.pop(peer, None)
@@ -862,6 +892,7 @@ class MultiRaft(Environment):
         damaged = self.damaged[self.node_id]
         readiness = self._readiness
         leaving, yields = readiness is Readiness.LEAVES, readiness is Readiness.YIELDS
+        unreached = self._unreached()
         beats = {}
         for peer in self._peers:
             hears = (peer,) if self.reaches(peer) else ()
@@ -874,8 +905,34 @@ class MultiRaft(Environment):
                 damaged,
                 map_version=self.map_version,
                 pausing=readiness is Readiness.PAUSES,
+                unreached=unreached,
+                cannot_store=self.cannot_store,
             )
         return beats
+
+    def _unreached(self) -> tuple[str, ...]:
+        """See `Heartbeat.unreached`. Its size must not depend on the number of peers."""
+        unreached = [peer for peer in self._peers if not self._exchanges_with(peer)]
+        if not unreached:
+            return ()
+        voters = {
+            node_of(name) for each in self.groups.values() for name in each.log.configuration.members()
+        }
+        return tuple([peer for peer in unreached if peer in voters])
+
+    def _exchanges_with(self, peer: str) -> bool:
+        is_mutual = self.hears(peer, self._now) and self.node_id in self.newest_beats[peer].hears
+        return is_mutual and self._links.is_proven(peer)
+
+    def stuck_beats(self) -> dict[str, Heartbeat]:
+        """What to send instead of heartbeats while the log cannot be written. A release before 0.9 gets
+        nothing, because it would take them for signs of life."""
+        self._beat_sequence += 1
+        return {
+            peer: Heartbeat(self._beat_sequence, [], yields=True, unreached=(), stuck=True)
+            for peer, beat in self.newest_beats.items()
+            if beat.unreached is not None
+        }
 
     def _status_of(self, group: Group, may_lead: bool) -> GroupStatus:
         return GroupStatus(
@@ -894,6 +951,12 @@ class MultiRaft(Environment):
         return min(self._deadline, self._notice_due)
 
     # ------------------------------------------------------------------ queries
+
+    def hears(self, peer: str, now: int) -> bool:
+        """Whether the peer is up, and its heartbeats arrive. For the detector, a handshake is enough."""
+        heard_at = self._beats_heard_at.get(peer)
+        is_recent = heard_at is not None and now - heard_at < self.config.suspicion_us
+        return is_recent and self.detector.is_up(peer)
 
     def leader_of(self, partition: int) -> str | None:
         """The partition's leader according to this node's replica or, if it has none, the peers'

@@ -47,6 +47,9 @@ class NodeView(Status, frozen=True, kw_only=True):
         str, Meta(description="The first node of the member's machine. Empty for that node itself.")
     ] = ""
     yields: Annotated[bool, Meta(description="The member gives up leadership: it cannot store appends.")]
+    full: Annotated[
+        bool, Meta(description="The member's disk is too full for its log, so it is part of no quorum.")
+    ] = False
     pausing: Annotated[bool, Meta(description="The member gives up leadership: it pauses repeatedly.")] = (
         False
     )
@@ -64,6 +67,10 @@ class NodeView(Status, frozen=True, kw_only=True):
             description="The newest log format that the member reads. Deletion needs 3, and labels need 4."
             " Null if unknown."
         ),
+    ] = None
+    stop_waits_for: Annotated[
+        tuple[str, ...] | None,
+        Meta(description="The `missing` of the member's `/health/stoppable`. Null for the other members."),
     ] = None
     address: str
     http_address: str

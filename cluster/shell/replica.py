@@ -16,8 +16,8 @@ This module keeps two guarantees about the disk:
 
 A node whose disk is too full is *stuck*, and retries the write four times a second. Any reply would depend
 on a write, so it drops messages, like a lossy network, and stops the core's clock, like a paused process.
-No work accumulates. It still learns from heartbeats which nodes are alive and which lead, and its listeners
-forward requests to them.
+No work accumulates. At each retry it tells its peers that it is stuck. It still learns from heartbeats
+which nodes are alive and which lead, and its listeners forward requests to them.
 
 An unreadable record affects only its partition on this node (rule 17): the core gives up the group
 (`MultiRaft.quarantine`), whether a write, the core or a reader found the corruption.
@@ -143,6 +143,8 @@ class Replica:
         """What the heartbeats report about this node's traffic."""
         self.users_digest = 0
         """What the heartbeats report about this node's users."""
+        self.backup_us = 0
+        """What the heartbeats report about the cluster's newest backup."""
         self.sent_groups: Sequence[GroupStatus] = ()
         """The groups in the latest heartbeat that was sent."""
         # Bound directly, because they run for each request.
@@ -235,6 +237,10 @@ class Replica:
             self._unwritten is not None and self.core.is_leader(partition)
         )
 
+    def now(self) -> int:
+        """The time by the core's clock."""
+        return self._clock()
+
     @property
     def next_deadline(self) -> int:
         """When the replica must next run, even without input."""
@@ -260,6 +266,7 @@ class Replica:
         else:
             ready = unwritten.ready
         if ready.writes and not self._write(ready):
+            self._send_beats(self.core.stuck_beats())
             return None
         self._unwritten = self.stuck = None
         beats = self._send_beats(ready.beats) if ready.beats else 0
@@ -293,6 +300,7 @@ class Replica:
             beat.wall_us = wall_us
             beat.sample = self.sample
             beat.users_digest = self.users_digest
+            beat.backup_us = self.backup_us
             self.sent_groups = beat.groups
             self._links.send_beat(peer, beat)
         return len(beats)

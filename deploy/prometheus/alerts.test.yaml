@@ -3,6 +3,27 @@ rule_files: [alerts.yaml]
 evaluation_interval: 1m
 
 tests:
+  - name: a fault that ends between two scrapes raises its alert
+    interval: 1m
+    input_series:
+      - series: 'allsource_partitions_damaged{job="allsource", instance="n1"}'
+        values: 0+0x480
+      - series: 'allsource_corruptions_total{job="allsource", instance="n1"}'
+        values: 0+0x9 1+0x470
+      - series: 'allsource_storage_pressure{job="allsource", instance="n1"}'
+        values: 0+0x480
+      - series: 'allsource_log_write_failures_total{job="allsource", instance="n1"}'
+        values: 0+0x9 4+0x470
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", instance="n1"})
+        eval_time: 13m
+        exp_samples:
+          - {labels: '{alertname="AllsourceReplicaCorrupt"}', value: 1}
+          - {labels: '{alertname="AllsourceStoragePressure"}', value: 1}
+      - expr: ALERTS{instance="n1"}
+        eval_time: 7h
+        exp_samples: []
+
   - name: a healthy node raises no alert
     interval: 1m
     input_series:

@@ -122,13 +122,15 @@ groups:
           summary: "A replica move in {{ $labels.cluster }} does not finish."
           description: "allsource cluster status shows which node it waits for."
       - alert: AllsourceReplicaCorrupt
-        expr: allsource_partitions_damaged > 0
+        # A repair can end between two scrapes.
+        expr: allsource_partitions_damaged > 0 or increase(allsource_corruptions_total[6h]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "A replica on {{ $labels.instance }} is corrupt."
+          summary: "A replica on {{ $labels.instance }} is or was corrupt."
           description: "See A corrupt partition in docs/operating/troubleshooting.md."
       - alert: AllsourceStoragePressure
-        expr: allsource_storage_pressure == 1
+        # A disk can fill up and be freed between two scrapes.
+        expr: allsource_storage_pressure == 1 or increase(allsource_log_write_failures_total[5m]) > 0
         for: 2m
         labels: {severity: critical}
         annotations:

@@ -144,7 +144,12 @@ def test_suspended_policies_are_resumed_after_a_dry_run(page: Page, cluster: Nod
 
 def test_the_button_scavenges_every_node(page: Page, cluster: Nodes) -> None:
     page.goto(cluster.url("/operations?tab=scavenging"))
+    waiting = {"counts": [2, 1], "deletions": [], "is_complete": True}
+    page.route("**/v1/backup/deletions", lambda route: route.fulfill(json=waiting))
     page.get_by_role("button", name="Scavenge now").click()
+    expect(page.get_by_role("dialog")).to_contain_text("3 deletions")
+    page.get_by_role("dialog").get_by_role("textbox").fill("scavenge")
+    page.keyboard.press("Enter")
     expect(page.get_by_role("row").filter(has_text="Finished")).to_have_count(3)
     for node in cluster.process.ids:
         report = cluster.call("GET", "/v1/scavenge", node=node)[1]

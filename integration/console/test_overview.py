@@ -294,3 +294,21 @@ def test_charts_add_rates_take_the_highest_percentile_and_have_round_ticks(modul
     assert modules.evaluate(ticks, [0.27, {}]) == [0, 0.1, 0.2, 0.3]
     assert modules.evaluate(ticks, [0, {"minStep": 1}]) == [0, 1]
     assert modules.evaluate(ticks, [5.5 * 2**20, {"base": 1024}]) == [0, 2 << 20, 4 << 20, 6 << 20]
+
+
+def test_the_overview_repeats_which_nodes_must_not_be_stopped(modules):
+    judge = """async (status) => {
+      const { healthOf, partitionsOf, warningsOf } = await import("./views/overview-health.js");
+      const memberStops = new Map([["n2", ["a reason"]]]);
+      const checks = { groups: [], pending: new Set(), unchecked: new Set(), memberStops };
+      const partitions = partitionsOf(status);
+      const warnings = warningsOf(status, partitions, checks);
+      return [healthOf(status, partitions, warnings, checks).margin, warnings.map((one) => one.title)];
+    }"""
+    status = made_up(3)
+    assert modules.evaluate(judge, status) == ["A quorum depends on n2 for now.", []]
+    status["nodes"][2] |= {"yields": True, "full": True}
+    assert modules.evaluate(judge, status) == [
+        "One more failure can stop writes.",
+        ["The disk is full on n3"],
+    ]

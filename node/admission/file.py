@@ -53,14 +53,26 @@ _USER_KEYS = ("name", "tokens", "certificate", "grants", "limits")
 _GRANT_KEYS = ("roles", "streams", "tags", "groups")
 
 
-def read_users(path: Path) -> Users:
-    """Read the users file. Raises `ConfigFault` with every error found."""
+def read_users(path: Path, *, needs_list: bool = False) -> Users:
+    """Read the users file. Raises `ConfigFault` with every error found. With `needs_list`, a file without
+    content is an error too: a failed copy leaves such a file."""
     faults: list[Fault] = []
     text = read_text(path, faults, ENCODED_MAX)
     users = users_in(text, faults) if text is not None else Users()
+    if (
+        needs_list
+        and text is not None
+        and not (faults or users)
+        and _is_blank(read_item(text, [], "users"))
+    ):
+        faults.append(Fault(0, "", "has no content; to remove all users, write []"))
     if faults:
         raise ConfigFault(path, faults)
     return users
+
+
+def _is_blank(top: Item | None) -> bool:
+    return isinstance(top, Text) and top.text is None
 
 
 def users_in(text: str, faults: list[Fault]) -> Users:
@@ -82,7 +94,7 @@ def _users_in(text: str, faults: list[Fault]) -> Users:
         return Users()
     reader = _UsersReader(faults)
     top = read_item(text, faults, "users")
-    if isinstance(top, Text) and top.text is None:
+    if _is_blank(top):
         return Users()
     if top is not None and expanded_size(top) > _EXPANDED_MAX:
         faults.append(

@@ -1,7 +1,7 @@
 """Holds a node's current users, and reloads the users file when it changes.
 
-An invalid file is logged once, and the previous users stay in effect. After a reload, the `on_change`
-callbacks let both APIs close the connections whose credential or grants were revoked.
+An invalid or empty file is logged once, and the previous users stay in effect. After a reload, the
+`on_change` callbacks let both APIs close the connections whose credential or grants were revoked.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ class UsersWatcher:
             return None
         outcome: Users | ConfigFault
         try:
-            outcome = read_users(self._path)
+            outcome = read_users(self._path, needs_list=len(self.now) > 0)
             _ = outcome.digest  # computed here, and not on the event loop
         except ConfigFault as fault:
             outcome = fault

@@ -1,6 +1,6 @@
 """`/v1/backup`: the routes with which `allsource backup` copies the logs.
 
-Raw records contain every stream, and deleted events until they are scavenged. These routes therefore need
+Raw records contain every stream, and deleted events until they are scavenged. Copying them therefore needs
 the role `admin` or a signature, also in a cluster without users. A request is never forwarded.
 """
 
@@ -55,6 +55,25 @@ class BackupDone(msgspec.Struct, forbid_unknown_fields=True):
     age_s: Annotated[float, msgspec.Meta(ge=0, le=1e9, description="The seconds since its cut.")]
 
 
+class WaitingDeletion(msgspec.Struct):
+    """A deletion whose events stay on disk for the next backup."""
+
+    stream: str
+    operation: Annotated[str, msgspec.Meta(extra_json_schema={"enum": ["delete", "truncate"]})]
+    partition: int
+    number: Annotated[int, msgspec.Meta(description="Its number among the partition's deletions.")]
+    deleted_at: Annotated[str, msgspec.Meta(description="In RFC 3339.")]
+    until: Annotated[str, msgspec.Meta(description="When the wait ends without a backup, in RFC 3339.")]
+
+
+class WaitingDeletions(msgspec.Struct):
+    """The deletions in the responding node's replicas that wait for the next backup."""
+
+    counts: Annotated[list[int], msgspec.Meta(description="Their number, by partition.")]
+    deletions: Annotated[list[WaitingDeletion], msgspec.Meta(description="The newest 100, oldest first.")]
+    is_complete: Annotated[bool, msgspec.Meta(description="False if there were too many to examine.")]
+
+
 class BackupSource(Protocol):
     """What these routes need from the node; `node.backups` implements it."""
 
@@ -63,6 +82,8 @@ class BackupSource(Protocol):
     def page(self, partition: int, first: int, last: int) -> LogPage: ...
 
     async def completed(self, age_s: float) -> None: ...
+
+    async def waiting(self) -> WaitingDeletions: ...
 
 
 _INDEX = {"type": "integer", "minimum": 1, "maximum": VERSION_MAX, "default": 1}
@@ -130,13 +151,23 @@ class BackupRoutes:
         role="admin",
     )
     async def done(self, request: web.Request) -> web.Response:
-        """Tell this node that a backup is complete, for the metric of its age."""
+        """Tell this node that a backup is complete. It tells its peers."""
         body = await read_body(request, _BODY_BYTES_MAX)
         user = self._administrator(request, body.data)
         age_s = body.decoded(BackupDone).age_s
         await self.backups.completed(age_s)
         self.audit.acted(user.name, request.remote or "", "complete a backup", "done")
         return respond(request, {"age_s": age_s})
+
+    @Operation(
+        "GET /v1/backup/deletions",
+        "listWaitingDeletions",
+        {200: Returns("The deletions that a restore could still undo.", WaitingDeletions)},
+        role="ops",
+    )
+    async def waiting(self, request: web.Request) -> web.Response:
+        """List the deletions whose events this node keeps for the next backup."""
+        return respond(request, msgspec.to_builtins(await self.backups.waiting()))
 
     def _administrator(self, request: web.Request, body: bytes = b"") -> User:
         return administrator(request, body, self.secrets, self.audit, "back up", "a backup request")

@@ -169,6 +169,8 @@ METRICS: Mapping[str, Gauge | Counter | Latency] = {
         "Partitions with a replica on this node for which it knows no leader."
     ),
     "partitions_damaged": Gauge("Partitions whose replica on this node is corrupt and out of service."),
+    "corruptions": Counter("Corrupt replicas and indexes that this node has found, also before a restart."),
+    "log_write_failures": Counter("Attempts to write the log that failed because the disk was full."),
     "map_version": Gauge("Version of the cluster map that this node has applied."),
     "members": Gauge("Members in this node's cluster map, by state.", ("state",)),
     "moves": Gauge("On the leader: partitions whose replicas have not yet moved to their target nodes."),
@@ -220,7 +222,7 @@ METRICS: Mapping[str, Gauge | Counter | Latency] = {
         "How far the newest event timestamp in this node's partitions is in the future."
     ),
     "backup_age_seconds": Gauge(
-        "Age of the newest complete backup that this node was told of; NaN if there is none."
+        "Age of the newest complete backup that this node knows of; NaN if there is none."
     ),
     "certificate_expiring": Gauge(
         "1 from 30 days, or a third of its life if that is shorter, before a certificate expires, by use.",

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from allsource.node.corruptions import Corruptions
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import PartitionState
@@ -76,6 +77,7 @@ class DamagedPartitions:
         self._store = store
         self._partitions = partitions
         self.found: dict[int, str] = {}
+        self.corruptions = Corruptions(store)
         for partition in partitions:
             if reason := recorded_damage(store, partition):
                 self.found[partition] = reason
@@ -94,6 +96,7 @@ class DamagedPartitions:
     def add(self, partition: int, reason: str) -> None:
         """Record a corrupt partition durably."""
         self.found[partition] = reason
+        self.corruptions.add()
         self._store.put_meta({_damage_key(partition): reason.encode()})
 
     def replica_replaced(self, partition: int) -> None:

@@ -33,9 +33,10 @@ from allsource.node.reconcile.reconciler import Reconciler
 from allsource.node.replica.clock_marks import ClockMarks
 from allsource.node.replica.driver import Driver
 from allsource.node.replica.exit import end_for_failed_sync
+from allsource.node.replica.last_backup import LastBackup
 from allsource.node.replica.member import ServingNode
 from allsource.node.replica.monitors import ClockWatch, DiskWatch, PeerWatch, Poller
-from allsource.node.replica.scavenger import Scavenger, backup_wait
+from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
 from allsource.node.replica.timers import Timers
 from allsource.node.requests.context import RequestContext
@@ -188,6 +189,9 @@ def build_member(context: ReplicaContext) -> ServingNode:
     controller = _build_controller(base, states)
     retention, timers, activity = _build_retention(base), _build_timers(base), _build_activity(base)
     stored_errors = _build_stored_errors(base)
+    last_backup = LastBackup(
+        storage, driver.replica, settings, wall_us=clocks.wall, timestamp_us=base.timestamp_us, log=log
+    )
     polls = (
         disk.poll,
         PauseWatch(core, log).poll,
@@ -197,6 +201,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
         controller.poll,
         retention.poll,
         stored_errors.poll,
+        last_backup.poll,
         timers.poll,
         activity.tick,
         lambda: map_store.poll(pages, driver.replica.commit_index(present.control)),
@@ -213,8 +218,8 @@ def build_member(context: ReplicaContext) -> ServingNode:
         promises_last=settings.durability == "fsync",
         peers=PeerWatch(core, context.network.renew, context.instruments, log),
         poller=Poller(polls, settings.heartbeat_interval_ms / 1000, context.loop),
-        scrub=_build_scrub(context, driver),
-        scavenger=_build_scavenger(base, local, retention, stored_errors),
+        scrub=_build_scrub(context, driver, damage),
+        scavenger=_build_scavenger(base, local, retention, stored_errors, last_backup),
         retention=retention,
         stored_errors=stored_errors,
         timers=timers,
@@ -352,7 +357,7 @@ def _build_activity(base: _Base) -> ActivityRecorder:
     )
 
 
-def _build_scrub(context: ReplicaContext, driver: Driver) -> Scrub:
+def _build_scrub(context: ReplicaContext, driver: Driver, damage: DamagedPartitions) -> Scrub:
     return Scrub(
         context.storage,
         context.settings.partitions + 1,
@@ -362,11 +367,12 @@ def _build_scrub(context: ReplicaContext, driver: Driver) -> Scrub:
         call_later=context.loop.call_later,
         now_s=lambda: context.clocks.wall() / 1e6,
         log=context.log,
+        on_corrupt_index=damage.corruptions.add,
     )
 
 
 def _build_scavenger(
-    base: _Base, local: LocalReplicas, retention: Retention, errors: StoredErrors
+    base: _Base, local: LocalReplicas, retention: Retention, errors: StoredErrors, last_backup: LastBackup
 ) -> Scavenger:
     context = base.context
     return Scavenger(
@@ -381,13 +387,7 @@ def _build_scavenger(
             "the retention policies were not applied": retention.apply_now,
             "stored errors of consumer groups were not removed": errors.remove_now,
         },
-        wait=lambda: backup_wait(
-            context.storage,
-            context.settings,
-            retention.stored.in_effect,
-            wall_us=context.clocks.wall(),
-            timestamp_us=base.timestamp_us(),
-        ),
+        last_backup=last_backup,
         map_version=lambda: base.reconciler.map.version,
         loop=context.loop,
         steady_us=context.clocks.steady,

@@ -108,6 +108,8 @@ class ServingNode:
         self._log = log
         self._stuck = LogBackoff(clock)
         self._logged_stuck = False
+        self.write_failures = 0
+        """How often the disk was too full for a write of the log."""
         self._led: set[int] = set()
         self.users_digests: dict[str, int] = {}
         """By peer, the `users_digest` of its latest heartbeat."""
@@ -166,12 +168,14 @@ class ServingNode:
         """Handle a peer's heartbeat."""
         self.driver.beat(peer, beat)
         self.users_digests[peer] = beat.users_digest
+        self.scavenger.last_backup.heard(beat)
         machine = self.reconciler.machines.get(peer, peer)
         if beat.wall_us and machine != self.reconciler.machines.get(self.core.node_id):
             self._cluster_clock.heard(machine, beat.wall_us, self._clock())
         self._instruments.beat_received()
         self._peers.poll()
-        self.activity.heard(peer, beat)
+        if not beat.stuck:
+            self.activity.heard(peer, beat)
 
     def connected(self, peer: str, incarnation: int) -> None:
         """The connections to the peer are established."""
@@ -231,7 +235,6 @@ class ServingNode:
     def _remember_damage(self, partition: int, reason: str) -> None:
         with suppress(Unavailable):  # the next start may then have to find the corruption again
             self.damage.add(partition, reason)
-        self._instruments.failed()
         self._log.error(_DAMAGED, partition=partition, found=reason)
 
     def _report_leadership(self, change: RoleChange) -> None:
@@ -252,9 +255,10 @@ class ServingNode:
             if self._logged_stuck:
                 self._logged_stuck = False
                 self._log.info("the log can be written again")
-        elif self._stuck.holds():
+            return
+        self.write_failures += 1
+        if self._stuck.holds():
             self._logged_stuck = True
-            self._instruments.failed()
             self._log.error("the log cannot be written; waiting for free disk space", reason=error.message)
 
     def sync_failed(self, error: BaseException) -> None:

@@ -15,7 +15,8 @@ from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
 from allsource.cluster.membership.registry import Readiness
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.log_backoff import LogBackoff
-from allsource.storage.interface import Storage
+from allsource.storage.interface import Refusal, Storage
+from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.errors import DiskFull, Unavailable
 
 _RESUME_AFTER_US = 10_000_000
@@ -24,6 +25,9 @@ leadership from flapping as files come and go."""
 
 STEP_REPORTED_US = 3_600_000_000
 """How long a step of the clock is reported, unless it is undone."""
+
+_FULL = "full"
+"""The state of a peer that is stuck. It is down for consensus, but new connections would not help it."""
 
 _UNITS = (("days", 86_400), ("hours", 3_600), ("minutes", 60))
 
@@ -45,23 +49,27 @@ class PeerWatch:
         self._log = log
         self._states: dict[str, str] = {}
         self._version = -1
+        self._stuck: set[str] = set()
 
     def poll(self) -> None:
         """Report the peers whose state has changed since the last check."""
         core = self._core
-        if core.detector.version == self._version:
+        if core.detector.version == self._version and core.stuck_peers.keys() == self._stuck:
             return
-        self._version = core.detector.version
+        self._version, self._stuck = core.detector.version, set(core.stuck_peers)
         for node in core.registry.all_nodes():
             if node.id == core.node_id:
                 continue
-            state = core.detector.state(node.id)
+            state = _FULL if node.id in self._stuck else core.detector.state(node.id)
             before = self._states.get(node.id)
             if state != before:
                 self._states[node.id] = state
                 self._changed(node.id, before, state)
 
     def _changed(self, peer: str, before: str | None, state: str) -> None:
+        if state == _FULL:
+            self._log.warning("peer has a full disk, and stores nothing", peer=peer)
+            return
         if state == DOWN:
             self._renew(peer)
         if before is None and state == SUSPECT:
@@ -97,6 +105,7 @@ class DiskWatch:
     def poll(self) -> None:
         """Check the free space, and yield or resume leadership."""
         refusal, now = self._storage.pressure(), self._clock()
+        self._core.cannot_store = _cannot_store(refusal)
         readiness = self._core.registry.readiness(self._core.node_id)
         if readiness is Readiness.LEAVES:
             return
@@ -124,6 +133,14 @@ class DiskWatch:
             else:
                 self._log.info("the disk has free space again; resuming leadership")
             self._outage = False
+
+
+def _cannot_store(refusal: Refusal | None) -> bool:
+    """Whether storage has used up the space for marks, or has lost its server. The next entries of a leader
+    can then stop it."""
+    if refusal is None:
+        return False
+    return refusal.error is Unavailable or (refusal.error is DiskFull and refusal.up_to > Priority.EVENTS)
 
 
 class ClockMetrics(NamedTuple):

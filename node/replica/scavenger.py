@@ -30,11 +30,11 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.protocol.requests import ReadStream, StreamPage
 from allsource.cluster.shell.replica import Replica
-from allsource.config.schema import ScavengeSettings, Settings
+from allsource.config.schema import ScavengeSettings
+from allsource.node.replica.last_backup import LastBackup
 from allsource.node.requests.internal import SubmitSystem, call
 from allsource.storage.interface import INDEX_MAX, Storage
 from allsource.storage.model.appends.priority import Priority
-from allsource.storage.model.cleanup.backup_wait import LAST_BACKUP, BackupWait, is_filling, waiting_period
 from allsource.storage.model.cleanup.scavenge import (
     Scavenge,
     ScavengeStore,
@@ -42,8 +42,7 @@ from allsource.storage.model.cleanup.scavenge import (
     progress_of,
     rewritten_as_of,
 )
-from allsource.storage.model.deletion.retention import Policies
-from allsource.storage.model.errors import AllsourceError, Corrupt, DiskFull, NotFound, Overloaded
+from allsource.storage.model.errors import AllsourceError, Corrupt, NotFound, Overloaded
 from allsource.storage.model.partition import deletions_stream
 
 ROUND_S = 2.0
@@ -66,7 +65,6 @@ _PRUNED_PER_ROUND = 20_000
 _PURGE_PAUSE_FACTOR = 4
 """After a background purge, the next one waits this many times as long as it took."""
 _KEY, _ABSENT_KEY = "scavenger", "scavenger-absent"
-_FILE_SIZES = ("rocksdb_sst_bytes", "rocksdb_blob_bytes")
 
 LIMIT_US = 600_000_000
 REQUESTED_LIMIT_US = 10_000_000
@@ -112,24 +110,6 @@ def share_to_keep_up(least: int, worked_us: int, took_us: int, arrived_in_us: in
     if took_us < LAGGING_US:
         return least
     return max(least, min(RAISED_PERCENT, 150 * worked_us // max(1, arrived_in_us)))
-
-
-def backup_wait(
-    storage: Storage, settings: Settings, policies: Policies, *, wall_us: int, timestamp_us: int
-) -> BackupWait | None:
-    """The deletions that wait for a backup now. The node's clock (`wall_us`) has dated the last backup,
-    and the cluster's clock (`timestamp_us`) the deletions."""
-    wait_us = settings.scavenge.backup_wait_ms * 1000
-    if not wait_us or (stored := storage.get_meta(LAST_BACKUP)) is None:
-        return None
-    if (refusal := storage.pressure()) is not None and refusal.error is DiskFull:
-        return None
-    properties = storage.properties()
-    size = sum(value for name, value in properties.items() if name.startswith(_FILE_SIZES))
-    free = properties.get("disk_free_bytes")
-    if free is not None and is_filling(free, settings.limits.disk_free_bytes_min, size):
-        return None
-    return BackupWait(waiting_period(int(stored) - wall_us + timestamp_us, timestamp_us, wait_us), policies)
 
 
 class _Limit(NamedTuple):
@@ -209,7 +189,7 @@ class Scavenger:
         quarantine: Callable[[int, Corrupt], None],
         refusal: Callable[[], AllsourceError | None],
         preparations: Mapping[str, Callable[[], Awaitable[None]]],
-        wait: Callable[[], BackupWait | None],
+        last_backup: LastBackup,
         map_version: Callable[[], int],
         loop: asyncio.AbstractEventLoop,
         steady_us: Callable[[], int],
@@ -227,10 +207,9 @@ class Scavenger:
         self._quarantine = quarantine
         self._refusal = refusal
         self._preparations = preparations
-        self._wait = wait
+        self.last_backup = last_backup
         self._examined: dict[int, int] = {}
-        """By partition, `Scavenge.examined`. It is valid for `_policies`."""
-        self._policies: Policies = ()
+        """By partition, `Scavenge.examined`."""
         self._map_version = map_version
         self._loop = loop
         self._steady_us = steady_us
@@ -453,9 +432,7 @@ class Scavenger:
         self._pending = {p: self._pending_in(p) for p in self._partitions if p in groups}
         began_us, self._worked_us = self._steady_us(), 0
         commits = self._commits()  # what is committed during the round must not prolong it
-        wait = None if is_requested else self._wait()
-        if wait and wait.policies != self._policies:
-            self._policies, self._examined = wait.policies, {}
+        wait = None if is_requested else self.last_backup.wait()
         self._state, self._slice_began_us = "rewriting", began_us
         for partition in self._partitions:
             if not is_requested and self._requested > self._finished:

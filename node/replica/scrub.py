@@ -70,6 +70,7 @@ class Scrub:
         call_later: Callable[[float, Callable[[], None]], TimerHandle],
         now_s: Callable[[], float],
         log: FilteringBoundLogger,
+        on_corrupt_index: Callable[[], None] = lambda: None,
     ) -> None:
         """`partitions` is the number of partitions to scan, starting at 0. `hosts` returns whether this
         node serves a partition. `now_s` returns seconds since 1970."""
@@ -81,6 +82,7 @@ class Scrub:
         self._call_later = call_later
         self._now_s = now_s
         self._log = log
+        self._on_corrupt_index = on_corrupt_index
         self._timer: TimerHandle | None = None
         self._partition, self._began_s, self.passed_s = _read(storage.get_meta(_PROGRESS_KEY))
         self._next = 1
@@ -176,6 +178,7 @@ class Scrub:
                 partition=self._partition,
                 reason=fault.message,
             )
+            self._on_corrupt_index()
             return 0
         return size
 

@@ -48,7 +48,7 @@ from allsource.storage.model.cleanup.retention_plan import (
 )
 from allsource.storage.model.cleanup.retention_plan import Hold as Hold
 from allsource.storage.model.cleanup.retention_sizes import RetentionLog
-from allsource.storage.model.deletion.deletions import truncation
+from allsource.storage.model.deletion.deletions import expiry
 from allsource.storage.model.deletion.retention import Policies, StoredPolicies, policy_for
 from allsource.storage.model.entry import Entry, LocatedPart
 from allsource.storage.model.errors import AllsourceError, Unavailable
@@ -381,7 +381,7 @@ class Retention:
                 and run.progress.may_need_more(expired.partition, expired.stream, planned, names)
             ):
                 return
-            command, partitions = truncation(expired.stream, expired.before), self._storage.partition_count
+            command, partitions = expiry(expired.stream, expired.before), self._storage.partition_count
             await call(self._submit, deletion_request(command, new_event_id(), partitions), AppendResult)
             self.deleted_events += expired.events
 

@@ -31,6 +31,7 @@ from allsource.storage.files.checkpoint import read_cut
 from allsource.storage.files.directory import check_empty, claim_existing, claim_to_restore, restored
 from allsource.storage.files.format import Format, read_format
 from allsource.storage.model.appends.decision import size_in_record
+from allsource.storage.model.cleanup.backup_wait import LAST_BACKUP
 from allsource.storage.model.deletion.retention import (
     POLICIES_SET,
     SUSPENDED,
@@ -115,6 +116,8 @@ class Restore(ABC):
     point: RestorePoint
     retention = StoredPolicies()
     """The restored retention policies, once `run` is complete."""
+    backup_us = 0
+    """The time of the old cluster's newest backup, or 0. The new cluster then expects backups too."""
 
     @abstractmethod
     def _inputs(self) -> list[str]:
@@ -171,8 +174,9 @@ class Restore(ABC):
                 names = (voters or replicas)[partition]
                 local = [targets[node] for node in row if node in targets]
                 yield self._restore(partition, row, names, local, digest)
+            last_backup = {LAST_BACKUP: b"%d" % self.backup_us} if self.backup_us else {}
             for target in targets.values():
-                target.put_meta({**(meta or {}), RESTORED: digest})
+                target.put_meta({**(meta or {}), **last_backup, RESTORED: digest})
             for _, path in places:
                 restored(path)
 
@@ -347,6 +351,7 @@ class Restoring(Restore):
                 storages.append(RocksStorage(claim_existing(path, read_only=True), read_only=True))
                 undo.callback(storages[-1].close)
             _check_one_founding(dict(zip(formats, storages, strict=True)))
+            self.backup_us = max(int(storage.get_meta(LAST_BACKUP) or 0) for storage in storages)
             self._copies = [_copies(storages, partition) for partition in range(self.source.partitions)]
             if missing := ", ".join(str(p) for p, copies in enumerate(self._copies) if not copies):
                 raise InvalidRequest(

@@ -37,6 +37,7 @@ from allsource.client import (
     TimerFired,
 )
 from allsource.node.replica import scavenger
+from allsource.storage.model.partition import partition_of
 from allsource.storage.model.times import as_datetime, rfc3339
 from allsource.typed import Aggregate, Decision, Typed
 from allsource.typed.commands import id_of_key
@@ -843,14 +844,19 @@ async def interrupt_restore(world: World, chosen: Backup, cluster: Cluster, *wor
 
 
 @step(4, back=(0, 0, 1, 2), until=(0, 0, 1, 3, 6), undelete=SELDOM)
-async def restore(world: World, back: int, until: int, undelete: bool) -> None:
-    """Restore the backup that is `back` from the newest, or the time `until` steps before it."""
+async def restore(world: World, back: int, until: int, undelete: bool, before_deletion: str = "") -> None:
+    """Restore the backup that is `back` from the newest, or the time `until` steps before it. If a stream
+    was deleted in the next step, `before_deletion` can name it in place of that time."""
     only_if(world.backups)
     chosen = world.backups[max(0, len(world.backups) - 1 - back)]
     moment, point = chosen.moment, ("--backup", chosen.id)
     if until and chosen.earlier:
         moment = chosen.earlier[max(0, len(chosen.earlier) - 1 - until)]
-        point = "--until", rfc3339(moment.time_us)
+        point = (
+            ("--before-deletion", before_deletion)
+            if before_deletion
+            else ("--until", rfc3339(moment.time_us))
+        )
     model, cluster = deepcopy(moment.model), world.new_cluster(on_rocksdb=True)
     words = "restore", chosen.directory, "--into", cluster.config, *point, "--json"
     await interrupt_restore(world, chosen, cluster, *words, *["--undelete"] * undelete)
@@ -920,17 +926,40 @@ def note_placeholders(world: World, events: list[Event], named: list[list[int]])
         world.seen["placeholder with another id"] += 1
 
 
-@step(1, stream=STREAMS, how=("delete", "truncate"), scavenges=SELDOM)
-async def undo_deletion(world: World, stream: str, how: str, scavenges: bool) -> None:
-    """Delete a stream's events between two backups, and restore to the time before. Only `scavenge` loses
-    the events that the first backup lacks."""
+async def replace_leader(world: World, stream: str) -> None:
+    """Give the preferred leader of a stream's partition an empty disk."""
+    partitions = (await world.client.cluster())["partitions"]
+    node = partitions[partition_of(stream, PARTITIONS)]["wanted"][0]
+    await world.cluster.discard(node)
+
+    async def is_down() -> None:
+        states = {each["id"]: each["state"] for each in (await world.client.cluster())["nodes"]}
+        expect(states[node] == "down", f"{node} is still {states[node]}")
+
+    await world.eventually(is_down)
+    await world.run("cluster", "replace", node, "--yes", "--no-wait", *world.cluster.target, connects=False)
+    await start_nodes(world, node)
+    await world.run("cluster", "apply", world.cluster.config, "--yes", connects=False)
+    world.seen["leader replaced"] += 1
+
+
+@step(1, stream=STREAMS, how=("delete", "truncate"), scavenges=SELDOM, replaces=SELDOM)
+async def undo_deletion(
+    world: World, stream: str, how: str, scavenges: bool, replaces: bool = False
+) -> None:
+    """Delete a stream's events between two backups, and restore to just before that. Only `scavenge` loses
+    the events that the first backup lacks, even if the stream's leader is new since that backup."""
     needs_nodes(world)
     model = world.model
     only_if(world.cluster.is_complete and not (world.wrong_clock or model.may_be_postdated))
-    only_if(model.streams.get(stream, Stream()).state != "closed" and not model.policy_of(stream))
+    only_if(model.streams.get(stream, Stream()).state != "closed")
+    policy = model.policy_of(stream)
+    only_if(not policy or not (policy.max_count or policy.max_bytes))  # it would delete the new events
     await append(world, stream, 2)
     await oracle.check(world)
     await backup(world, full=False)
+    if replaces:
+        await replace_leader(world, stream)
     await append(world, stream, 3)
     await oracle.check(world)
     expected = [event.key for event in model.live(stream) if not event.erased][: -3 if scavenges else None]
@@ -940,7 +969,7 @@ async def undo_deletion(world: World, stream: str, how: str, scavenges: bool) ->
     await oracle.check(world)
     world.moments.append(world.moment())
     await backup(world, full=False)
-    await restore(world, back=0, until=1, undelete=True)
+    await restore(world, back=0, until=1, undelete=True, before_deletion=stream)
     if world.model is not model:  # otherwise a timer has prevented the restore
         back = [event.key for event in world.model.live(stream) if not event.erased]
         require(back == expected, f"{len(back)} of {len(expected)} events of {stream} are back")

@@ -152,6 +152,13 @@ def test_the_error_of_a_discarded_event_is_removed() -> None:
     assert outcome.seen["resolved error removed"]
 
 
+def test_a_truncation_under_a_policy_is_undone_after_its_leader_was_replaced() -> None:
+    steps = "set_policy('order-', 'age', False); undo_deletion('order-1', 'truncate', False, True)"
+    outcome = run(0, parse(steps))
+    assert not outcome.failure, outcome.report("scripts/lifecycle")
+    assert outcome.seen["leader replaced"] == outcome.seen["deletion undone"] == 1
+
+
 def test_a_stream_with_lost_events_is_handled_and_exported() -> None:
     steps = """
         start_member('ledger', 'orders'); undo_deletion('order-1', 'truncate', True); append('order-1', 1);

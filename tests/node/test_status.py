@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows
+from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, merge_statuses, node_rows, stop_lines
 from allsource.cluster.consumer_groups.coordinator import GroupMetrics
 from allsource.cluster.membership.changes import apply, founding_map, lose, members_of
 from allsource.cluster.membership.cluster_map import Member
@@ -16,10 +16,13 @@ from allsource.cluster.protocol.requests import AppendResult, GroupHeartbeat
 from allsource.node import group_states
 from allsource.node import status as module
 from allsource.node.compiled import loading
+from allsource.node.reconcile.local_replicas import DamagedPartitions
 from allsource.node.status import STATUS_CACHE_US, NodeStatus, shared
+from allsource.storage.interface import Refusal
 from allsource.storage.memory import MemoryStorage
+from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import PartitionState
 from allsource.storage.model.partition import partition_of
@@ -287,6 +290,78 @@ async def test_a_corrupt_replica_keeps_its_peers_running_and_its_node_partly_rea
         await until(lambda: not cluster.views["n2"].is_ready)
         await until(lambda: ["n2" in why for why in cluster.views["n1"].stop_waits_for()] == [True])
         await until(lambda: not cluster.views["n2"].waits_for_in_part())
+
+
+async def test_a_repaired_corruption_stays_visible_and_is_no_internal_error(monkeypatch) -> None:
+    async with Cluster(3) as cluster:
+        cluster.members["n2"].driver.quarantine(0, Corrupt("a bad record"))
+        await until(lambda: sampled(cluster.views["n2"], "partitions_damaged"))
+        assert cluster.metrics["n2"].snapshot().errors == 0
+        cluster.kill("n2")
+        assert DamagedPartitions(cluster.storages["n2"], [0]).verify_again() == [0]
+        cluster.start("n2")
+        view = cluster.views["n2"]
+        assert (sampled(view, "partitions_damaged"), sampled(view, "corruptions")) == (0, 1)
+        assert [warning["kind"] for warning in view.describe()["warnings"]] == ["corruption"]
+        monkeypatch.setattr("allsource.node.corruptions.REPORTED_S", 0)
+        assert not view.describe()["warnings"]
+
+
+def fill_disk(monkeypatch, storage: MemoryStorage) -> None:
+    def write(writes) -> None:
+        raise DiskFull("no space")
+
+    monkeypatch.setattr(storage, "write", write)
+
+
+async def test_a_node_with_a_full_disk_is_shown_as_full_and_keeps_its_peers_running(monkeypatch) -> None:
+    async with Cluster(3) as cluster:
+        await until(lambda: not cluster.views["n1"].stop_waits_for())
+        with monkeypatch.context() as patch:
+            fill_disk(patch, cluster.storages["n3"])
+            await until(lambda: cluster.views["n1"].describe()["nodes"][2]["full"])
+            await until(lambda: cluster.members["n1"].core.detector.state("n3") == "down")
+            renewed, failures = len(cluster.renewed), cluster.members["n3"].write_failures
+            cluster.members["n1"].connected("n3", 1)  # a handshake
+            assert cluster.views["n1"].stop_waits_for()
+            await until(lambda: cluster.members["n3"].write_failures > failures + 3)
+            assert ("n1", "n3") not in cluster.renewed[renewed:]
+            assert cluster.metrics["n3"].snapshot().errors == 0
+
+            status = merge_statuses(
+                [ClusterStatus.read(view.describe()) for view in cluster.views.values()]
+            )
+            assert [row[1] for row in node_rows(status)] == ["up", "up", "up, disk full"]
+            (reason,) = cluster.views["n1"].stop_waits_for()
+            assert "n3 can store" in reason
+            assert stop_lines(status) == [f"DO NOT STOP {node}: {reason}" for node in ("n1", "n2")]
+        await until(lambda: not cluster.views["n1"].stop_waits_for())
+        assert not cluster.views["n1"].describe()["nodes"][2]["full"]
+
+
+@pytest.mark.parametrize(
+    ("refusals", "waiting"),
+    [
+        ({"n3": Priority.EVENTS}, set()),  # n3 still stores what n1 or n2 accepts
+        ({"n3": Priority.BOOKKEEPING}, {"n1", "n2"}),  # the next entries can stop n3
+        ({"n2": Priority.EVENTS, "n3": Priority.EVENTS}, {"n1"}),  # only n1 accepts appends
+        (dict.fromkeys(("n1", "n2", "n3"), Priority.MEMBERSHIP), set()),  # no node does
+    ],
+)
+async def test_who_is_stoppable_beside_nearly_full_disks(monkeypatch, refusals, waiting) -> None:
+    async with Cluster(3) as cluster:
+        for node, up_to in refusals.items():
+            refusal = Refusal(DiskFull, "nearly full", up_to)
+            monkeypatch.setattr(cluster.storages[node], "pressure", lambda refusal=refusal: refusal)
+        views = cluster.views
+        await until(
+            lambda: all(
+                {node["id"] for node in view.describe()["nodes"] if node["yields"]} == refusals.keys()
+                for view in views.values()
+            )
+        )
+        await cluster.settled()
+        await until(lambda: {node for node, view in views.items() if view.stop_waits_for()} == waiting)
 
 
 async def test_a_node_without_replicas_that_knows_no_leader_is_not_ready() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 from allsource.config.schema import Limits
 from allsource.node.http.app import Administration, Health, make_app
-from allsource.node.http.backups import LogPage
+from allsource.node.http.backups import LogPage, WaitingDeletions
 from tests.toy_service import ToyService
 
 
@@ -33,6 +33,9 @@ class StubBackups(StubCheckpoints):
         return LogPage([], 0, (), 0)
 
     async def completed(self, age_s: float) -> None: ...
+
+    async def waiting(self) -> WaitingDeletions:
+        return WaitingDeletions([], [], is_complete=True)
 
 
 class StubScavenging:

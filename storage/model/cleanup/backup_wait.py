@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from allsource.storage.model.deletion.deletions import Deletion
-from allsource.storage.model.deletion.retention import Policies, policy_for
+from allsource.storage.model.deletion.deletions import Deletion, DeletionState
 from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
 LAST_BACKUP = "last-backup"
@@ -18,16 +17,24 @@ class BackupWait(NamedTuple):
 
     period_us: range
     """Their timestamps."""
-    policies: Policies = ()
 
-    def holds(self, command: Deletion) -> bool:
-        """Whether a record of that period waits. A record does not say who wrote it, so a truncation
-        under a policy counts as retention."""
-        if is_snapshot_stream(command.stream):
+    def holds(self, command: Deletion, state: DeletionState) -> bool:
+        """Whether a record of that period waits."""
+        if state.by_retention or is_snapshot_stream(command.stream):
             return False
-        if command.only_truncates:
-            return policy_for(self.policies, command.stream) is None
-        return command.operation == "delete"
+        return command.only_truncates or command.operation == "delete"
+
+
+def newest_backup(known_us: int, reported_us: int, now_us: int) -> int:
+    """Which of two times of a backup to keep; 0 is none. A time after `now_us` is from a clock that was
+    ahead, and only shows that the cluster takes backups."""
+    return max(known_us, reported_us, key=lambda at_us: (at_us > 0, at_us <= now_us, at_us))
+
+
+def reported_backup(backup_us: int, sent_us: int, now_us: int) -> int:
+    """The time of a backup that a peer has reported at `sent_us`, both by its clock. Neither a clock that
+    is ahead nor a late message makes the backup newer, which would end the wait of later deletions."""
+    return max(1, backup_us - max(0, sent_us - now_us))
 
 
 def waiting_period(backup_us: int, now_us: int, wait_us: int) -> range:

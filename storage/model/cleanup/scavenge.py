@@ -229,7 +229,7 @@ class Scavenge:
     def _find_waiting(self, wait: BackupWait) -> Iterator[None]:
         for piece in self._records_after(self.progress.cleared):
             record = self._record_at(piece) if piece.timestamp_us in wait.period_us else None
-            if record and wait.holds(record[0]):
+            if record and wait.holds(*record):
                 self._current = DeletionView(self._store, self._partition, piece.index - 1)
                 return
             yield
@@ -240,7 +240,7 @@ class Scavenge:
             indexes, last = set[int](), 0
             for piece in records:
                 last, record = piece.first_version, self._record_at(piece)
-                if record and not wait.holds(record[0]):
+                if record and not wait.holds(*record) and not self._covers_waiting(*record):
                     yield from self._collect_ahead(piece, record[0], indexes)
                 yield
                 if len(indexes) + len(self._ahead) >= _INDEXES_MAX:
@@ -251,6 +251,11 @@ class Scavenge:
             self.examined = last
             self._ahead.clear()
             self._timers_cleared.clear()
+
+    def _covers_waiting(self, command: Deletion, state: DeletionState) -> bool:
+        """Whether retention's truncation follows one that may wait. States are cumulative, so clearing by
+        the later one would remove the events of both."""
+        return state.expired_from > self._current.state_of(command.stream).first_version
 
     def _collect_ahead(self, piece: StreamSlice, command: Deletion, indexes: set[int]) -> Iterator[None]:
         stream = command.stream

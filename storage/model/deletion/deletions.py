@@ -107,6 +107,8 @@ class Deletion(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     """For an import's `truncate`: the version at which the original stream was deleted and reopened."""
     timer_labels: Labels = ()
     """Also cancel the stream's timers that have all these labels."""
+    by_retention: bool = False
+    """For `truncate`: a node's retention has sent it, and no user."""
 
     @property
     def cancels_timers(self) -> bool:
@@ -124,9 +126,9 @@ class Deletion(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
         return self.stream.startswith(DELETIONS) and self == Deletion("truncate", self.stream)
 
     def as_recorded(self) -> Deletion:
-        """The command as its record holds it. Release 0.3 cannot read the last three fields. The record's
+        """The command as its record holds it. Release 0.3 cannot read the last four fields. The record's
         state and its timer record have their effect."""
-        return msgspec.structs.replace(self, skip_to=0, deleted_at=0, timer_labels=())
+        return msgspec.structs.replace(self, skip_to=0, deleted_at=0, timer_labels=(), by_retention=False)
 
     def encode(self) -> bytes:
         """The command as JSON."""
@@ -155,6 +157,14 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
     record by the events around it (`deleted_parts.Remembered`)."""
     is_barrier: bool = False
     """Whether the record is a `timer_barrier`."""
+    expired_from: int = 0
+    """In a record of a node's retention, the version from which retention alone has deleted the events.
+    0 in any other record. Release 0.8 ignores the field, and never writes it."""
+
+    @property
+    def by_retention(self) -> bool:
+        """Whether the record is known to be retention's."""
+        return self.expired_from > 0
 
     @property
     def is_notice(self) -> bool:
@@ -288,6 +298,11 @@ def truncation(stream: str, before: object, expected_version: Expectation = "any
     )
 
 
+def expiry(stream: str, before: int) -> Deletion:
+    """The truncation that a node's retention sends. It does not wait for a backup."""
+    return Deletion("truncate", _deletable(stream), before=before, by_retention=True)
+
+
 def deletion(stream: str, forever: object = False, expected_version: Expectation = "any") -> Deletion:
     """The command to delete a stream. Raises `InvalidRequest`."""
     return Deletion(
@@ -370,6 +385,8 @@ def command_in(chunks: Sequence[Chunk]) -> Deletion:
             raise ValueError("a range of versions ends before it begins")
         if command.deleted_at >= (command.before if command.operation == "truncate" else 1):
             raise ValueError("only a truncation has a deleted_at, and it must be below its before")
+        if command.by_retention and not command.only_truncates:
+            raise ValueError("retention only truncates")
         ends_there = command.operation == "truncate" and command.skip_to == command.before - 1
         if command.skip_to and not (ends_there or command.operation == "delete"):
             raise ValueError("it must delete all versions that it skips")
@@ -419,6 +436,7 @@ def applied(command: Deletion, state: DeletionState, version: int) -> DeletionSt
         count if first <= version else 0,
         errors_only,
         state.remembered_from_us,
+        expired_from=(state.expired_from or state.first_version) if command.by_retention else 0,
     )
 
 

@@ -17,11 +17,18 @@ import structlog
 
 from allsource import Timer
 from allsource.client import BINARY, NewEvent
+from allsource.cluster.protocol.requests import AppendResult
 from allsource.config.load import load_settings
-from allsource.storage.model.times import rfc3339
+from allsource.node.requests.internal import call
+from allsource.storage.model.appends.append import deletion_request
+from allsource.storage.model.deletion.deletions import deletion, expiry
+from allsource.storage.model.events import new_event_id
+from allsource.storage.model.times import read_time, rfc3339
 from tests.examples import fenced, page
+from tests.node.appends import append
+from tests.node.appends import events as packed
 from tests.support.backups import Site, events_of, logs_in, restore_write_by_write
-from tests.support.trading import PARTITIONS, running
+from tests.support.trading import PARTITIONS, command, running
 
 pytestmark = pytest.mark.long
 
@@ -59,19 +66,19 @@ async def delete_by_mistake(site):
     return moment
 
 
-async def follow_recipe(site, moment, *, is_deleted=True):
+async def follow_recipe(site, *, is_deleted=True):
     recipe, imports = [
         one for one in fenced(page("operating/backup-and-restore"), "console") if "order-1.jsonl" in one
     ]
     recipe += imports.splitlines()[2] if is_deleted else imports
     exported = {**os.environ, "ALLSOURCE_SECRET": load_settings(site.old).client_secret}
-    recipe = recipe.replace("backups/shop", str(site.dest)).replace("2026-01-31T12:00:00Z", moment)
+    recipe = recipe.replace("backups/shop", str(site.dest))
     async with AsyncExitStack() as stack:
         for line in recipe.splitlines():
             variables, _, arguments = line.removeprefix("$ ").partition("allsource ")
             env = exported | dict(each.split("=") for each in variables.split())
-            command, _, output = arguments.partition(" > ")
-            words = shlex.split(command, comments=True)
+            typed, _, output = arguments.partition(" > ")
+            words = shlex.split(typed, comments=True)
             if words[0] == "launch":
                 await stack.enter_async_context(running(load_settings(Path(words[1]))))
                 continue
@@ -91,13 +98,13 @@ async def follow_recipe(site, moment, *, is_deleted=True):
 @pytest.mark.process
 @pytest.mark.parametrize("is_scavenged", [pytest.param(False, marks=pytest.mark.slow), True])
 async def test_one_stream_comes_back_and_the_others_do_not_change(site, is_scavenged):
-    moment = await delete_by_mistake(site)
+    await delete_by_mistake(site)
     await site.client.delete("order-10")
     await site.fill(2, "order-2")
     if is_scavenged:
         site.scavenge()
     others = await events_of(site.client)
-    await follow_recipe(site, moment)
+    await follow_recipe(site)
     events = (await site.client.read_stream("order-1")).events
     assert [(e.type, e.data, e.labels) for e in events[:2]] == [
         (e.type, e.data, ("customer:7",)) for e in NIGHTLY
@@ -110,10 +117,10 @@ async def test_one_stream_comes_back_and_the_others_do_not_change(site, is_scave
 @pytest.mark.process
 @pytest.mark.slow
 async def test_a_truncated_stream_comes_back_in_its_order(site):
-    moment = await fill_around_backup(site)
+    await fill_around_backup(site)
     await site.client.truncate("order-1", before=4)
     await site.client.append("order-1", [NewEvent.json("Paid", 3)])
-    await follow_recipe(site, moment, is_deleted=False)
+    await follow_recipe(site, is_deleted=False)
     events = (await site.client.read_stream("order-1")).events
     assert [e.data for e in events] == [*(e.data for e in NIGHTLY), b"1", b"2", b"1", b"2", b"3"]
 
@@ -133,3 +140,85 @@ async def test_a_restore_names_only_the_lost_versions_and_can_resume_among_them(
         monkeypatch, lambda: site.command("restore", site.dest, "--into", site.new, *options)[0]
     )
     assert [records for _, records in logs_in(directory)] == [records for _, records in whole]
+
+
+async def versions_before_deletion(site):
+    restored = await site.restored("--before-deletion", "order-1")
+    return [event[3] for event in restored if event[2] == "order-1"]
+
+
+def submitted(site, *requests):
+    """The node receives the requests in one loop iteration, so they share a log entry."""
+    submit = site.nodes.running["n1"].parts.participation.member.service.submit
+    return asyncio.gather(*(call(submit, request, AppendResult) for request in requests))
+
+
+async def test_the_restore_ends_before_the_newest_deletion_by_a_user(site):
+    await fill_around_backup(site)
+    await submitted(site, deletion_request(expiry("order-1", 2), new_event_id(), PARTITIONS))
+    await site.client.erase("order-1", [2])
+    await site.backup()
+    status, said = site.restore("--before-deletion", "order-1")
+    assert status != 0
+    assert "no user has deleted" in said
+
+    for before in (3, 5, 5, 4):  # the last two remove nothing
+        await site.client.truncate("order-1", before=before)
+    await site.client.append("order-1", NewEvent.json("Paid", 3))
+    await submitted(site, deletion_request(expiry("order-1", 7), new_event_id(), PARTITIONS))
+    await site.backup()
+    site.scavenge()
+    await site.backup(full=True)  # it has neither the events nor the records
+    assert await versions_before_deletion(site) == [3, 4, 5, 6]
+
+
+async def test_an_append_in_the_entry_of_the_deletion_comes_back(site):
+    await fill_around_backup(site)
+    removal = deletion_request(deletion("order-1"), new_event_id(), PARTITIONS)
+    last, record, _ = await submitted(
+        site, append(("order-1", packed())), removal, append(("order-1", packed()))
+    )
+    assert last.index == record.index
+    await site.backup()
+    assert await versions_before_deletion(site) == [1, 2, 3, 4, 5, 6, 7]
+
+
+@pytest.mark.process
+async def test_a_restore_before_a_deletion_names_the_lost_versions_and_expects_backups(site):
+    await delete_by_mistake(site)
+    site.scavenge()
+    await site.backup()
+    report = site.restore("--before-deletion", "order-1")[1]
+    assert report["missing"] == [{"stream": "order-1", "deleted": None, "erased": [[3, 6]]}]
+    assert report["before_deletion"]["operation"] == "delete"
+    assert site.restore("--before-deletion", "order-1", "--until", "2026-01-31T12:00:00Z")[0] == 2
+    assert site.restore()[0] == 0
+    async with running(load_settings(site.new)) as nodes, nodes.client() as client:
+        await client.delete("order-10")
+        status = await command("backup", "status", "--config", site.new, "--timeout", 60)
+    assert status[1]["age_s"] is not None
+    assert [each["stream"] for each in status[1]["waiting"]["deletions"]] == ["order-10"]
+
+
+@pytest.mark.process
+async def test_the_commands_count_the_deletions_that_wait_for_a_backup(site, monkeypatch):
+    async def shown(*words):
+        status, said = await command(*words, "--timeout", 60)
+        assert status == 0, said
+        return said
+
+    monkeypatch.setattr("allsource.node.backups._RECORDS_AT_ONCE", 1)
+    await site.fill(1, "old")
+    await site.client.delete("old")
+    await fill_around_backup(site)
+    await site.client.erase("order-10")
+    await site.client.truncate("order-1", before=3)
+    await site.client.delete("order-1")
+    waiting = (await shown("backup", "status"))["waiting"]
+    assert (waiting["total"], waiting["is_complete"]) == (2, True)
+    assert [each["operation"] for each in waiting["deletions"]] == ["truncate", "delete"]
+    newest = waiting["deletions"][-1]
+    assert read_time(newest["until"]) - read_time(newest["deleted_at"]) == timedelta(hours=26)
+    assert (await shown("scavenge", "--dry-run"))["final_deletions"] == 2
+    assert (await shown("scavenge", "--wait"))["final_deletions"] == 2
+    assert (await shown("backup", "status"))["waiting"]["total"] == 0

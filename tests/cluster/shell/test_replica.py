@@ -68,6 +68,9 @@ class World:
     def tick(self, now: int) -> None:
         self.ticks += 1
 
+    def stuck_beats(self) -> dict[str, Heartbeat]:
+        return {}
+
     def links_in_doubt(self) -> list[str]:
         return ["n3"]
 

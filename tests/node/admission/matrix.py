@@ -361,6 +361,7 @@ ROUTES = [
     Route("POST /v1/cluster/join", "/v1/cluster/join", ADMIN, {}),
     Route("POST /v1/backup/cut", "/v1/backup/cut", ADMIN, {"hold": False}),
     Route("GET /v1/backup/logs/{partition}", "/v1/backup/logs/1", ADMIN),
+    Route("GET /v1/backup/deletions", "/v1/backup/deletions", OPS),
     Route("POST /v1/backup/done", "/v1/backup/done", ADMIN, {"age_s": 1}),
     Route("POST /v1/cut", "/v1/cut", OPS, {"hold": False}),
     Route("POST /v1/checkpoints", "/v1/checkpoints", OPS, {"name": "monday"}),

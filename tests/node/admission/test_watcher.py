@@ -12,6 +12,7 @@ import pytest
 import structlog
 from structlog.testing import LogCapture
 
+from allsource.cli.users.edit import UsersDocument
 from allsource.config.document import ConfigFault, Fault
 from allsource.node.admission import watcher as module
 from allsource.node.admission.users import Users
@@ -86,7 +87,7 @@ async def test_an_unreadable_file_is_reloaded_once_it_is_readable(
 ) -> None:
     """Root installs the file and then gives it to the node's system user, so only its owner changes."""
 
-    def refused(path: Path) -> Users:
+    def refused(path: Path, **_: bool) -> Users:
         raise ConfigFault(path, [Fault(0, "", "cannot be read: Permission denied")])
 
     write_users(file, {"name": "billing"})
@@ -178,3 +179,26 @@ async def test_a_read_of_a_named_pipe_does_not_delay_the_exit(watcher: UsersWatc
         assert (await asyncio.wait([ending], timeout=30))[0]
     finally:
         os.close(writers[0])
+
+
+@pytest.mark.parametrize("text", ["", "\n", "# The users of the shop\n"])
+async def test_a_file_without_content_is_ignored_but_an_empty_list_is_not(
+    watcher: UsersWatcher, file: Path, text: str
+) -> None:
+    await asyncio.to_thread(file.write_text, text)
+    watcher.reload_now()
+    await until(lambda: watcher.has_failed_reload)
+    assert names(watcher) == ["orders"]
+    await asyncio.to_thread(file.write_text, f"{text}[]\n")
+    watcher.reload_now()
+    await until(lambda: not watcher.has_failed_reload)
+    assert names(watcher) == []
+
+
+async def test_the_removal_of_the_last_user_is_reloaded(watcher: UsersWatcher, file: Path) -> None:
+    (user,) = watcher.now
+    emptied = UsersDocument("", ()).with_user(user).without(user)
+    for document, expected in ((emptied, []), (emptied.with_user(user), ["orders"])):
+        await asyncio.to_thread(file.write_text, document.text)
+        watcher.reload_now()
+        await until(lambda expected=expected: names(watcher) == expected)

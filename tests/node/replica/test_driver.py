@@ -52,6 +52,9 @@ class Core:
     def persisted(self, number: int, now: int) -> None:
         self.done.append(number)
 
+    def stuck_beats(self) -> dict[str, Heartbeat]:
+        return {}
+
     def links_in_doubt(self) -> list[str]:
         return []
 

@@ -104,7 +104,8 @@ async def test_the_quarantine_is_reported_everywhere() -> None:
             f"partition {P} is damaged here, and served by its peers: log record fails its CRC"
         ]
         assert view.describe()["partitions"][P]["damaged"] == "log record fails its CRC"
-        assert cluster.metrics[leader_id].counter("errors") == 1
+        assert cluster.metrics[leader_id].counter("errors") == 0
+        assert cluster.members[leader_id].damage.corruptions.total == 1
 
         def told(node: str) -> list[tuple[int, ...]]:
             return [one["damaged"] for one in cluster.views[node].describe()["nodes"] if one["damaged"]]

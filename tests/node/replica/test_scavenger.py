@@ -7,12 +7,15 @@ import time
 from uuid import uuid4
 
 import pytest
+import structlog
 from msgspec.structs import replace
+from structlog.testing import LogCapture
 
 from allsource.cluster.protocol.requests import ReadMark, ReadStream
 from allsource.config.schema import ScavengeSettings
 from allsource.node.backups import Backups
 from allsource.node.replica import scavenger
+from allsource.node.replica.last_backup import stored_backup_us
 from allsource.storage.interface import Refusal
 from allsource.storage.model.appends.append import (
     AppendRequest,
@@ -113,10 +116,13 @@ async def report_backup(cluster, age_s=0):
     await Backups(cluster.storages["n1"], lambda: None, lambda: time.time_ns() // 1000).completed(age_s)
 
 
-@pytest.mark.parametrize("end", ["backup", "time", "request", "filling disk", "full disk", "policy"])
+@pytest.mark.parametrize("end", ["backup", "time", "request", "filling disk", "full disk"])
 async def test_a_truncation_waits_for_the_next_backup(monkeypatch, end):
     async with nodes(1) as cluster:
-        storage = cluster.storages["n1"]
+        storage, logged = cluster.storages["n1"], LogCapture()
+        cluster.logs["n1"] = structlog.wrap_logger(None, [logged], structlog.make_filtering_bound_logger(0))
+        cluster.kill("n1")
+        cluster.start("n1")
         await report_backup(cluster, age_s=60)
         await append(cluster, 2)
         await append(cluster, stream=OTHER)
@@ -136,11 +142,42 @@ async def test_a_truncation_waits_for_the_next_backup(monkeypatch, end):
         elif end == "filling disk":
             sizes = {"disk_free_bytes": 20 << 30, 'rocksdb_sst_bytes{family="events"}': 100 << 30}
             monkeypatch.setattr(storage, "properties", lambda: sizes)
-        elif end == "full disk":
-            monkeypatch.setattr(storage, "pressure", lambda: Refusal(DiskFull, "full", Priority.EVENTS))
         else:
-            await write(cluster, policy_request((RetentionPolicy(STREAM, max_count=9),), uuid4().bytes, 0))
+            monkeypatch.setattr(storage, "pressure", lambda: Refusal(DiskFull, "full", Priority.EVENTS))
         await until(lambda: secrets(cluster) == 0)
+        assert sum("no longer wait" in line["event"] for line in logged.entries) == end.endswith("disk")
+
+
+async def test_only_the_truncations_of_retention_do_not_wait(monkeypatch):
+    async with nodes(1) as cluster:
+        await report_backup(cluster, age_s=60)
+        for stream in (STREAM, OTHER) * 3:
+            await append(cluster, stream=stream)
+        await write(cluster, deletion_request(deletions.truncation(STREAM, 4), uuid4().bytes, PARTITIONS))
+        await write(cluster, policy_request((RetentionPolicy("", max_count=1),), uuid4().bytes, 0))
+        await cluster.members["n1"].retention.apply_now()
+        await until(lambda: secrets(cluster) < 5)
+        await rounds(cluster, monkeypatch)
+        assert secrets(cluster) == 3 + 1
+
+
+async def test_a_node_that_missed_the_backup_learns_of_it(monkeypatch):
+    async with nodes(3) as cluster:
+        cluster.kill("n3")
+        await report_backup(cluster, age_s=60)
+        await until(lambda: stored_backup_us(cluster.storages["n2"]))
+        cluster.kill("n1")
+        cluster.start("n3")
+        await cluster.settled()
+        cluster.start("n1")
+        await cluster.settled()
+        await append(cluster, 2)
+        await delete(cluster)
+        await until(lambda: cluster.members["n3"].scavenger.metrics()["scavenge_pending_deletions"])
+        await rounds(cluster, monkeypatch)
+        assert [secrets(cluster, node) for node in ("n1", "n2", "n3")] == [2, 2, 2]
+        await report_backup(cluster)
+        await until(lambda: not any(secrets(cluster, node) for node in cluster.members))
 
 
 async def test_the_wait_for_a_backup_can_be_turned_off():

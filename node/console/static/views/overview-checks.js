@@ -15,7 +15,7 @@ const MEMBERS_MS = 10_000;
 export function followChecks(callback, signal) {
   const isOperator = me().unrestricted || can("ops");
   const seesAllGroups = isOperator || can("consume", "*");
-  const checks = { groups: [], memberWarnings: [], backupAgeMs: undefined, pending: new Set(), unchecked: new Set() };
+  const checks = { groups: [], memberWarnings: [], memberStops: new Map(), backupAgeMs: undefined, pending: new Set(), unchecked: new Set() };
   const report = (part, isComplete) => {
     if (signal.aborted || !cluster()) return;
     checks.pending.delete(part);
@@ -49,10 +49,11 @@ export function followChecks(callback, signal) {
     report("backups", answers.length > 0);
   }
 
-  /** Only a node itself knows its certificates and the connections that it has refused. */
+  /** Only a node itself knows its certificates, the connections that it has refused, and whether it can be stopped. */
   async function loadMemberWarnings() {
     const answers = await askMembers((node) => (node === cluster().node ? null : get("/v1/cluster", null, { node, signal })));
     checks.memberWarnings = answers.flatMap(({ value }) => value?.warnings ?? []);
+    checks.memberStops = new Map(answers.map(({ node, value }) => [node.id, value?.nodes.find(({ id }) => id === node.id)?.stop_waits_for]));
     report("other nodes' warnings", !answers.some(({ error }) => error));
   }
 

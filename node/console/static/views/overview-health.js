@@ -13,6 +13,7 @@
  * @typedef {object} Checks
  * @property {object[]} groups The consumer groups, as GET /v1/groups lists them.
  * @property {object[]} [memberWarnings] The `warnings` in the other members' statuses.
+ * @property {Map<string, ?string[]>} [memberStops] The `stop_waits_for` that each other member reports of itself.
  * @property {?number} [backupAgeMs] The age of the newest backup; null if there is none, undefined if unknown.
  * @property {Set<string>} pending The parts that are still loading.
  * @property {Set<string>} unchecked The parts that the user may not see in full, or that did not load.
@@ -38,7 +39,7 @@ const LEVELS = ["bad", "warn", "info"];
 /**
  * Each partition with its leader (null if it has none that is alive) and the state of its replicas.
  * @returns {{partition: number, leader: string|null, term: number, hasQuorum: boolean, spare: number,
- *   isMoving: boolean, replicas: {node: string, state: "up"|"down"|"damaged", lag: number|null}[]}[]}
+ *   isMoving: boolean, replicas: {node: string, state: "up"|"down"|"full"|"damaged", lag: number|null}[]}[]}
  *   `spare` is the number of replicas that the partition can still lose.
  */
 export function partitionsOf(cluster, lag = []) {
@@ -48,7 +49,7 @@ export function partitionsOf(cluster, lag = []) {
     const isDamaged = (id) => nodes.get(id).damaged.includes(one.partition) || (id === cluster.node && one.damaged);
     const replicas = one.replicas.map((id) => ({
       node: id,
-      state: isDown(id) ? "down" : isDamaged(id) ? "damaged" : "up",
+      state: isDown(id) ? "down" : nodes.get(id).full ? "full" : isDamaged(id) ? "damaged" : "up",
       lag: new Map(Object.entries(lag[one.partition] ?? {})).get(id) ?? null,
     }));
     const spare = replicas.filter(({ state }) => state === "up").length - Math.floor(replicas.length / 2) - 1;
@@ -87,7 +88,8 @@ export function warningsOf(cluster, partitions, checks) {
  * "Healthy" only if every check has run and none has a warning.
  * @returns {{level: "ok"|"info"|"warn"|"bad", sentence: string, margin: string}}
  */
-export function healthOf(cluster, partitions, warnings, { pending, unchecked }) {
+export function healthOf(cluster, partitions, warnings, checks) {
+  const { pending, unchecked } = checks;
   const all = partitions.length === 1 ? "the partition accepts" : `all ${count(partitions.length)} partitions accept`;
   const stopped = partitions.filter((one) => one.leader === null || isFull(one, cluster)).length;
   if (stopped > 0) {
@@ -98,7 +100,7 @@ export function healthOf(cluster, partitions, warnings, { pending, unchecked }) 
     const down = cluster.nodes.filter((node) => node.state === "down").map((node) => node.id);
     return { level: "bad", sentence: `${which}${down.length ? `: ${are(down)} down` : ""}.`, margin: "" };
   }
-  const margin = marginOf(cluster, partitions) + (unchecked.size ? ` Not checked: ${listed([...unchecked].sort())}.` : "");
+  const margin = marginOf(cluster, partitions, checks) + (unchecked.size ? ` Not checked: ${listed([...unchecked].sort())}.` : "");
   const down = cluster.nodes.filter(isLost).map((node) => node.id);
   if (down.length) return { level: "warn", sentence: `${are(down)} down, but ${all} writes.`, margin };
   const problems = warnings.filter((one) => one.level !== "info").length;
@@ -111,8 +113,15 @@ export function healthOf(cluster, partitions, warnings, { pending, unchecked }) 
   return pending.size || unchecked.size ? { level: "info", sentence, margin } : { level: "ok", sentence: `Healthy: ${sentence}`, margin };
 }
 
-function marginOf(cluster, partitions) {
+/** Why a node's `/health/stoppable` fails. Only the node itself decides that. */
+export function stopReasonsOf(node, { memberStops }) {
+  return (node.state !== "down" && (node.stop_waits_for ?? memberStops?.get(node.id))) || [];
+}
+
+function marginOf(cluster, partitions, checks) {
   const spare = Math.min(...partitions.map((one) => one.spare));
+  const needed = cluster.nodes.filter((node) => stopReasonsOf(node, checks).length).map((node) => node.id);
+  if (spare > 0 && needed.length) return `A quorum depends on ${listed(needed)} for now.`;
   if (spare > 0) return `The cluster can lose any ${spare === 1 ? "one node" : `${spare} nodes`} and keep accepting writes.`;
   if (cluster.nodes.length === 1) return "A single node has no failover.";
   if (cluster.replication_factor < 3) return "A failover needs three replicas of each partition.";
@@ -147,7 +156,7 @@ function leaderless(cluster, partitions) {
 }
 
 function lastResort(cluster, partitions) {
-  if (partitions.every((one) => one.hasQuorum || one.leader !== null)) return [];
+  if (partitions.every((one) => one.hasQuorum || one.leader !== null || one.replicas.every(({ state }) => state === "up" || state === "full"))) return [];
   return {
     level: "info",
     title: "Last resort, if the nodes and their disks are lost for good",
@@ -172,7 +181,7 @@ function fullDisks(cluster, partitions) {
     : "Nodes with free space take over as leaders.";
   return {
     level: rejecting.length ? "bad" : "warn",
-    title: `The disk is nearly full on ${listed(full.map((node) => node.id))}`,
+    title: `The disk is ${full.every((node) => node.full) ? "full" : "nearly full"} on ${listed(full.map((node) => node.id))}`,
     steps: [
       { text: `${effect} Enlarge the disk, or list the checkpoints and remove old ones:`, command: "allsource checkpoint" },
       { text: "To free the space of deleted events now:", command: "allsource scavenge" },

@@ -12,7 +12,7 @@ import { can, cluster, nodeColor, onCluster } from "../lib/session.js";
 import { badge, card, copyButton, errorBox, icon, loading, nodeLabel, notice, page, table, update } from "../lib/ui.js";
 import { listed } from "../lib/words.js";
 import { followChecks } from "./overview-checks.js";
-import { healthOf, LAG_MAX, lagOf, partitionsOf, warningsOf } from "./overview-health.js";
+import { healthOf, LAG_MAX, lagOf, partitionsOf, stopReasonsOf, warningsOf } from "./overview-health.js";
 import { highest, latest, ofNode, total } from "./overview-traffic.js";
 
 export const routes = { "/": render };
@@ -98,7 +98,7 @@ function render(root, params, signal) {
     update(health, healthSummary(connection().state === "lost" ? UNKNOWN_HEALTH : healthOf(status, partitions, found, checks)));
     const isOpen = Boolean(warnings.querySelector("details[open]"));
     update(warnings, found.map((warning) => warningBox(warning, isOpen)));
-    update(nodes, nodeTable(status, partitions, history));
+    update(nodes, nodeTable(status, partitions, history, checks));
     drawOwners(owners, status, partitions);
   };
   followChecks((newest) => {
@@ -176,7 +176,7 @@ function trafficRemark(history, error) {
     notice("info", `The charts leave out ${listed(silent.map((node) => node.id))}. Nodes of an older release do not report their traffic.`);
 }
 
-function nodeTable(status, partitions, history) {
+function nodeTable(status, partitions, history, checks) {
   const numeric = (label) => ({ label, numeric: true });
   const hasZones = status.nodes.some((node) => node.zone);
   const hasMachines = status.nodes.some((node) => node.machine);
@@ -192,7 +192,7 @@ function nodeTable(status, partitions, history) {
     const figures = (node.state !== "down" && latest(history, node.id)) || {};
     return [
       nodeLabel(node.id),
-      h("span", { class: "node-states" }, nodeBadges(node)),
+      h("span", { class: "node-states" }, nodeBadges(node, stopReasonsOf(node, checks))),
       count(partitions.filter((one) => one.leader === node.id).length),
       count(partitions.filter((one) => one.replicas.some((replica) => replica.node === node.id)).length),
       ...(hasFigures
@@ -213,14 +213,15 @@ function nodeTable(status, partitions, history) {
   return table(columns, status.nodes.map(row));
 }
 
-function nodeBadges({ state, membership, yields, pausing, cordoned, damaged }) {
+function nodeBadges({ state, membership, yields, full, pausing, cordoned, damaged }, stopReasons) {
   return [
     badge(STATE_KINDS[state] ?? "muted", state),
     membership !== "member" && badge("info", membership),
-    yields && state !== "down" && badge("warn", "disk nearly full"),
+    yields && state !== "down" && badge("warn", full ? "disk full" : "disk nearly full"),
     pausing && badge("warn", "pauses repeatedly"),
     cordoned && badge("info", "cordoned"),
     damaged.length > 0 && badge("warn", "damaged"),
+    stopReasons.length > 0 && h("span", { title: stopReasons.join("; ") }, badge("info", "do not stop")),
   ];
 }
 

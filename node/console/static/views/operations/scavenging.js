@@ -2,9 +2,9 @@
 
 import { get, send } from "../../lib/api.js";
 import { h } from "../../lib/dom.js";
-import { ago, bytes, count } from "../../lib/format.js";
+import { ago, bytes, count, plural } from "../../lib/format.js";
 import { poll } from "../../lib/poll.js";
-import { badge, button, card, loading, nodeLabel, notice, table, toast, update } from "../../lib/ui.js";
+import { badge, button, card, confirmTyped, loading, nodeLabel, notice, table, toast, update } from "../../lib/ui.js";
 import { askMembers, failureBadge } from "./members.js";
 
 const POLL_MS = 2000;
@@ -21,6 +21,10 @@ export function renderScavenging(root, params, signal) {
   }
 
   async function start() {
+    const final = await waitingDeletions(signal);
+    const body = `Scavenging makes ${final} final, which no backup has yet. `
+      + "A restore cannot bring back their events since the last backup.";
+    if (final && !(await confirmTyped({ title: "Scavenge before the next backup?", body, name: "scavenge", action: "Scavenge" }))) return;
     const answers = await askMembers((node) => send("POST", "/v1/scavenge", { node }));
     const failed = answers.filter(({ value }) => !value);
     const reason = ({ node, error }) => h("p", null, `${node.id}: ${error?.message ?? "the node is down"}`);
@@ -38,6 +42,16 @@ export function renderScavenging(root, params, signal) {
   };
   root.append(skipped, card(header, reports), problems);
   poll(refresh, POLL_MS, signal);
+}
+
+/** The number of deletions that wait for a backup, in words; empty if there are none. Each is on several replicas. */
+async function waitingDeletions(signal) {
+  const answers = await askMembers((node) => get("/v1/backup/deletions", null, { node, signal }));
+  const reports = answers.flatMap(({ value }) => value ?? []);
+  const counts = reports[0]?.counts.map((_, partition) => Math.max(...reports.map((one) => one.counts[partition])));
+  const total = (counts ?? []).reduce((sum, one) => sum + one, 0);
+  const isComplete = answers.every(({ value, error }) => !error && (value?.is_complete ?? true));
+  return total ? `${isComplete ? "" : "at least "}${plural(total, "deletion")}` : "";
 }
 
 function row(answer) {

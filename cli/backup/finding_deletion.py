@@ -1,0 +1,55 @@
+"""Finds the deletion that `restore --before-deletion` undoes, and the backup to restore."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from allsource.cli.backup.archive import Archive
+from allsource.cli.backup.manifest import Manifest, Segment
+from allsource.cli.backup.stores import Archived
+from allsource.storage.model.errors import Corrupt, InvalidRequest
+from allsource.storage.model.partition import check_stream_id, partition_of
+from allsource.storage.model.recovery.before_deletion import UserDeletion, newest_of, user_deletions
+
+
+class FoundDeletion(NamedTuple):
+    """A deletion in a destination."""
+
+    stream: str
+    deletion: UserDeletion
+    manifest: Manifest
+    """The oldest backup that holds it, of which the least was scavenged."""
+
+    @property
+    def partition(self) -> int:
+        return partition_of(self.stream, len(self.manifest.logs))
+
+
+def find_deletion(archive: Archive, manifests: Sequence[Manifest], stream: str) -> FoundDeletion:
+    """The newest deletion from a stream in these backups, which are ordered oldest first. Raises
+    `InvalidRequest` if there is none, and `Corrupt` or `Archived` if a file may hide a newer one."""
+    check_stream_id(stream)
+    oldest: dict[Segment, Manifest] = {}
+    for manifest in manifests:
+        for segment in manifest.logs[partition_of(stream, len(manifest.logs))]:
+            if any(segment.deletion):
+                oldest.setdefault(segment, manifest)
+    holders: dict[UserDeletion, list[Manifest]] = {}
+    for segment in sorted(oldest, key=lambda each: (each.deletion, oldest[each].id), reverse=True):
+        try:
+            found = [each for entry in archive.entries(segment) for each in user_deletions(entry, stream)]
+        except (Corrupt, Archived):
+            if not holders or segment.deletion > max(holders)[:2]:
+                raise
+            continue
+        for deletion in found:
+            holders.setdefault(deletion, []).append(oldest[segment])
+    if not holders:
+        raise InvalidRequest(
+            f"up to backup {manifests[-1].id} of {manifests[-1].taken}, no user has deleted or truncated"
+            f" {stream!r}. If that happened later, take a backup first. For events that were erased, or"
+            " deleted by retention, pass --until and --undelete"
+        )
+    deletion = newest_of(holders)
+    return FoundDeletion(stream, deletion, min(holders[deletion], key=lambda each: each.id))

@@ -1,0 +1,55 @@
+"""Asks the nodes which deletions wait for the next backup."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from http import HTTPStatus
+from typing import Any, NamedTuple
+
+from allsource.cli.admin import AdminClient, AdminError
+from allsource.cli.control.status import ClusterStatus
+from allsource.cli.targets import Target
+from allsource.cluster.membership.liveness import DOWN
+from allsource.storage.model.printable import pluralize
+
+
+class Waiting(NamedTuple):
+    """The deletions whose events some node keeps for the next backup."""
+
+    total: int
+    deletions: list[dict[str, Any]]
+    """The newest of them, oldest first."""
+    is_complete: bool
+    """Whether `total` counts all."""
+    failures: dict[str, str]
+    """By node, why it has not said which deletions it keeps."""
+
+    def describe(self) -> str:
+        """Their number in words."""
+        return f"{'' if self.is_complete else 'at least '}{pluralize(self.total, 'deletion')}"
+
+
+async def waiting_deletions(target: Target, cluster: ClusterStatus) -> Waiting:
+    """Merge the reports of the nodes that are not down. Each deletion is on several replicas."""
+    reports: list[dict[str, Any]] = []
+    failures: dict[str, str] = {}
+
+    async def ask(node: str, address: str) -> None:
+        try:
+            reports.append(await admin.request_json("GET", address, "/v1/backup/deletions"))
+        except AdminError as error:
+            is_outdated = error.status == HTTPStatus.NOT_FOUND
+            failures[node] = "it runs 0.8 or older" if is_outdated else error.message
+
+    async with AdminClient(target.web, target.timeout_s, cluster.founding_id) as admin:
+        await asyncio.gather(*(ask(n.id, n.http_address) for n in cluster.nodes if n.state != DOWN))
+    counts, listed = Counter[int](), dict[tuple[str, int, int], dict[str, Any]]()
+    for report in reports:
+        counts |= Counter(dict(enumerate(report["counts"])))
+        for each in report["deletions"]:
+            key = each["deleted_at"], each["partition"], each["number"]
+            listed[key] = max(each, listed.get(key, each), key=lambda one: one["until"])
+    is_complete = not failures and all(report["is_complete"] for report in reports)
+    deletions = [listed[key] for key in sorted(listed)]
+    return Waiting(counts.total(), deletions, is_complete, dict(sorted(failures.items())))

@@ -1,0 +1,96 @@
+"""The probe before a stop and the undo of a deletion, in a cluster with a node of release 0.8."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import pytest
+
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.client import Client, NewEvent
+from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, ask, end, shell, wait_for
+from tests.node.members import streams_in
+from tests.releases.builds import RELEASE_0_8, build_of
+
+pytestmark = pytest.mark.tooling
+
+
+async def start_mixed(clusters: Clusters) -> ClusterProcess:
+    """Three nodes, of which n3 runs 0.8."""
+    cluster = await clusters.adopt(clusters.config(3, partitions=3))
+    build_of(RELEASE_0_8).put_into(cluster, "n3")
+    await cluster.start_all()
+    return cluster
+
+
+async def allsource(cluster: ClusterProcess, words: str) -> str:
+    return await shell(f"allsource {words} --config {cluster.config}", cluster.config.parent)
+
+
+async def test_a_nearly_full_node_of_0_8_counts_for_no_quorum(clusters: Clusters) -> None:
+    cluster = await start_mixed(clusters)
+
+    async def answers(*expected: int) -> bool:
+        return (
+            tuple([(await ask(cluster, node, "/health/stoppable"))[0] for node in cluster.ids]) == expected
+        )
+
+    await wait_for(cluster, lambda: answers(200, 200, 200), "stoppable nodes")
+    assert await end(cluster, "n3") == 0
+    full = cluster.config.with_name("full.yaml")
+    full.write_text(
+        cluster.config.read_text().replace("limits:", "limits:\n  disk_free_bytes_min: 1000GiB")
+    )
+    cluster.nodes["n3"] = build_of(RELEASE_0_8).node(full, "n3")
+    cluster.start("n3")
+
+    async def waits_for_space() -> bool:
+        return "n3 can store" in str(await ask(cluster, "n1", "/health/stoppable"))
+
+    await wait_for(cluster, waits_for_space, "n3 to report its disk")
+    await wait_for(cluster, lambda: answers(503, 503, 200), "n1 and n2 to wait for n3")
+    nodes = json.loads(await allsource(cluster, "status --json --timeout 60"))["nodes"]
+    assert [node["stop_waits_for"] and "n3" in node["stop_waits_for"][0] for node in nodes] == [
+        True,
+        True,
+        None,
+    ]
+
+
+async def test_a_replaced_node_keeps_what_0_8_has_truncated_under_a_policy(clusters: Clusters) -> None:
+    cluster = await start_mixed(clusters)
+    await allsource(cluster, "backup backups")
+    assert await end(cluster, "n2") == 0
+    shutil.rmtree(cluster.settings.node("n2").data_dir)
+    cluster.start("n2")
+    await allsource(cluster, "cluster replace n2 --yes")
+    await cluster.settled()
+    owners = [part["owner"] for part in (await ask(cluster, "n1", "/v1/cluster"))[1]["partitions"]]
+    by_user = [streams_in(partition, 1, 3, "order")[0] for partition in range(3)]
+    by_policy = {owners[partition]: streams_in(partition, 1, 3, "log")[0] for partition in range(3)}
+    async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+        for stream in (*by_user, *by_policy.values()):
+            await client.append(stream, [NewEvent.json("T", number) for number in range(3)])
+        await allsource(cluster, "retention set order- --max-age 3650d --yes")
+        await allsource(cluster, "retention set log- --max-count 1 --yes")
+        for stream in by_user:
+            await client.truncate(stream, 3)
+
+        async def have_expired() -> bool:
+            pages = [await client.read_stream(stream) for stream in by_policy.values()]
+            return all(len(page.events) == 1 for page in pages)
+
+        await wait_for(cluster, have_expired, "retention")
+    waiting = json.loads(await allsource(cluster, "backup status --json"))["waiting"]
+    # A record of 0.8 does not say that retention has written it.
+    assert {each["stream"] for each in waiting["deletions"]} == {*by_user, by_policy["n3"]}
+    assert list(waiting["failures"]) == ["n3"]
+
+    await allsource(cluster, "backup backups")
+    stream, side = by_user[owners.index("n2")], clusters.config(1, "side", partitions=3)
+    words = f"allsource restore backups --before-deletion {stream} --into {side} --json"
+    report = json.loads(await shell(words, cluster.config.parent))
+    assert stream not in [each["stream"] for each in report["missing"]]
+    status, page = await ask(cluster, "n3", f"/v1/streams/{by_policy['n2']}/events?consistency=local")
+    assert (status, len(page["events"])) == (200, 1), "0.8 reads the new records"

@@ -1,0 +1,76 @@
+"""The point just before a user's deletion from one stream, for `restore --before-deletion`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from allsource.storage.model.deletion.deletions import Deletion, record_in
+from allsource.storage.model.entry import EVENTS, Entry, NewAppend, make_entry
+from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.times import rfc3339
+
+
+class UserDeletion(NamedTuple):
+    """The record of a `delete` or `truncate` that retention has not made. Later ones are greater."""
+
+    timestamp_us: int
+    log_index: int
+    ordinal: int
+    """The number of its append in the log entry."""
+    first_version: int
+    """The first version that it leaves."""
+    operation: str
+
+    def describe(self, stream: str) -> str:
+        """What was done, and when."""
+        what = "deleted" if self.operation == "delete" else f"truncated before version {self.first_version}"
+        return f"{stream!r} was {what} at {rfc3339(self.timestamp_us)}"
+
+
+def user_deletions(entry: Entry, stream: str) -> Iterator[UserDeletion]:
+    """The deletions of a stream's events in a log entry. Raises `Corrupt`."""
+    for ordinal, append in enumerate(entry.appends):
+        if append.parts and append.parts[0].stream.startswith(DELETIONS) and append.parts[0].chunks:
+            command, state = record_in(entry.content(ordinal)[0][0])
+            if (
+                command.stream == stream
+                and not state.by_retention
+                and _reaches(command, state.first_version)
+            ):
+                yield UserDeletion(
+                    entry.timestamp_us, entry.index, ordinal, state.first_version, command.operation
+                )
+
+
+def _reaches(command: Deletion, first_version: int) -> bool:
+    return command.operation == "delete" or (command.only_truncates and command.before == first_version)
+
+
+def newest_of(deletions: Iterable[UserDeletion]) -> UserDeletion:
+    """The newest deletion that has removed events. A repetition of it has removed none."""
+    *earlier, newest = sorted(deletions)
+    while earlier and earlier[-1].first_version == newest.first_version:
+        newest = earlier.pop()
+    return newest
+
+
+def appends_before(entry: Entry, deletion: UserDeletion, stream: str) -> Entry | None:
+    """The deletion's entry up to the deletion, if that part has events of the stream. Appends that arrive
+    together share an entry. Raises `Corrupt`."""
+    appends = entry.appends[: deletion.ordinal]
+    if not any(part.stream == stream for append in appends for part in append.parts):
+        return None
+    return make_entry(
+        partition=entry.partition,
+        index=entry.index,
+        term=entry.term,
+        kind=EVENTS,
+        first_position=entry.first_position,
+        timestamp_us=entry.timestamp_us,
+        appends=[
+            NewAppend(append, tuple(chunk.data for chunks in entry.content(at) for chunk in chunks))
+            for at, append in enumerate(appends)
+        ],
+        rewritten=True,
+    )
