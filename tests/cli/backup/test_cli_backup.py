@@ -241,7 +241,8 @@ async def test_status_reports_the_newest_backup_and_takes_none(site, monkeypatch
 
     monkeypatch.setattr("allsource.cli.backup.command.run_loop", asyncio.run)  # a thread has no signals
     monkeypatch.chdir(tmp_path)
-    assert await status() == (0, {"age_s": None, "failures": {}})
+    waiting = {"total": 0, "deletions": [], "is_complete": True, "failures": {}}
+    assert await status() == (0, {"age_s": None, "failures": {}, "waiting": waiting})
     begun = time.monotonic()
     await site.backup()
     _, report = await status()
