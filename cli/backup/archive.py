@@ -275,7 +275,8 @@ class Archive:
                 used.update(segment.name for segment in self.manifest(backup_id, UNFINISHED).segments())
         for backup_id in self.ids():
             if backup_id not in backups:
-                used.update(segment.name for segment in self.manifest(backup_id).segments())
+                with suppress(FileNotFoundError):  # a backup that was overtaken removes its manifest
+                    used.update(segment.name for segment in self.manifest(backup_id).segments())
         return {
             name: size
             for name, size in sizes.items()

@@ -169,6 +169,20 @@ async def test_a_backup_may_be_overtaken_and_pruned_while_it_finishes(site, monk
     assert archive.ids() == [third.id]
 
 
+async def test_pruning_passes_over_a_backup_that_withdraws_after_the_listing(site, monkeypatch):
+    await site.backup()
+    ids, withdrawn = site.archive.ids, []
+
+    def listed(folder="backups"):
+        if folder == "unfinished":  # the backups to keep are chosen by now
+            withdrawn[:] = ["00000000-00000000"]
+        return ids(folder) + (withdrawn if folder == "backups" else [])
+
+    monkeypatch.setattr(site.archive, "ids", listed)
+    assert not any(site.archive.plan_pruning(1))
+    assert withdrawn
+
+
 @pytest.mark.usefixtures("_small_segments")
 async def test_backups_and_pruning_at_once_leave_intact_backups(site):
     await site.fill(30)
