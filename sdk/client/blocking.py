@@ -124,8 +124,11 @@ class BlockingSubscription:
             raise
 
 
-def _in_a_thread(handler: Callable[..., Any], threads: TableThreads) -> Callable[..., Any]:
-    """Wrap a plain function as a coroutine function. Raises `InvalidRequest` for an `async def`."""
+def _in_a_thread(
+    handler: Callable[..., Any], threads: TableThreads, *, is_read_model: bool
+) -> Callable[..., Any]:
+    """Wrap a plain function as a coroutine function. Raises `InvalidRequest` for an `async def`. A read
+    model's whole transaction runs in a thread (`EventCalls`), so its coroutine blocks."""
     if is_async(handler):
         raise InvalidRequest(
             f"{describe_value(handler)} is an `async def`, which a blocking client does not run: make"
@@ -143,7 +146,12 @@ def _in_a_thread(handler: Callable[..., Any], threads: TableThreads) -> Callable
     async def handle(*arguments: Any) -> None:
         await threads.call_handler(partial(call, *arguments))
 
-    return handle
+    @wraps(handler)
+    async def handle_here(*arguments: Any) -> None:
+        call(*arguments)
+
+    vars(handle_here)["__in_thread__"] = threads.call_handler
+    return handle_here if is_read_model else handle
 
 
 class BlockingConsumer(Generic[_H]):
@@ -164,7 +172,8 @@ class BlockingConsumer(Generic[_H]):
     def _copy_on(self, client: BlockingClient) -> BlockingConsumer[_H]:
         """The same handler with the same options, as a consumer of another client."""
         arguments, options = self._declared
-        return client.consumer(*arguments, **options)(self.handler)
+        declare = client.read_model if self._consumer._options.is_read_model else client.consumer
+        return declare(*arguments, **options)(self.handler)
 
     def __call__(self, *arguments: Any) -> Any:
         return self.handler(*arguments)
@@ -397,13 +406,26 @@ class BlockingClient(Blocking):
         """See `Client.consumer`. The handler is a plain function that runs in threads, for several
         partitions at once. A `table` is a `SqliteTable`, `PsycopgTable`, `SqlAlchemyTable` or
         `DjangoTable`, or an object with plain methods."""
+        return self._decorator(arguments, options, is_read_model=False)
+
+    @parameters_of(Client.read_model)
+    def read_model(self, *arguments: Any, **options: Any) -> Callable[[_H], BlockingConsumer[_H]]:
+        """See `Client.read_model`. The handler is a plain function that runs in a thread. The `table` is a
+        `SqliteTable`, `PsycopgTable`, `SqlAlchemyTable` or `DjangoTable`."""
+        return self._decorator(arguments, options, is_read_model=True)
+
+    def _decorator(
+        self, arguments: tuple[Any, ...], options: dict[str, Any], *, is_read_model: bool
+    ) -> Callable[[_H], BlockingConsumer[_H]]:
         threads = TableThreads(
             options.get("table"), self._handler_connections and self._handler_connections()
         )
-        make = self._target.consumer(*arguments, **{**options, "table": threads.table})
+        method = self._target.read_model if is_read_model else self._target.consumer
+        make = method(*arguments, **{**options, "table": threads.table})
 
         def declare(handler: _H) -> BlockingConsumer[_H]:
-            consumer = BlockingConsumer(self, make(_in_a_thread(handler, threads)), handler, threads)
+            member = make(_in_a_thread(handler, threads, is_read_model=is_read_model))
+            consumer = BlockingConsumer(self, member, handler, threads)
             consumer._declared = arguments, options
             return consumer
 

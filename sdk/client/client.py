@@ -47,6 +47,7 @@ from allsource.client.opening import (
     two_clusters,
 )
 from allsource.client.paging import PAGE_EVENTS as PAGE_EVENTS
+from allsource.client.read_models.shared_transactions import CALL_EVENTS_MAX, check_table
 from allsource.client.read_models.table_positions import positions_of
 from allsource.client.reads import PACKED_PAGE_EVENTS as PACKED_PAGE_EVENTS
 from allsource.client.writes import ClientWrites
@@ -324,8 +325,58 @@ class Client(ClientWrites):
             on_empty_table,
             self._causation,
         ).check()
+        return partial(self._member, options)
+
+    def read_model(
+        self,
+        group: str,
+        *,
+        table: Table,
+        prefix: str | Iterable[str] | None = None,
+        types: Types = (),
+        not_types: Types = (),
+        start: Start = "beginning",
+        retry: Backoff = DEFAULT_BACKOFF,
+        poison: Poison = "wait",
+        on_deleted: OnDeleted = "skip",
+        notices: bool = False,
+        ordered: bool = False,
+        on_empty_table: OnEmptyTable = "raise",
+    ) -> Callable[[_H], Consumer[_H]]:
+        """Make a function the handler of a read model, in which each event takes effect exactly once::
+
+            @client.read_model("totals", table=table, types=["OrderPaid"])
+            async def add(event: Event, connection: asyncpg.Connection) -> None:
+                await connection.execute(ADD, event.stream, event.json()["amount"])
+
+        The member opens a transaction on the table's database, calls the handler for each waiting event,
+        stores its positions there and commits. After a rollback, it calls the handler again. So the handler
+        must have no effects outside that transaction, and must not end it.
+
+        The arguments are those of `consumer`, with other defaults for `poison` and `on_empty_table`.
+        """
+        options = Options(
+            group,
+            selection_of(None, None, None, prefix, types, not_types, types_max=None, notices=notices),
+            start,
+            concurrency=1,
+            batch=CALL_EVENTS_MAX,
+            retry=retry,
+            poison=poison,
+            table=table,
+            on_deleted=on_deleted,
+            ordered=ordered,
+            on_empty_table=on_empty_table,
+            causation=self._causation,
+            is_read_model=True,
+        ).check()
+        return partial(self._member, options)
+
+    def _member(self, options: Options, handler: _H) -> Consumer[_H]:
+        if options.is_read_model:
+            check_table(options.table, in_threads=hasattr(handler, "__in_thread__"))
         access = self._access._replace(feed=self._feed.among(options.selection.prefix))
-        return lambda handler: Consumer(access, options, handler, positions_of=positions_of)
+        return Consumer(access, options, handler, positions_of=positions_of)
 
     def group(self, name: str) -> ConsumerGroup:
         """Return a handle to inspect, pause, reset or replay a consumer group."""

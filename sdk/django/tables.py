@@ -15,6 +15,7 @@ from django.db import connections, transaction
 
 from allsource.client.consuming.options import Context
 from allsource.client.read_models.blocking_tables import BlockingTable, send_to_cursor
+from allsource.client.read_models.open_transaction import OpenTransaction
 from allsource.client.read_models.search_path import is_present
 from allsource.client.read_models.tables import _CREATE, TABLE, Outcome, Statement
 from allsource.django.connections import replace_pooled, return_pooled
@@ -54,6 +55,12 @@ class DjangoTable(BlockingTable):
     def _transaction(self) -> Iterator[Any]:
         with transaction.atomic(self._using):
             yield connections[self._using]
+
+    def _sql_opened(self, opened: OpenTransaction) -> OpenTransaction:
+        connection = opened.connection
+        return opened._replace(
+            driver=connection.connection, is_usable=lambda: not connection.needs_rollback
+        )
 
     def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
         with connection.cursor() as cursor:

@@ -1,6 +1,7 @@
 """A projection on every kind of table, behind one interface. It inserts events' numbers in `applied`."""
 
 import asyncio
+import inspect
 import sqlite3
 import sys
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager
@@ -54,7 +55,9 @@ class Projection:
     """`begin()` opens a transaction, and gives the functions `execute(sql)` and `advance(context)`. `admin`
     opens a connection that commits each statement."""
 
-    def __init__(self, table, begin, admin, clear):
+    def __init__(self, table, begin, admin, clear, run=None):
+        self.run = run
+        """Runs SQL on the connection that a read model's handler gets."""
         self.table, self.begin, self.admin, self.clear = table, begin, admin, clear
         self.before = self.inside = self.after = lambda numbers, execute: None
         """Called before the transaction, at its end, and after its commit."""
@@ -99,6 +102,23 @@ class Projection:
             return client.consumer("g", **options)(self.handle_async)
         return InThread(blocking.consumer("g", **options)(self.handle))
 
+    def read_model(self, client, blocking, then=lambda number, connection: None, **options):
+        """As `member`. `then` is called after each insert, and can return an awaitable."""
+
+        def handle(event, connection):
+            self.run(connection, f"INSERT INTO applied VALUES ({event.json()})")
+            then(event.json(), connection)
+
+        async def handle_async(event, connection):
+            await self.run(connection, f"INSERT INTO applied VALUES ({event.json()})")
+            if inspect.isawaitable(pending := then(event.json(), connection)):
+                await pending
+
+        options = {"table": self.table, "retry": Backoff(1), **options}
+        if self.table._sql_is_awaited:
+            return client.read_model("g", **options)(handle_async)
+        return InThread(blocking.read_model("g", **options)(handle))
+
 
 class InThread:
     def __init__(self, consumer):
@@ -142,7 +162,7 @@ async def projection(kind, path, server):
         async def clear_async(connection):
             await clear(connection)
 
-        yield Projection(table, begin, admin, clear_async if is_async else clear)
+        yield Projection(table, begin, admin, clear_async if is_async else clear, run)
 
 
 @asynccontextmanager

@@ -91,6 +91,18 @@ class LastAttempt(Exception):
         self.attempts, self.parks = attempts, parks
 
 
+class PartlyHandled(Exception):
+    """Ends a call that has committed only the first `count` of its events, as a call with that `context`
+    would. `error` is that of an attempt at the next event, if there was one. The worker continues there."""
+
+    def __init__(
+        self, events: list[Event], count: int, context: Context, error: BaseException | None
+    ) -> None:
+        super().__init__(count)
+        self.count, self.context, self.error = count, context, error
+        self.next = events[count]
+
+
 class _ParkAsked(LastAttempt):
     """A handler's `Park`, with the number of its attempt."""
 
@@ -186,7 +198,7 @@ class Attempts:
 
     async def handle(self, events: list[Event]) -> bool:
         """Handle or park events. Returns False if they are left to the next member, possibly after a
-        failure. Raises `PartitionLost` and `RetryAbandoned`."""
+        failure. Raises `PartitionLost`, `RetryAbandoned` and `PartlyHandled`."""
         if not self._stopping.allows(events[0]):
             return False
         if self._parking.discarded and not (events := self._not_discarded(events)):
@@ -409,6 +421,7 @@ class Attempts:
             if error is None:
                 await self._position.returned(events[-1], context)
                 return None
+            await self._raise_if_partial(events, error)
             is_first = False
             if (outage := await self._wait_out(events, error, allowance, report)) is not None:
                 if outage is Outage.DATABASE and await self._position.has_committed(context):
@@ -421,6 +434,14 @@ class Attempts:
             else:
                 return _ParkAsked(error, attempt) if isinstance(error, Park) else error
             await self._release_if_removed(events)
+
+    async def _raise_if_partial(self, events: list[Event], error: BaseException) -> None:
+        if isinstance(error, PartlyHandled):
+            if error.count:
+                await self._position.returned(events[error.count - 1], error.context)
+            if error.error is not None:
+                self._shared.uncounted.add(error.next, error.error)
+            raise error
 
     async def _wait_out(
         self, events: list[Event], error: BaseException, allowance: Allowance, report: Report
@@ -519,6 +540,7 @@ class Attempts:
 
     async def _error_of(self, events: list[Event], context: Context) -> BaseException | None:
         try:
+            self._shared.uncounted.raise_for(events)
             await self._handle(events, context)
         except RetryAbandoned:
             raise

@@ -25,7 +25,7 @@ from allsource.client.consuming.lost_start import has_lost_its_stream
 from allsource.client.consuming.options import Context, Handle, Options, ReplayContext
 from allsource.client.consuming.ordered_worker import OrderedWorker
 from allsource.client.consuming.partition_worker import PartitionWorker
-from allsource.client.consuming.positions import Positions, mark_positions
+from allsource.client.consuming.positions import EventCalls, Positions, mark_positions
 from allsource.client.consuming.retry import RetryAbandoned, aligned, pause, persist
 from allsource.client.consuming.shared_names import checking_group_name
 from allsource.client.consuming.shared_state import Backlog, SharedState
@@ -36,7 +36,7 @@ from allsource.storage.appending.causes import HandlerCall
 from allsource.storage.appending.contexts import CONTEXT, only
 from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.groups.group_records import defining, read_definition
-from allsource.storage.model.appends.append_context import NO_CONTEXT, caused_by
+from allsource.storage.model.appends.append_context import NO_CONTEXT, AppendContext, caused_by
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value, is_async
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -321,6 +321,7 @@ class Consumer(Generic[_H]):
         self._shared = SharedState(
             self._options, self._positions_of(self._options, self._probed), _store_of(self._access)
         )
+        self._handle = self._shared.positions.handle_with(self._adapted_handler(), self._event_calls())
         watching = asyncio.create_task(self._shared.watch(self._troubles, self._backlogs))
         probing = asyncio.create_task(self._shared.database.watch())
         try:
@@ -539,8 +540,23 @@ class Consumer(Generic[_H]):
         if self._failure is not None and not self._worker_tasks:
             raise self._failure
 
-    @property
-    def _handle(self) -> Handle:
+    def _event_calls(self) -> EventCalls:
+        options, on_call = self._options, self._on_call
+
+        async def call(
+            handler: Callable[[Event], Awaitable[object]], event: Event, context: Context
+        ) -> None:
+            token, is_replay = CONTEXT.set(_context_of(event, options)), type(context) is ReplayContext
+            try:
+                with HandlerCall(context.group, event.partition, [event], is_parked=is_replay):
+                    await (handler(event) if on_call is None else _timed(on_call, handler, event))
+            finally:
+                CONTEXT.reset(token)
+
+        in_thread = getattr(self.handler, "__in_thread__", None)
+        return EventCalls(self.handler, call, partial(is_releasing, self), in_thread)
+
+    def _adapted_handler(self) -> Handle:
         """The handler, adapted to take a list of events."""
         handler, options = self.handler, self._options
 
@@ -564,9 +580,7 @@ class Consumer(Generic[_H]):
                     LOG.get().error("group %s: %s", context.group, _OVERLAP_CAUGHT)
 
         async def singly(events: list[Event], context: Context) -> None:
-            outer = CONTEXT.get()
-            own = caused_by(events[0]).within(outer) if options.causation else outer or NO_CONTEXT
-            token = CONTEXT.set(own)  # `only` would add a microsecond to each event
+            token = CONTEXT.set(_context_of(events[0], options))  # `only` would add a microsecond
             try:
                 with call_of(events, context):
                     await handler(events[0], context)
@@ -574,13 +588,19 @@ class Consumer(Generic[_H]):
                 CONTEXT.reset(token)
 
         handle = batch if options.batch else singly
-        return handle if self._on_call is None else partial(_timed, handle, self._on_call)
+        return handle if self._on_call is None else partial(_timed, self._on_call, handle)
 
 
-async def _timed(handle: Handle, on_call: OnCall, events: list[Event], context: Context) -> None:
+def _context_of(event: Event, options: Options) -> AppendContext:
+    """What the handler of a single event adds to its appends."""
+    outer = CONTEXT.get()
+    return caused_by(event).within(outer) if options.causation else outer or NO_CONTEXT
+
+
+async def _timed(on_call: OnCall, handle: Callable[..., Awaitable[object]], *arguments: object) -> None:
     began, has_returned = time.monotonic(), False
     try:
-        await handle(events, context)
+        await handle(*arguments)
         has_returned = True
     finally:
         on_call(time.monotonic() - began, has_returned)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
-from typing import Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from allsource.client.consuming.prefetch import PREFETCH_BYTES
 from allsource.storage.model.arguments import describe_value, flag, seconds, whole_number
@@ -72,6 +72,11 @@ class BatchContext(Context):
     """The context of each partition's last event."""
 
 
+def parts_of(context: Context) -> Sequence[Context]:
+    """The context of each partition of a call."""
+    return context.parts if isinstance(context, BatchContext) else (context,)
+
+
 class Table(Protocol):
     """The interface that a consumer needs from a table."""
 
@@ -137,6 +142,8 @@ class Options(NamedTuple):
     """The types that `names` has added to the selection."""
     waits_for_store: bool = True
     """False makes a temporary error of the store an attempt, for a test that has injected it."""
+    is_read_model: bool = False
+    """Whether the member opens the transactions, and passes the handler one event and a connection."""
 
     def for_handler(self, handler: object) -> Options:
         """The options with the former names that the handler knows. Raises `InvalidRequest`.
@@ -208,5 +215,5 @@ class Options(NamedTuple):
         return self
 
 
-Handle: TypeAlias = Callable[[list[Event], Context], Awaitable[None]]
+Handle: TypeAlias = Callable[[list[Event], Context], Coroutine[Any, Any, None]]
 """Either kind of handler, adapted to take a list."""

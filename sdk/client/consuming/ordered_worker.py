@@ -19,6 +19,7 @@ from contextlib import aclosing, suppress
 from itertools import groupby
 from operator import attrgetter
 
+from allsource.client.consuming.attempts import PartlyHandled
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Context, Handle, Options
 from allsource.client.consuming.partition_worker import PartitionWorker
@@ -56,7 +57,7 @@ class OrderedWorker:
         shared: SharedState,
     ) -> None:
         self._access, self._options, self._version = access, options, version
-        self._positions = shared.positions
+        self._positions, self._uncounted = shared.positions, shared.uncounted
         self._release = Release(options.group)
         self._given_up = self._release.given_up
         self.ended = asyncio.Event()
@@ -213,10 +214,17 @@ class OrderedWorker:
             count = pluralize(delivery.deleted, "deleted event")
             LOG.get().warning("group %s: passing over %s", self._options.group, count)
         wanted = self._options.wanted(delivery.events)
-        size = max(self._options.batch, 1)
-        for at in range(0, len(wanted), size):
-            if not await self._handle(wanted[at : at + size]):
-                return False
+        at = 0
+        while at < len(wanted):
+            some = wanted[at : at + (1 if self._uncounted.has(wanted[at]) else max(self._options.batch, 1))]
+            try:
+                if not await self._handle(some):
+                    return False
+            except PartlyHandled as partly:
+                some = some[: partly.count]
+                for event in some:
+                    self._partitions[event.partition].progress.reach(event.position)
+            at += len(some)
         for number, following in delivery.ends.items():
             self._partitions[number].progress.reach(following - 1)
         for number in {event.partition for event in wanted}:
@@ -224,7 +232,7 @@ class OrderedWorker:
         return True
 
     async def _handle(self, events: list[Event]) -> bool:
-        """Handle one event or one batch."""
+        """Handle one event or one batch. Raises `PartlyHandled` only for a call with all of them."""
         last_positions = {event.partition: event.position for event in events}
         if len(last_positions) > 1 and self._can_share_a_call(last_positions):
             if await self._handle_together(events, last_positions):

@@ -27,7 +27,7 @@ from functools import partial
 from typing import Any
 
 from allsource.client.consuming.attempts import AHEAD as AHEAD
-from allsource.client.consuming.attempts import CANCELLED_WITH, Attempts, redact, was_removed
+from allsource.client.consuming.attempts import CANCELLED_WITH, Attempts, PartlyHandled, redact, was_removed
 from allsource.client.consuming.bound_store import BoundStore
 from allsource.client.consuming.claim import (
     AlreadyStarted,
@@ -544,14 +544,17 @@ class PartitionWorker:
         """Handle events one at a time. Returns False if the rest is left to the next member."""
         at = 0
         while at < len(events):
-            size = 1 if self.attempts.is_isolating else max(self._options.batch, 1)
-            some = events[at : at + size]
-            at += size
+            is_single = self.attempts.is_isolating or self._shared.uncounted.has(events[at])
+            some = events[at : at + (1 if is_single else max(self._options.batch, 1))]
             for event in some:
                 self.progress.begin(event.position)
             await self.attempts.record_first()
-            if self._given_up.is_set() or not await self.attempts.handle(some):
-                return False
+            try:
+                if self._given_up.is_set() or not await self.attempts.handle(some):
+                    return False
+            except PartlyHandled as partly:
+                some = [event for event in some if event.position < partly.next.position]
+            at += len(some)
             for event in some:
                 self.progress.done(event.position)
             self._update_unchecked()

@@ -7,11 +7,12 @@ marks. Such a handler's effects are invisible to the member, so no failed call c
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from allsource.client.consuming.claim import Claim
-from allsource.client.consuming.options import Context, Options, Table
+from allsource.client.consuming.options import Context, Handle, Options, Table
 from allsource.client.consuming.outages import Database
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.release import Release
@@ -22,6 +23,17 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage
 from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
+
+
+class EventCalls(NamedTuple):
+    """What a member provides, so that its positions can call a read model's handler themselves."""
+
+    handler: Callable[..., Awaitable[object]]
+    call: Callable[[Callable[[Event], Awaitable[object]], Event, Context], Awaitable[None]]
+    """Calls a function with an event, as the member calls a handler of single events."""
+    is_releasing: Callable[[int], bool]
+    in_thread: Callable[[Callable[[], None]], asyncio.Future[None]] | None
+    """For a handler that blocks, runs a function in a thread."""
 
 
 class Positions:
@@ -38,6 +50,10 @@ class Positions:
     def for_claim(self, release: Release, lineage: Lineage, reports: RetryReports) -> ClaimPosition:
         """The position of a partition that is about to be claimed, and has this lineage."""
         return ClaimPosition()
+
+    def handle_with(self, handle: Handle, calls: EventCalls) -> Handle:
+        """What the member calls in place of `handle`."""
+        return handle
 
     async def may_have_committed(self, context: Context) -> bool:
         """Whether a call that has returned may have moved its position, so that it must not be repeated."""

@@ -150,6 +150,27 @@ class Losses:
         self._last[event.partition] = event.position, self.at(event) + 1
 
 
+class UncountedFailures:
+    """The errors of events that have failed within a larger call. The next call of such an event has no
+    other events, and ends with that error, so that the failure counts as its first attempt."""
+
+    def __init__(self) -> None:
+        self._last: dict[int, tuple[Event, BaseException]] = {}
+
+    def add(self, event: Event, error: BaseException) -> None:
+        """Note a failure."""
+        self._last[event.partition] = event, error
+
+    def has(self, event: Event) -> bool:
+        """Whether the event has failed under the current claim. Each claim reads new objects."""
+        return event.partition in self._last and self._last[event.partition][0] is event
+
+    def raise_for(self, events: list[Event]) -> None:
+        """Raise the error of a call's only event, once."""
+        if len(events) == 1 and self.has(events[0]):
+            raise self._last.pop(events[0].partition)[1]
+
+
 class SharedState:
     """The shared state of one run of a member."""
 
@@ -161,6 +182,7 @@ class SharedState:
         self.database = positions.database
         self.overload = Overload(options.group)
         self.losses = Losses()
+        self.uncounted = UncountedFailures()
         self.histories: dict[int, int] = {}
         """By partition, the history in which the member first met it."""
         self.starts: dict[int, int] = {}

@@ -20,7 +20,8 @@ class AdvanceCheck:
 
     def __init__(self, options: Options) -> None:
         self._options = options
-        self._table = options.table if isinstance(options.table, ParkingTable) else None
+        table = None if options.is_read_model else options.table
+        self._table = table if isinstance(table, ParkingTable) else None
         """None once the check has ended."""
         self._has_advanced_before = False
         self._first = ""

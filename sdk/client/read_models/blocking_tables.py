@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import threading
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
 from allsource.client.consuming.options import Context
 from allsource.client.consuming.outages import take_replacement
+from allsource.client.read_models.open_transaction import OpenTransaction
 from allsource.client.read_models.tables import (
     Outcome,
     SqliteTable,
@@ -79,6 +80,18 @@ class BlockingTable(SqlTable):
             return outcomes[-1]
 
         return await self._sql_threads.call(transact)
+
+    @asynccontextmanager
+    async def _sql_open(self) -> AsyncIterator[OpenTransaction]:
+        async def send(statement: Statement) -> Outcome:
+            return self._sql_send(connection, statement)
+
+        with self._transaction() as connection:
+            yield self._sql_opened(OpenTransaction(connection, connection, send))
+
+    def _sql_opened(self, opened: OpenTransaction) -> OpenTransaction:
+        """Complete a transaction whose connection wraps that of a driver."""
+        return opened
 
     async def _sql_prepare(self) -> None:
         if not self._exists:

@@ -19,6 +19,7 @@ from allsource.client.consuming.retry_reports import Report, RetryReports
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.client.read_models.conversion import convert
 from allsource.client.read_models.last_commit import LastCommit
+from allsource.client.read_models.shared_claims import SharedClaims
 from allsource.client.read_models.tables import TABLE, LineageTable, RowsTable, SqlTable
 from allsource.storage.groups.origin import Origin
 from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest
@@ -45,9 +46,10 @@ class RetryingTable:
         *,
         database: Database,
         last: LastCommit,
+        claims: SharedClaims,
     ) -> None:
         """`lineage`: of the partition that will be claimed."""
-        self._table = table
+        self._table, self._claims = table, claims
         self._lineage = lineage
         self._reports = reports
         self._retry = retry
@@ -78,7 +80,7 @@ class RetryingTable:
             table._last_commits[group, partition, generation] = self._last
         if isinstance(table, LineageTable):
             await self._with_retries(
-                lambda: self._check_history(table, group, partition, generation, position), group, partition
+                lambda: self._check_history(group, partition, generation, position), group, partition
             )
         return position
 
@@ -86,7 +88,7 @@ class RetryingTable:
         """Claim a row without checking its history."""
         self._reports.generation = generation
         return await self._with_retries(
-            lambda: self._table.claim(name, partition, generation), name, partition
+            lambda: self._claims.claim(name, partition, generation), name, partition
         )
 
     async def convert(self, group: str, partition: int, origin: Origin) -> None:
@@ -114,7 +116,7 @@ class RetryingTable:
         table = self._table
         if not isinstance(table, RowsTable):
             return {}
-        return await self._with_retries(lambda: table.rows(prefix, partition), prefix, partition)
+        return await self._with_retries(lambda: self._claims.rows(prefix, partition), prefix, partition)
 
     async def put_row(self, group: str, partition: int, generation: int, name: str, position: int) -> None:
         """See `RowsTable`. Any other table stores nothing."""
@@ -124,17 +126,17 @@ class RetryingTable:
             await self._with_retries(put, group, partition)
 
     async def _check_history(
-        self, table: LineageTable, group: str, partition: int, generation: int, position: int | None
+        self, group: str, partition: int, generation: int, position: int | None
     ) -> None:
         """Check the row's position against the partition's lineage, which the row has from then on."""
-        stored, current = await table.lineage(group, partition), json.dumps(pairs_of(self._lineage))
+        stored, current = await self._claims.lineage(group, partition), json.dumps(pairs_of(self._lineage))
         if stored == current:
             return
         seen = lineage_of(json.loads(stored)) if stored else founding_of(self._lineage)
         if position and (end := common_end(seen, position, self._lineage)) != position:
             raise _history_changed(group, partition, position, end)
         try:
-            await table.set_lineage(group, partition, generation, current)
+            await self._claims.set_lineage(group, partition, generation, current)
         except HandlerFailed:  # the role may not add the column
             if self._lineage:
                 raise
@@ -142,7 +144,7 @@ class RetryingTable:
     async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
         """See `Table`."""
         await self._with_retries(
-            lambda: self._table.begin(group, partition, generation, position), group, partition
+            lambda: self._claims.begin(group, partition, generation, position), group, partition
         )
 
     async def move_past(self, group: str, partition: int, generation: int, position: int) -> None:

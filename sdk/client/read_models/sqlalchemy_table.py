@@ -6,8 +6,8 @@ An `AsyncEngine` runs the statements of the blocking one through `run_sync`, on 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any
 
@@ -15,16 +15,22 @@ from allsource.client.consuming.options import Context
 from allsource.client.consuming.outages import take_replacement
 from allsource.client.read_models import tables
 from allsource.client.read_models.blocking_tables import BlockingTable
+from allsource.client.read_models.open_transaction import Handler, OpenTransaction, ended_by_handler
 from allsource.client.read_models.tables import Outcome, Statement, commits_each
 from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import Event
 
 
 class SqlAlchemyTable(BlockingTable):
     """A table in PostgreSQL or SQLite, on a SQLAlchemy `Engine` or `AsyncEngine`. An `AsyncEngine` needs a
-    `Client`. The table is created at its first use."""
+    `Client`. The table is created at its first use.
 
-    def __init__(self, engine: Any) -> None:
+    The handler of a read model gets a `Connection` or an `AsyncConnection`. With `session`, it gets a new
+    session in that transaction for each event: pass `True`, or your `sessionmaker`.
+    """
+
+    def __init__(self, engine: Any, *, session: bool | Callable[..., Any] = False) -> None:
         import sqlalchemy
 
         super().__init__()
@@ -46,6 +52,7 @@ class SqlAlchemyTable(BlockingTable):
                 " file instead of a database in memory, and the default pool"
             )
         self._engine, self._text = engine, sqlalchemy.text
+        self._sql_session = _session_factory(session, is_awaited=self._sql_is_awaited)
 
     def advance(self, connection: Any, context: Context) -> Any:
         """As `SqliteTable.advance`, within the transaction of a `Connection` or a `Session`. With an
@@ -82,6 +89,42 @@ class SqlAlchemyTable(BlockingTable):
                 await then(connection)
         return outcomes[-1]
 
+    @asynccontextmanager
+    async def _sql_open(self) -> AsyncIterator[OpenTransaction]:
+        if not self._sql_is_awaited:
+            async with super()._sql_open() as opened:
+                yield opened
+            return
+        async with self._engine.begin() as connection:
+            await connection.run_sync(_check_transaction)
+            send = partial(connection.run_sync, self._sql_send)
+            yield self._sql_opened(OpenTransaction(connection, connection.sync_connection, send))
+
+    def _sql_opened(self, opened: OpenTransaction) -> OpenTransaction:
+        blocking = opened.driver
+        transaction = blocking.get_transaction()
+        return opened._replace(
+            driver=blocking.connection.driver_connection,
+            is_usable=lambda: transaction.is_active,
+            invoke=opened.invoke if self._sql_session is None else self._sql_call_with_session,
+        )
+
+    async def _sql_call_with_session(self, handler: Handler, event: Event, connection: Any) -> None:
+        """The flush belongs to the call, so that its error counts against this event."""
+        from sqlalchemy.event import listen
+
+        assert self._sql_session is not None
+        session = self._sql_session(bind=connection, binds={}, join_transaction_mode="rollback_only")
+        listen(getattr(session, "sync_session", session), "before_commit", _refuse_commit)
+        if self._sql_is_awaited:
+            async with session:
+                await handler(event, session)
+                await session.flush()
+        else:
+            with session:
+                await handler(event, session)
+                session.flush()
+
     async def _sql_replace_connections(self) -> None:
         """As SQLAlchemy does after a disconnect. `dispose` would never close those that are in use."""
         if take_replacement(self._engine.pool):
@@ -98,6 +141,29 @@ class SqlAlchemyTable(BlockingTable):
         named = {f"p{number}": value for number, value in enumerate(arguments, 1)}
         result = connection.execute(self._text(sql.replace("$", ":p")), named)
         return Outcome(result.rowcount, result.all() if result.returns_rows else [])
+
+
+def _session_factory(given: Any, *, is_awaited: bool) -> Callable[..., Any] | None:
+    if given is False:
+        return None
+    if is_awaited:
+        from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+
+        default, maker = AsyncSession, async_sessionmaker
+    else:
+        from sqlalchemy.orm import Session, sessionmaker
+
+        default, maker = Session, sessionmaker  # type: ignore[assignment]
+    if given is not True and not isinstance(given, maker):
+        raise InvalidRequest(
+            f"session must be True or, for this engine, a {maker.__name__}, not {describe_value(given)}"
+        )
+    return default if given is True else given
+
+
+def _refuse_commit(session: Any) -> None:
+    if not session.in_nested_transaction():
+        raise ended_by_handler()
 
 
 def _commits_each(connection: Any) -> bool:

@@ -9,10 +9,10 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from allsource.client.consuming.claim import Claim
-from allsource.client.consuming.options import Context, Options, ParkingTable, Table
+from allsource.client.consuming.options import Context, Handle, Options, ParkingTable, Table
 from allsource.client.consuming.outages import Database
 from allsource.client.consuming.parking import Parking
-from allsource.client.consuming.positions import ClaimPosition, Positions, mark_positions
+from allsource.client.consuming.positions import ClaimPosition, EventCalls, Positions, mark_positions
 from allsource.client.consuming.release import Release
 from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.consuming.store import Access, ConsumerStore
@@ -21,8 +21,10 @@ from allsource.client.read_models.held_positions import HeldPositions
 from allsource.client.read_models.last_commit import LastCommit
 from allsource.client.read_models.rebuild import rebuild
 from allsource.client.read_models.retrying_table import RetryingTable, report_empty_table
+from allsource.client.read_models.shared_claims import SharedClaims
+from allsource.client.read_models.shared_transactions import SharedTransactions
 from allsource.client.read_models.table_parking import TableParking
-from allsource.client.read_models.tables import SqlTable, ahead_of_store
+from allsource.client.read_models.tables import SqliteTable, SqlTable, ahead_of_store
 from allsource.storage.groups.origin import read_origin
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import MarkRefused
@@ -49,6 +51,7 @@ class TablePositions(Positions):
         super().__init__(Database(table, options.group, probed, are_lost=self.held.are_lost))
         self.options, self._table = options, table
         self.advances = AdvanceCheck(options)
+        self._claims = SharedClaims(table)
         # An application's own class of table advances only one partition for each call.
         self.can_span_partitions = isinstance(table, SqlTable)
         self.can_convert = isinstance(table, SqlTable) and table._sql_has_own_rows
@@ -61,10 +64,26 @@ class TablePositions(Positions):
     def for_claim(self, release: Release, lineage: Lineage, reports: RetryReports) -> ClaimPosition:
         last = self._last_commits.setdefault(release, LastCommit())
         table = RetryingTable(
-            self._table, self.options.retry, release, lineage, reports, database=self.database, last=last
+            self._table,
+            self.options.retry,
+            release,
+            lineage,
+            reports,
+            database=self.database,
+            last=last,
+            claims=self._claims,
         )
         kind = _ParkingPosition if isinstance(self._table, ParkingTable) else _TablePosition
         return kind(self, table, last, current_history(lineage))
+
+    def handle_with(self, handle: Handle, calls: EventCalls) -> Handle:
+        table = self._table
+        if self.options.is_read_model:
+            assert isinstance(table, SqlTable)
+            return SharedTransactions(table, calls).handle
+        if isinstance(table, SqliteTable) and table._sql_is_initialized and table._sql_threads is None:
+            return lambda events, context: table._sql_in_turns(handle(events, context))
+        return handle
 
     async def may_have_committed(self, context: Context) -> bool:
         if isinstance(self._table, ParkingTable):
@@ -76,6 +95,7 @@ class TablePositions(Positions):
 
     def close(self) -> None:
         self.advances.report()
+        self._claims.close()
 
     async def rebuild(
         self,

@@ -14,7 +14,7 @@ has lost is refused instead of skipping their successors.
 
     @client.consumer("totals", types=["OrderPaid"], table=table)
     async def total(event: Event, context: Context) -> None:
-        with db:                                         # the transaction: no await within it
+        with db:                                         # the transaction
             db.execute("update totals set sum = sum + ?", [event.json()["amount"]])
             table.advance(context)
 """
@@ -25,8 +25,15 @@ import asyncio
 import re
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, runtime_checkable
 from weakref import WeakValueDictionary
 
@@ -38,10 +45,11 @@ from allsource.client.consuming.database_errors import (
     kind_of,
     sqlstate_of,
 )
-from allsource.client.consuming.options import BatchContext, Context, replay_row
+from allsource.client.consuming.options import BatchContext, Context, parts_of, replay_row
 from allsource.client.consuming.outages import take_replacement
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.client.read_models.last_commit import LastCommit
+from allsource.client.read_models.open_transaction import OpenTransaction
 from allsource.client.read_models.row_locks import (
     BOUNDS_WAITS,
     OF_ALL_PARTITIONS,
@@ -51,6 +59,7 @@ from allsource.client.read_models.row_locks import (
     claim_despite_locks,
 )
 from allsource.client.read_models.search_path import hidden_copies, is_present
+from allsource.client.read_models.sqlite_turns import Turns
 from allsource.client.read_models.threads import Threads
 from allsource.storage.appending.causes import check_batch_may_commit
 from allsource.storage.concurrency.threads import start_thread
@@ -86,10 +95,6 @@ _NO_FUNCTION = ("42883", "42501", "0A000")
 """The SQLSTATEs of a server that is available, but lacks a function or denies its use."""
 _NOT_PERMITTED = ("42501", "3F000")
 """The SQLSTATEs of a missing privilege, and of a search path without a usable schema."""
-
-
-def _parts_of(context: Context) -> Sequence[Context]:
-    return context.parts if isinstance(context, BatchContext) else (context,)
 
 
 @runtime_checkable
@@ -178,6 +183,14 @@ class SqlTable(ABC):
     ) -> Outcome:
         """Run the statements, and `then` with the connection, in one transaction. Returns the outcome of
         the last statement."""
+
+    def _sql_open(self) -> AbstractAsyncContextManager[OpenTransaction]:
+        """A transaction for a read model. It commits unless the block raises."""
+        raise InvalidRequest(f"a {type(self).__name__} cannot open the transactions of a read model")
+
+    async def _sql_in_turns(self, call: Coroutine[Any, Any, None]) -> None:
+        """Await a call that has a transaction in the event loop."""
+        await call
 
     def _set_dialect(self, name: str) -> None:
         if name not in ("postgresql", "sqlite"):
@@ -343,7 +356,7 @@ class SqlTable(ABC):
         lock = OF_ALL_PARTITIONS if isinstance(context, BatchContext) else OF_PARTITION
         bound = YIELDS_TO_CLAIMS if self._sql_claims else BOUNDS_WAITS
         sql = _SQLITE_ADVANCE if self._sql_is_sqlite else f"{_ADVANCE}, {lock}, {bound}"
-        return [(part, (sql, *self._move_of(part))) for part in _parts_of(context)]
+        return [(part, (sql, *self._move_of(part))) for part in parts_of(context)]
 
     def _move_of(self, part: Context) -> tuple[Any, ...]:
         """The arguments of `_MOVE` and of an advance."""
@@ -384,7 +397,8 @@ class SqlTable(ABC):
 
 
 class SqliteTable(SqlTable):
-    """A table in SQLite, on the handlers' connection. Their transactions must not contain an `await`.
+    """A table in SQLite, on the handlers' connection. While a handler awaits inside its transaction, the
+    others wait.
 
     For a `BlockingClient`, open the connection with `check_same_thread=False`. The handlers that share it
     then run one at a time.
@@ -395,6 +409,7 @@ class SqliteTable(SqlTable):
         self._sql_is_sqlite = True
         self._connection = connection
         self._sql_lock = _SQLITE_LOCKS.setdefault(id(connection), threading.RLock())
+        self._sql_turns = _SQLITE_TURNS.setdefault(id(connection), Turns(connection))
         self._sql_threads: Threads | None = None
         with self._sql_lock, _sqlite_transaction(connection):
             connection.execute(_CREATE)
@@ -445,7 +460,24 @@ class SqliteTable(SqlTable):
                     then(connection)
             return outcomes[-1]
 
-        return transact() if self._sql_threads is None else await self._sql_threads.call(transact)
+        if self._sql_threads is not None:
+            return await self._sql_threads.call(transact)
+        await self._sql_turns.wait()
+        return transact()
+
+    async def _sql_in_turns(self, call: Coroutine[Any, Any, None]) -> None:
+        await self._sql_turns.run(call)
+
+    @asynccontextmanager
+    async def _sql_open(self) -> AsyncIterator[OpenTransaction]:
+        async def send(statement: Statement) -> Outcome:
+            return self._sql_send(statement)
+
+        connection = self._connection
+        with self._sql_lock, _sqlite_transaction(connection):
+            if not connection.in_transaction:
+                connection.execute("BEGIN IMMEDIATE")
+            yield OpenTransaction(connection, connection, send)
 
     def _sql_send(self, statement: Statement) -> Outcome:
         cursor = self._connection.execute(*with_placeholders(statement, "?"))
@@ -511,6 +543,11 @@ class PostgresTable(SqlTable):
                 await then(connection)
         return outcomes[-1]
 
+    @asynccontextmanager
+    async def _sql_open(self) -> AsyncIterator[OpenTransaction]:
+        async with self._connect() as connection, connection.transaction():
+            yield OpenTransaction(connection, connection, partial(self._sql_send, connection))
+
     async def _sql_execute(self, *statement: Any) -> Outcome:
         """Raises `TimeoutError` if the server is silent."""
         async with asyncio.timeout(STATEMENT_TIMEOUT_S), self._connect() as connection:
@@ -533,6 +570,7 @@ class PostgresTable(SqlTable):
 
 _SQLITE_LOCKS: WeakValueDictionary[int, threading.RLock] = WeakValueDictionary()
 """By the id of a connection, which several tables may share."""
+_SQLITE_TURNS: WeakValueDictionary[int, Turns] = WeakValueDictionary()
 _NUMBERED = re.compile(r"\$(\d)")
 
 CHOSE_READ_ONLY = """EXISTS (SELECT 1 FROM pg_settings

@@ -1,0 +1,218 @@
+"""The handler of a member that `read_model` has made: it passes the waiting events to one transaction.
+
+The member calls it with a batch of each partition, as it calls any handler. The calls that arrive during a
+transaction form the next. Each ends with the first commit that has some of its events, or with the failure
+of one, and `PartlyHandled` tells the member where to continue. So retries, parking, outages and positions
+follow the member's own rules.
+
+Events get a transaction each while sharing one would harm: at a retry or a replay, after an error that no
+single call has raised, and for a while after a conflict. Long transactions of two members can deadlock on
+rows that each event alone would lock in a safe order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Coroutine
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from math import inf
+from typing import Any
+
+from allsource.client.consuming.attempts import PartlyHandled
+from allsource.client.consuming.database_errors import Cause, cause_of, sqlstate_of
+from allsource.client.consuming.options import Context, ReplayContext
+from allsource.client.consuming.positions import EventCalls
+from allsource.client.consuming.retry import RetryAbandoned
+from allsource.client.read_models.last_commit import LastCommit
+from allsource.client.read_models.open_transaction import OpenTransaction
+from allsource.client.read_models.tables import SqliteTable, SqlTable
+from allsource.client.read_models.transaction import Share, Transaction
+from allsource.storage.model.arguments import describe_value
+from allsource.storage.model.backoff import backoff_s
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import Event
+
+EVENTS_MAX = 500
+"""The bound on the events of a transaction."""
+CALL_EVENTS_MAX = 200
+"""The member's `batch`."""
+CALLS_MAX = 64
+"""Each takes an advisory lock, of which the server has few."""
+APART_FIRST_S, APART_MOST_S = 1.0, 60.0
+"""How long events share no transaction after a conflict. It doubles while conflicts recur."""
+_IN_FAILED_TRANSACTION = "25P02"
+
+
+def check_table(table: object, *, in_threads: bool) -> None:
+    """Raise `InvalidRequest` unless a read model can open transactions on this table."""
+    if not (isinstance(table, SqlTable) and table._sql_has_own_rows):
+        raise InvalidRequest(
+            "read_model needs a SqliteTable, PostgresTable, PsycopgTable, SqlAlchemyTable or DjangoTable"
+            f" with its own `claim` and `begin`, not {describe_value(table)}. Pass any other to `consumer`"
+        )
+    if not (in_threads or table._sql_is_awaited or isinstance(table, SqliteTable)):
+        raise InvalidRequest(
+            f"this {type(table).__name__} blocks, so its read model needs a BlockingClient"
+        )
+    if hasattr(getattr(table, "_pool", None), "is_in_transaction"):
+        raise InvalidRequest("the PostgresTable of a read model needs a pool, not a single connection")
+
+
+@dataclass(eq=False)
+class _Call:
+    """A call of the member that waits for its outcome."""
+
+    events: list[Event]
+    context: Context
+    limit: int
+    """The number of events before the one that has failed."""
+    error: BaseException | None = None
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def needs_own_transaction(self) -> bool:
+        return self.context.attempt > 1 or isinstance(self.context, ReplayContext)
+
+    def end(self, error: BaseException | None) -> None:
+        self.error = error
+        self.ended.set()
+
+
+class SharedTransactions:
+    """The transactions of one run of a member. It has one at a time."""
+
+    def __init__(self, table: SqlTable, calls: EventCalls) -> None:
+        self._table, self._calls = table, calls
+        self._waiting: deque[_Call] = deque()
+        self._working: asyncio.Task[None] | None = None
+        self._current: tuple[list[_Call], Transaction, asyncio.Future[None]] | None = None
+        self._singles = 0
+        """How many of the next transactions have one event."""
+        self._conflicts, self._apart_until = 0, -inf
+
+    async def handle(self, events: list[Event], context: Context) -> None:
+        """The member's handler. Cancelling it rolls back its transaction, and the others wait again."""
+        self._waiting.append(call := _Call(events, context, len(events)))
+        if self._working is None or self._working.done():
+            self._working = asyncio.create_task(self._work())
+        try:
+            await call.ended.wait()
+        except asyncio.CancelledError:
+            call.end(None)
+            if self._current is not None and call in self._current[0]:
+                _, transaction, running = self._current
+                transaction.is_abandoned = True
+                running.cancel()
+                await asyncio.wait([running])
+            raise
+        if call.error is not None:
+            raise call.error
+
+    async def _work(self) -> None:
+        while taken := self._take():
+            calls, shares = list(taken), list(taken.values())
+            transaction = Transaction(self._table, shares, self._call_handler)
+            running = self._start(transaction)
+            self._current = calls, transaction, running
+            try:
+                await asyncio.wait([running])
+            finally:
+                self._current = None
+            if (error := _error_of(running)) is None:
+                self._committed(taken, transaction)
+            elif not transaction.is_abandoned:
+                self._failed(taken, transaction, error)
+            self._waiting.extendleft(call for call in reversed(calls) if not call.ended.is_set())
+
+    def _take(self) -> dict[_Call, Share]:
+        """The calls of the next transaction."""
+        is_apart = self._singles > 0 or time.monotonic() < self._apart_until
+        taken: dict[_Call, Share] = {}
+        room = 1 if is_apart else EVENTS_MAX
+        while self._waiting and room and len(taken) < CALLS_MAX:
+            call = self._waiting[0]
+            if not call.ended.is_set() and self._calls.is_releasing(call.context.partition):
+                call.end(RetryAbandoned())
+            if not call.ended.is_set():
+                if taken and call.needs_own_transaction:
+                    break
+                events, last = call.events[: min(call.limit, room)], self._last_commit(call)
+                taken[call] = Share(events, call.context, last.place)
+                room = 0 if call.needs_own_transaction else room - len(events)
+            self._waiting.popleft()
+        self._singles = max(0, self._singles - 1)
+        return taken
+
+    def _last_commit(self, call: _Call) -> LastCommit:
+        context = call.context
+        claim = context.group, context.partition, context.generation
+        return self._table._last_commits.get(claim) or LastCommit()
+
+    def _start(self, transaction: Transaction) -> asyncio.Future[None]:
+        if (in_thread := self._calls.in_thread) is not None:
+            return in_thread(lambda: _run_blocking(transaction.run()))
+        return asyncio.create_task(self._table._sql_in_turns(transaction.run()))
+
+    async def _call_handler(self, opened: OpenTransaction, event: Event, context: Context) -> None:
+        await self._calls.call(partial(opened.call, self._calls.handler), event, context)
+
+    def _committed(self, taken: dict[_Call, Share], transaction: Transaction) -> None:
+        for (call, share), count in zip(taken.items(), transaction.counts, strict=True):
+            if count:
+                context = share.context_after(count)
+                self._last_commit(call).note_advance(context, is_done=True)
+                error = call.error if count == call.limit else None
+                is_whole = count == len(call.events)
+                call.end(None if is_whole else PartlyHandled(call.events, count, context, error))
+
+    def _failed(self, taken: dict[_Call, Share], transaction: Transaction, error: BaseException) -> None:
+        """Decide whose failure it is. The calls that do not end wait again."""
+        calls, size = list(taken), sum(len(share.events) for share in taken.values())
+        if is_conflict := cause_of(error) is Cause.CONFLICT:
+            self._keep_apart()
+        if transaction.refused:
+            for call in [calls[at] for at in transaction.refused]:
+                self._last_commit(call).note_advance(call.context, is_done=False)
+                call.end(error)
+        elif size == 1:
+            self._last_commit(calls[0]).note_advance(taken[calls[0]].context_after(1), is_done=True)
+            _blame(calls[0], 0, error)
+        elif transaction.calling is not None and sqlstate_of(error) != _IN_FAILED_TRANSACTION:
+            _blame(calls[transaction.calling], transaction.counts[transaction.calling], error)
+        elif transaction.has_begun or is_conflict:
+            self._singles = size
+        else:  # no transaction can begin
+            for call in calls:
+                _blame(call, 0, error)
+
+    def _keep_apart(self) -> None:
+        now = time.monotonic()
+        if now >= self._apart_until:
+            self._conflicts = self._conflicts + 1 if now < self._apart_until + APART_MOST_S else 1
+            self._apart_until = now + backoff_s(self._conflicts, APART_FIRST_S, APART_MOST_S)
+
+
+def _blame(call: _Call, index: int, error: BaseException) -> None:
+    """An event has failed. The call ends once the events before it are committed."""
+    call.limit, call.error = index, error
+    if index == 0:
+        call.end(error if len(call.events) == 1 else PartlyHandled(call.events, 0, call.context, error))
+
+
+def _error_of(running: asyncio.Future[None]) -> BaseException | None:
+    try:
+        running.result()
+    except (Exception, asyncio.CancelledError) as error:
+        return error
+    return None
+
+
+def _run_blocking(transaction: Coroutine[Any, Any, None]) -> None:
+    """Run a coroutine that never suspends."""
+    with suppress(StopIteration):
+        transaction.send(None)
+        raise AssertionError("the transaction of a blocking table has suspended")

@@ -1,0 +1,156 @@
+"""One transaction of a read model: it locks the positions, calls the handler, and moves the positions.
+
+The lock comes first, so a member that has lost a partition calls no handler, and the successor of a frozen
+member finds its transaction (`row_locks`). A row must be before the *first* event of its share: after a
+commit with an unknown outcome, the next transaction can have other bounds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from typing import NamedTuple
+
+from allsource.client.consuming.options import BatchContext, Context, parts_of
+from allsource.client.errors import PartitionLost
+from allsource.client.read_models.open_transaction import OpenTransaction
+from allsource.client.read_models.row_locks import (
+    BOUNDS_WAITS,
+    OF_ALL_PARTITIONS,
+    OF_PARTITION,
+    YIELDS_TO_CLAIMS,
+)
+from allsource.client.read_models.tables import TABLE, SqlTable
+from allsource.storage.model.events import Event
+
+CALLS_S = 0.25
+"""A transaction begins no call of the handler later than this after its first."""
+
+# Upserts, because they find their rows without a scan (`tables._ADVANCE`).
+_LOCK = f"""
+INSERT INTO {TABLE} AS known (name, partition, position, generation)
+SELECT $1, CAST(value AS integer), -1, 0 FROM json_array_elements_text(CAST(CAST($2 AS text) AS json))
+WHERE length(coalesce({{bound_waits}}, '')) >= 0
+ON CONFLICT (name, partition) DO UPDATE SET position = known.position
+RETURNING partition, generation, position, {{advisory_lock}}"""
+_MOVE = f"""
+INSERT INTO {TABLE} (name, partition, position, generation)
+SELECT $1, CAST(key AS integer), CAST(value AS bigint), 0
+FROM json_each_text(CAST(CAST($2 AS text) AS json))
+ON CONFLICT (name, partition) DO UPDATE SET position = excluded.position"""
+_SQLITE_LOCK = f"UPDATE {TABLE} SET position = position WHERE name = $1 AND partition = $2"
+"""Any write locks the whole database."""
+_SQLITE_MOVE = f"UPDATE {TABLE} SET position = $3 WHERE name = $1 AND partition = $2"
+_READ = f"SELECT partition, generation, position FROM {TABLE} WHERE name = $1"
+
+_Rows = dict[int, tuple[int, int]]
+"""The generation and the position, by partition."""
+CallHandler = Callable[[OpenTransaction, Event, Context], Awaitable[None]]
+
+
+class Share(NamedTuple):
+    """The events that one call of the member contributes."""
+
+    events: list[Event]
+    context: Context
+    last_commit: tuple[int, int] | None
+    """The partition and position that the table must have (`last_commit`)."""
+
+    def context_after(self, count: int) -> Context:
+        """The context of a call that had only the first events."""
+        context, events = self.context, self.events[:count]
+        if not isinstance(context, BatchContext):
+            return context._replace(position=events[-1].position)
+        ends = {event.partition: event.position for event in events}
+        parts = {part.partition: part for part in context.parts if part.partition in ends}
+        shorter = BatchContext(*parts[events[-1].partition]._replace(position=events[-1].position))
+        shorter.parts = [part._replace(position=ends[number]) for number, part in parts.items()]
+        return shorter
+
+    def is_next(self, rows: _Rows, group_rows: _Rows) -> bool:
+        """Whether its claims are valid, none of its events is handled, and no earlier commit is lost."""
+        firsts = {event.partition: event.position for event in reversed(self.events)}
+        for part in parts_of(self.context):
+            generation, position = rows.get(part.partition, (0, 0))
+            if part.partition in firsts and (
+                generation != part.generation or position >= firsts[part.partition]
+            ):
+                return False
+        return (last := self.last_commit) is None or group_rows.get(last[0], (0, -1))[1] >= last[1]
+
+
+class Transaction:
+    """Its shares all move rows of one name. After `run`, its attributes tell how far it has got."""
+
+    def __init__(self, table: SqlTable, shares: Sequence[Share], call: CallHandler) -> None:
+        self._table, self._shares, self._call = table, shares, call
+        self._row = shares[0].context.row
+        self.counts = [0] * len(shares)
+        """For each share, how many calls of the handler have returned."""
+        self.refused: list[int] = []
+        """The shares that are not next."""
+        self.calling: int | None = None
+        """The share whose call has not returned."""
+        self.has_begun = False
+        """Whether it has called the handler."""
+        self.is_abandoned = False
+        """Set it to end a transaction whose thread cannot be cancelled."""
+
+    async def run(self) -> None:
+        """Raises after a rollback, or if the outcome of the commit is unknown."""
+        async with self._table._sql_open() as opened:
+            await self._lock(opened)
+            async with opened.guarded(is_sqlite=self._table._sql_is_sqlite):
+                await self._call_handler(opened)
+            await self._move(opened)
+
+    async def _lock(self, opened: OpenTransaction) -> None:
+        table, context = self._table, self._shares[0].context
+        partitions = sorted({part.partition for each in self._shares for part in parts_of(each.context)})
+        if table._sql_is_sqlite:
+            await opened.send((_SQLITE_LOCK, self._row, partitions[0]))
+            rows = await _rows_of(opened, _READ, self._row)
+        else:
+            lock = _LOCK.format(
+                bound_waits=YIELDS_TO_CLAIMS if table._sql_claims else BOUNDS_WAITS,
+                advisory_lock=OF_ALL_PARTITIONS if isinstance(context, BatchContext) else OF_PARTITION,
+            )
+            rows = await _rows_of(opened, lock, self._row, json.dumps(partitions))
+        has_last_commits = self._row == context.group and all(
+            each.last_commit is None or each.last_commit[0] in rows for each in self._shares
+        )
+        group_rows = rows if has_last_commits else await _rows_of(opened, _READ, context.group)
+        self.refused = [at for at, each in enumerate(self._shares) if not each.is_next(rows, group_rows)]
+        if self.refused:
+            raise PartitionLost("the table has another position or generation than this member expects")
+
+    async def _call_handler(self, opened: OpenTransaction) -> None:
+        self.has_begun, end = True, time.monotonic() + CALLS_S
+        for at, share in enumerate(self._shares):
+            for event in share.events:
+                self.calling = at
+                await self._call(opened, event, share.context)
+                self.calling = None
+                self.counts[at] += 1
+                if self.is_abandoned:
+                    raise asyncio.CancelledError
+                if time.monotonic() >= end:
+                    return
+
+    async def _move(self, opened: OpenTransaction) -> None:
+        ends = {
+            event.partition: event.position
+            for share, count in zip(self._shares, self.counts, strict=True)
+            for event in share.events[:count]
+        }
+        if not self._table._sql_is_sqlite:
+            await opened.send((_MOVE, self._row, json.dumps(ends)))
+            return
+        for partition, position in ends.items():
+            await opened.send((_SQLITE_MOVE, self._row, partition, position))
+
+
+async def _rows_of(opened: OpenTransaction, *statement: object) -> _Rows:
+    return {row[0]: (row[1], row[2]) for row in (await opened.send(statement)).rows}

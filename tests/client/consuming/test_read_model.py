@@ -1,0 +1,362 @@
+"""`read_model` owns the transaction, on every kind of table."""
+
+import asyncio
+import sqlite3
+from collections import Counter
+from contextlib import asynccontextmanager, closing
+
+import pytest
+import sqlalchemy
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import registry
+
+from allsource.client import (
+    Backoff,
+    Client,
+    InvalidRequest,
+    NewEvent,
+    PsycopgTable,
+    SqlAlchemyTable,
+    SqliteTable,
+)
+from allsource.client.consuming import consumer, outages
+from allsource.client.read_models import shared_transactions, transaction
+from allsource.client.read_models.tables import _sqlite_transaction
+from allsource.cluster.consumer_groups import coordinator
+from allsource.storage.model.partition import partition_of
+from allsource.testing.node import MemoryNode
+from tests.client.consuming.members import until_state
+from tests.storage.postgres_server import PostgresServer
+from tests.support.consumers import until_parked
+from tests.support.databases import EVERY_KIND, ON_POSTGRES, SQLITE3, SQLITE_MODES, InThread, projection
+from tests.waiting import DEADLINE_S, until
+
+on_every_kind = pytest.mark.parametrize("view", EVERY_KIND, indirect=True)
+on_asyncpg = pytest.mark.parametrize(
+    "view", [pytest.param("asyncpg", marks=pytest.mark.postgres)], indirect=True
+)
+in_both_orders = pytest.mark.parametrize("ordered", [False, True], ids=["partitions", "ordered"])
+
+
+@pytest.fixture(scope="module")
+def server():
+    with PostgresServer() as server:
+        yield server
+
+
+@pytest.fixture
+async def view(request, tmp_path):
+    server = request.getfixturevalue("server") if request.param in ON_POSTGRES else None
+    async with projection(request.param, tmp_path / "view.db", server) as view:
+        yield view
+
+
+@pytest.fixture
+async def clients(request, monkeypatch):
+    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
+    monkeypatch.setattr(coordinator, "SETTLING_US", 50_000)
+    monkeypatch.setattr(outages, "MOST_S", 0.05)
+    with (
+        MemoryNode(partitions=getattr(request, "param", 2)) as node,
+        node.blocking_client(timeout_s=60) as blocking,
+    ):
+        async with node.client(timeout_s=60) as client:
+            yield client, blocking
+
+
+async def append(clients, numbers, stream=None):
+    for number in numbers:
+        await clients[0].append(stream or f"s-{number}", NewEvent.json("T", number))
+
+
+@asynccontextmanager
+async def running(*members):
+    async with asyncio.TaskGroup() as tasks:
+        for member in members:
+            tasks.create_task(member.run())
+        try:
+            yield
+        finally:
+            for member in members:
+                member.stop()
+
+
+async def caught_up(clients):
+    await clients[0].group("g").caught_up(timeout_s=DEADLINE_S)
+
+
+def transactions_in(view):
+    """The number of events that each transaction has committed."""
+    return [count for (count,) in view.query("SELECT count(*) FROM applied GROUP BY xmin::text")]
+
+
+@on_every_kind
+async def test_events_take_effect_once_through_parking_replay_and_rebuild(view, clients):
+    def fail(number, connection):
+        if number in failing:
+            raise ValueError
+
+    failing = {3}
+    await append(clients, range(6))
+    await append(clients, [6], "s-3")
+    member = view.read_model(*clients, fail, poison="park")
+    async with running(member):
+        await until_parked(clients[0], 1, 2)
+        await until_state(clients[0], lambda state: not state.lag)
+        assert view.applied == [0, 1, 2, 4, 5]
+        failing.clear()
+        await clients[0].group("g").replay()
+        await caught_up(clients)
+        assert view.applied == list(range(7))
+        await member.rebuild(view.clear)
+        await caught_up(clients)
+    assert view.applied == list(range(7))
+
+
+@on_every_kind
+async def test_a_handler_cannot_end_the_transaction(view, clients):
+    def end(number, connection):
+        if number in (2, 4):
+            return view.run(connection, "COMMIT" if number == 2 else "ROLLBACK")
+        if number in (6, 8):
+            if not hasattr(connection, "commit"):  # asyncpg
+                return view.run(connection, "COMMIT AND CHAIN" if number == 6 else "ROLLBACK AND CHAIN")
+            return connection.commit() if number == 6 else connection.rollback()
+        return None
+
+    await append(clients, range(10))
+    async with running(view.read_model(*clients, end, poison="park")):
+        parked = await until_parked(clients[0], 1, 1, 1, 1)
+        await until_state(clients[0], lambda state: not state.lag)
+    assert view.applied == [0, 1, 3, 5, 7, 9]
+    for event in parked:
+        assert "commit or roll back" in event.error or "forbidden" in event.error
+
+
+@on_asyncpg
+@in_both_orders
+async def test_only_the_failing_event_uses_up_attempts(view, clients, ordered):
+    def fail(number, connection):
+        calls[number] += 1
+        if number == 7:
+            raise ValueError
+
+    calls, options = Counter(), {"poison": "park", "retry": Backoff(3, 0.001), "ordered": ordered}
+    await append(clients, range(12))
+    async with running(view.read_model(*clients, fail, **options)):
+        (parked,) = await until_parked(clients[0], 1)
+        await until_state(clients[0], lambda state: not state.lag)
+    assert (parked.stream, parked.attempts, calls[7]) == ("s-7", 3, 3)
+    assert view.applied == [number for number in range(12) if number != 7]
+
+
+@on_asyncpg
+@pytest.mark.parametrize("fault", ["at the commit", "caught"])
+async def test_an_error_that_no_call_raises_counts_against_its_event(view, clients, fault):
+    async def fail(number, connection):
+        if number == 3 and fault == "caught":
+            await asyncio.gather(connection.execute("SELECT 1 / 0"), return_exceptions=True)
+        elif number == 3:
+            await connection.execute("INSERT INTO applied VALUES (3)")
+
+    view.query("ALTER TABLE applied ADD UNIQUE (number) DEFERRABLE INITIALLY DEFERRED")
+    await append(clients, range(12))
+    async with running(view.read_model(*clients, fail, poison="park")):
+        await until_state(clients[0], lambda state: state.parked and not state.lag)
+    assert [event.stream for event in await clients[0].group("g").parked()] == ["s-3"]
+    assert view.applied == [number for number in range(12) if number != 3]
+
+
+@on_asyncpg
+@in_both_orders
+@pytest.mark.parametrize(("events_max", "calls_s", "largest"), [(7, 60, 7), (500, 0, 1)])
+async def test_transactions_are_shared_and_bounded(
+    view, clients, monkeypatch, ordered, events_max, calls_s, largest
+):
+    monkeypatch.setattr(shared_transactions, "EVENTS_MAX", events_max)
+    monkeypatch.setattr(transaction, "CALLS_S", calls_s)
+    seen = []
+    await append(clients, range(30))
+    member = view.read_model(*clients, lambda number, _: seen.append(number), ordered=ordered)
+    async with running(member):
+        await caught_up(clients)
+    assert max(transactions_in(view)) == largest
+    assert view.applied == (seen if ordered else sorted(seen)) == list(range(30))
+
+
+@on_asyncpg
+async def test_by_default_a_failing_event_holds_back_its_partition_until_a_skip(view, clients):
+    await append(clients, [1, 0, 2], "s")
+    async with running(view.read_model(*clients, lambda number, _: 1 / number)):
+        (failure,) = (await until_state(clients[0], lambda state: state.failures)).failures
+        assert view.applied == [1]
+        await clients[0].group("g").skip(failure.partition, failure.position)
+        await caught_up(clients)
+    assert view.applied == [1, 2]
+
+
+@on_asyncpg
+async def test_a_commit_without_a_response_is_not_repeated(view, clients, monkeypatch):
+    open_transaction, lost = view.table._sql_open, []
+
+    @asynccontextmanager
+    async def lose_the_first_response():
+        async with open_transaction() as opened:
+            yield opened
+        if not lost:
+            lost.append(True)
+            raise ConnectionResetError
+
+    monkeypatch.setattr(view.table, "_sql_open", lose_the_first_response)
+    monkeypatch.setattr(shared_transactions, "EVENTS_MAX", 3)
+    await append(clients, range(9), "s")
+    async with running(view.read_model(*clients)):
+        await caught_up(clients)
+    assert (view.applied, lost) == (list(range(9)), [True])
+
+
+@on_asyncpg
+@in_both_orders
+async def test_lost_commits_and_a_crash_of_the_database_lose_no_event(view, clients, server, ordered):
+    def crash(number, connection):
+        if number in crashes:
+            crashes.remove(number)
+            server.restart()
+
+    crashes = {20}
+    await append(clients, range(4), "s")
+    async with running(view.read_model(*clients, crash, ordered=ordered, poison="stop")):
+        await caught_up(clients)
+        view.query("DELETE FROM applied; UPDATE allsource_marks SET position = 0")
+        await append(clients, range(4, 8), "s")
+        await caught_up(clients)
+        assert view.applied == list(range(8))
+        await append(clients, range(8, 40))
+        await caught_up(clients)
+    assert view.applied == list(range(40))
+
+
+@on_asyncpg
+async def test_two_members_that_lock_the_same_rows_make_progress(view, clients):
+    async def lock(number, connection):
+        await connection.execute("SELECT pg_advisory_xact_lock($1)", number % 2)
+        if len(began) < 2:  # each member now has one of the locks, and needs the other next
+            began.add(number % 2)
+            await until(lambda: len(began) == 2)
+
+    began, members = set(), [view.read_model(*clients, lock) for _ in range(2)]
+    async with running(*members):
+        await until(lambda: all(len(member.partitions) == 1 for member in members))
+        streams = [next(f"s-{n}" for n in range(99) if partition_of(f"s-{n}", 2) == p) for p in range(2)]
+        for stream, numbers in zip(streams, ([0, 1, 2, 3], [5, 4, 7, 6]), strict=True):
+            await clients[0].append(stream, [NewEvent.json("T", number) for number in numbers])
+        await caught_up(clients)
+    assert view.applied == list(range(8))
+
+
+@on_asyncpg
+async def test_a_group_changes_between_a_consumer_and_a_read_model_while_both_run(view, clients):
+    members = [view.member(*clients), view.read_model(*clients)]
+    for turn in range(3):
+        async with running(members[turn % 2]):
+            async with running(members[1 - turn % 2]):
+                await until(lambda: all(member.partitions for member in members))
+                await append(clients, range(20 * turn, 20 * turn + 10))
+            await append(clients, range(20 * turn + 10, 20 * turn + 20))
+            await caught_up(clients)
+    assert view.applied == list(range(60))
+
+
+@on_asyncpg
+@pytest.mark.parametrize("clients", [32], indirect=True)
+async def test_the_partitions_of_a_member_share_the_statements_of_their_claims(view, clients, monkeypatch):
+    execute, statements = view.table._sql_execute, []
+    monkeypatch.setattr(view.table, "_sql_execute", lambda *sent: statements.append(sent) or execute(*sent))
+    await append(clients, range(64))
+    async with running(view.read_model(*clients)):
+        await caught_up(clients)
+    assert len(statements) < 3 * 32  # a claim of its own takes ten
+
+
+@pytest.mark.parametrize("driver", ["sqlite", "sqlite+aiosqlite"])
+async def test_a_handler_can_get_a_session(clients, tmp_path, driver):
+    class Row:
+        def __init__(self, number):
+            self.number = number
+
+    def add(event, session):
+        session.add(Row(event.json()))
+        return session.commit() if event.json() == 2 else None
+
+    async def add_async(event, session):
+        await (add(event, session) or asyncio.sleep(0))
+
+    column = sqlalchemy.Column("number", sqlalchemy.Integer, primary_key=True)
+    registry().map_imperatively(Row, sqlalchemy.Table("applied", sqlalchemy.MetaData(), column))
+    async with projection("sqlite3", tmp_path / "db", None) as view:
+        view.query("PRAGMA journal_mode = WAL")
+        is_async = driver != "sqlite"
+        engine = (create_async_engine if is_async else sqlalchemy.create_engine)(
+            f"{driver}:///{tmp_path}/db"
+        )
+        options = {"table": SqlAlchemyTable(engine, session=True), "poison": "park", "retry": Backoff(1)}
+        member = clients[not is_async].read_model("g", **options)(add_async if is_async else add)
+        await append(clients, range(4))
+        async with running(member if is_async else InThread(member)):
+            (parked,) = await until_parked(clients[0], 1)
+            await until_state(clients[0], lambda state: not state.lag)
+        await (engine.dispose() or asyncio.sleep(0))
+        assert (view.applied, "commit or roll back" in parked.error) == ([0, 1, 3], True)
+
+
+@pytest.mark.parametrize("mode", SQLITE3)
+@pytest.mark.parametrize("kind", ["consumer", "read_model"])
+async def test_an_await_in_a_sqlite_transaction_loses_no_rows(clients, mode, kind):
+    async def insert(event, connection):
+        connection.execute("INSERT INTO applied VALUES (?)", [event.json()])
+        await asyncio.sleep(0.002)
+        if event.json() % 3 == 0 and event.json() not in failed:
+            failed.add(event.json())
+            raise ValueError
+
+    async def handle(event, context):
+        with _sqlite_transaction(db):
+            if not db.in_transaction:
+                db.execute("BEGIN")
+            table.advance(context)
+            await insert(event, db)
+
+    await append(clients, range(12))
+    with closing(sqlite3.connect(":memory:", **SQLITE_MODES[mode])) as db:
+        db.execute("CREATE TABLE applied (number)")
+        table, failed = SqliteTable(db), set()
+        declare = getattr(clients[0], kind)("g", table=table, retry=Backoff(2, 0.001))
+        async with running(declare(handle if kind == "consumer" else insert)):
+            await caught_up(clients)
+        assert sorted(number for (number,) in db.execute("SELECT number FROM applied")) == list(range(12))
+
+
+@pytest.mark.parametrize("mode", SQLITE3)
+async def test_awaits_outside_sqlite_transactions_still_overlap(clients, mode):
+    with closing(sqlite3.connect(":memory:", **SQLITE_MODES[mode])) as db:
+        table, partitions = SqliteTable(db), set()
+
+        @clients[0].consumer("g", table=table)
+        async def member(event, context):
+            with _sqlite_transaction(db):
+                if not db.in_transaction:
+                    db.execute("BEGIN")
+                table.advance(context)
+            partitions.add(event.partition)
+            await until(lambda: len(partitions) == 2)
+
+        await append(clients, range(6))
+        async with running(member):
+            await caught_up(clients)
+    assert partitions == {0, 1}
+
+
+@pytest.mark.parametrize("table", [None, object(), PsycopgTable(print)], ids=["none", "own", "blocking"])
+async def test_a_table_without_transactions_for_this_client_is_refused(table):
+    with pytest.raises(InvalidRequest, match=r"read.model"):
+        Client("127.0.0.1:1", secret="s" * 32).read_model("g", table=table)(asyncio.sleep)
