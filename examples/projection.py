@@ -16,7 +16,7 @@ import tempfile
 import uuid
 from pathlib import Path
 
-from allsource import Client, Consumer, Context, Event, NewEvent, Notice, SqliteTable
+from allsource import Client, Consumer, Event, NewEvent, Notice, SqliteTable
 
 IS_WORKER = sys.argv[1:2] == ["--worker"]
 NODES = sys.argv[3 if IS_WORKER else 1 :] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
@@ -32,27 +32,22 @@ def open_database(file: Path) -> sqlite3.Connection:
 
 def projection(client: Client, database: sqlite3.Connection, prefix: str) -> Consumer:
     """The consumer that maintains the `accounts` table."""
-    table = SqliteTable(database)
+    table, types = SqliteTable(database), ["Deposited", "Withdrawn"]
 
-    @client.consumer(
-        "accounts", prefix=prefix, types=["Deposited", "Withdrawn"], table=table, batch=500, notices=True
+    @client.read_model(
+        "accounts", table=table, prefix=prefix, types=types, notices=True, on_empty_table="replay"
     )
-    async def project(events: list[Event], context: Context) -> None:
-        with database:  # one transaction updates the balances and the position
-            for event in events:
-                if notice := Notice.of(event):
-                    if notice.operation == "delete":
-                        database.execute("DELETE FROM accounts WHERE id = ?", [notice.stream])
-                    continue
-                if event.erased:  # it has no amount any more
-                    continue
-                change = event.json()["cents"] * (1 if event.type == "Deposited" else -1)
-                database.execute(
-                    "INSERT INTO accounts VALUES (?, ?)"
-                    " ON CONFLICT (id) DO UPDATE SET balance = balance + excluded.balance",
-                    (event.stream, change),
-                )
-            table.advance(context)
+    async def project(event: Event, connection: sqlite3.Connection) -> None:
+        if notice := Notice.of(event):
+            if notice.operation == "delete":
+                connection.execute("DELETE FROM accounts WHERE id = ?", [notice.stream])
+        elif not event.erased:  # an erased event has no amount
+            change = event.json()["cents"] * (1 if event.type == "Deposited" else -1)
+            connection.execute(
+                "INSERT INTO accounts VALUES (?, ?)"
+                " ON CONFLICT (id) DO UPDATE SET balance = balance + excluded.balance",
+                (event.stream, change),
+            )
 
     return project
 

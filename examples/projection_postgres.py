@@ -11,7 +11,7 @@ import uuid
 
 import asyncpg
 
-from allsource import Client, Context, Event, NewEvent, PostgresTable
+from allsource import Client, Event, NewEvent, PostgresTable
 
 NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
@@ -30,14 +30,10 @@ async def main() -> None:
         )
         table = await PostgresTable(pool).open()
 
-        @client.consumer(bank, prefix=bank, types=["Deposited"], table=table)
-        async def project(event: Event, context: Context) -> None:
-            async with pool.acquire() as connection, connection.transaction():
-                if not event.erased:  # an erased event has no amount
-                    await connection.execute(COUNT, event.stream, event.json()["cents"])
-                await table.advance(
-                    connection, context
-                )  # in the same transaction: counted once, or not at all
+        @client.read_model(bank, table=table, prefix=bank, types=["Deposited"])
+        async def project(event: Event, connection: asyncpg.Connection) -> None:
+            if not event.erased:  # an erased event has no amount
+                await connection.execute(COUNT, event.stream, event.json()["cents"])
 
         working = asyncio.create_task(project.run())
         for number in range(3):

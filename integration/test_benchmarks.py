@@ -186,6 +186,14 @@ def test_a_database_is_measured_beside_a_node_and_the_library(scratch):
 
 
 @pytest.mark.slow
+def test_read_models_are_measured_in_both_styles_and_stores(scratch):
+    options = ("--backlog", "10", "--groups", "2", "--per-second", "20", "--seconds", "0.2")
+    (rows,) = tables(run(sys.executable, ROOT / "scripts/bench.py", "read_models", *options))
+    assert [float(row["handled/s at 20/s"]) > 0 for row in rows] == [True] * 4
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+@pytest.mark.slow
 def test_contexts_are_measured(scratch):
     options = ("--rounds", "1", "--appends", "64", "--python", sys.executable)
     table = run(sys.executable, ROOT / "scripts/bench.py", "contexts", *options)

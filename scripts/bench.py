@@ -26,6 +26,7 @@ NAMES = (
     "timers",
     "outbox",
     "database",
+    "read_models",
     "importing",
     "tls",
     "fairness",

@@ -6,6 +6,7 @@ from typing import Any
 from events import InvoiceIssued, InvoicePaid, RenewalDue, SubscriptionStarted, types
 from httpx import AsyncClient
 from service import Billing
+from sqlalchemy.ext.asyncio import AsyncConnection
 from tables import invoices
 
 from allsource import Backoff, Consumer, Context, Event, Park, RetryAfter, SqlAlchemyTable
@@ -31,18 +32,14 @@ def read_model(billing: Billing) -> Consumer[Any]:
     table = SqlAlchemyTable(billing.engine)
     wanted = types.event_types(InvoiceIssued, InvoicePaid)
 
-    @billing.client.consumer(
-        invoices.name, types=wanted, table=table, on_empty_table="raise", total_concurrency=4
-    )
-    async def project(event: Event, context: Context) -> None:
-        async with billing.engine.begin() as connection:
-            await table.advance(connection, context)
-            match types.to_value(event):
-                case InvoiceIssued() as issued:
-                    await connection.execute(invoices.insert().values(**asdict(issued), paid=False))
-                case InvoicePaid(invoice):
-                    row = invoices.update().where(invoices.c.invoice == invoice)
-                    await connection.execute(row.values(paid=True))
+    @billing.client.read_model(invoices.name, table=table, types=wanted)
+    async def project(event: Event, connection: AsyncConnection) -> None:
+        match types.to_value(event):
+            case InvoiceIssued() as issued:
+                await connection.execute(invoices.insert().values(**asdict(issued), paid=False))
+            case InvoicePaid(invoice):
+                row = invoices.update().where(invoices.c.invoice == invoice)
+                await connection.execute(row.values(paid=True))
 
     return project
 

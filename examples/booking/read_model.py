@@ -18,7 +18,7 @@ from events import (
     types,
 )
 
-from allsource import Client, Consumer, Context, Notice, SqliteTable
+from allsource import Client, Consumer, Notice, SqliteTable
 from allsource.typed import Recorded
 
 SCHEMA = """
@@ -51,15 +51,13 @@ def projection(client: Client, database: sqlite3.Connection) -> Consumer:
     table = SqliteTable(database)
     prefixes = ["customer-", "show-", "booking-", "note-"]
 
-    @client.consumer(
-        "booking", prefix=prefixes, types=types.event_types(), ordered=True, table=table, notices=True
+    @client.read_model(
+        "booking", table=table, prefix=prefixes, types=types.event_types(), ordered=True, notices=True
     )
     @types.handler
-    async def project(recorded: Recorded[BookingEvent | Notice], context: Context) -> None:
+    async def project(recorded: Recorded[BookingEvent | Notice], connection: sqlite3.Connection) -> None:
         value, event = recorded
-        with database:  # one transaction stores the change and the group's position
-            apply(database, id_in(value.stream if isinstance(value, Notice) else event.stream), value)
-            table.advance(context)
+        apply(connection, id_in(value.stream if isinstance(value, Notice) else event.stream), value)
 
     return project
 

@@ -21,6 +21,7 @@ from contextlib import closing
 from itertools import accumulate, chain, product
 from random import Random
 from statistics import median
+from typing import Protocol
 
 import asyncpg
 
@@ -52,6 +53,10 @@ STATEMENTS = (
 Side = ClientSide | LibrarySide
 
 
+class Writer(Protocol):
+    async def append(self) -> tuple[str, float]: ...
+
+
 def show(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     echo(markdown_table(headings, rows) + "\n")
 
@@ -62,7 +67,7 @@ async def command_rate(side: Side, callers: int, seconds: float) -> float:
     return sum(begin < end <= begin + seconds for end in chain(*ends)) / seconds
 
 
-async def offer(side: Side, schedule: Sequence[float]) -> dict[str, float]:
+async def offer(side: Writer, schedule: Sequence[float]) -> dict[str, float]:
     """Append an event at each of these times. Returns when the append to each stream began."""
     appends, waiting = [], iter(schedule)
 

@@ -434,6 +434,19 @@ class Subscription:
             self._has_capacity.set()
         return source, span
 
+    async def next_joined_span(self, events_max: int) -> Span:
+        """For a single source: the next span, joined with those that are ready until it has `events_max`
+        events. A span with deleted events stays separate."""
+        _, span = await self.next_span()
+        while (
+            self._ready
+            and len(span.events) < events_max
+            and not (span.deleted or self._ready[0][1].deleted)
+        ):
+            _, later = await self.next_span()
+            span = later._replace(first=span.first, events=span.events + later.events)
+        return span
+
     def _deleted_error(self, source: EventSource, span: Span) -> EventsDeleted:
         after = write_cursor({**self._cursor, source: span.next}, self._lineages)
         return _events_deleted(source, span, after)

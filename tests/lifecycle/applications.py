@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from hashlib import sha256
 from itertools import count
@@ -32,7 +33,8 @@ GROUPS: dict[str, dict[str, Any]] = {
     "search": {"poison": "stop", "on_deleted": "raise", "notices": True},
     "model": {"table": True, "poison": "stop", "on_deleted": "skip", "batch": 3, "ordered": True},
 }
-"""The options of each group. The group with notices has a typed handler."""
+"""The options of each group. The group with notices has a typed handler. In a group with a table, the first
+member and every second one after it is a `read_model`."""
 OVER_HTTP = {"mailer": 0, "search": 1}
 """In these groups every second member is an HTTP worker, beginning with the member of this number."""
 SUBSCRIBERS = {
@@ -47,6 +49,18 @@ SUBSCRIBERS = {
 def quotation_of(data: bytes) -> str:
     """What a handler's error says of an event's data. A member cannot recognize it as a quotation."""
     return sha256(data).hexdigest()[:16]
+
+
+class NotingTable(SqliteTable):
+    """Calls the functions in `at_commit` when the transaction of a read model has committed."""
+
+    @asynccontextmanager
+    async def _sql_open(self) -> AsyncIterator[Any]:
+        self.at_commit: list[Callable[[], None]] = []
+        async with super()._sql_open() as opened:
+            yield opened
+        for note in self.at_commit:
+            note()
 
 
 class Member(NamedTuple):
@@ -84,11 +98,13 @@ class Group:
         """The positions and the places of the parked events, as the cluster last reported them."""
         self.database = sqlite3.connect(":memory:")
         self.database.execute("CREATE TABLE effects (key, partition, position)")
-        self._table = SqliteTable(self.database)
+        self._table = NotingTable(self.database)
 
     def start(self, client: Client, wanted: Filter) -> Member:
-        is_http = next(self._started) % 2 == OVER_HTTP.get(self.name) and self._urls()
-        consumer = self._http_worker(wanted) if is_http else self._consumer(client, wanted)
+        turn = next(self._started) % 2
+        make = self._read_model if self.has_table and not turn else self._consumer
+        is_http = turn == OVER_HTTP.get(self.name) and self._urls()
+        consumer = self._http_worker(wanted) if is_http else make(client, wanted)
         self.members.append(Member(wanted, consumer, asyncio.create_task(consumer.run())))
         return self.members[-1]
 
@@ -103,6 +119,22 @@ class Group:
         return client.consumer(
             self.name, prefix=wanted.prefix or None, types=wanted.types, retry=Backoff(1), **options
         )(self._typed() if "notices" in options else handler)
+
+    def _read_model(self, client: Client, wanted: Filter) -> Consumer:
+        options = {key: value for key, value in self.options.items() if key != "batch"}
+        options |= {"table": self._table, "retry": Backoff(1), "on_empty_table": "replay"}
+
+        @client.read_model(self.name, prefix=wanted.prefix or None, types=wanted.types, **options)
+        async def handle(event: Event, connection: sqlite3.Connection) -> None:
+            def note() -> None:
+                self.done.add(key_of(event))
+                self.filters[key_of(event)] = wanted
+
+            for row in self._rows_of([event]):
+                connection.execute("INSERT INTO effects VALUES (?, ?, ?)", row)
+                self._table.at_commit.append(note)
+
+        return handle
 
     def _http_worker(self, wanted: Filter) -> HttpWorker:
         options = {key: value for key, value in self.options.items() if key != "concurrency"}
@@ -144,17 +176,21 @@ class Group:
     async def _handle(self, event: Event, context: Context) -> None:
         await self._handle_batch([event], context)
 
-    async def _handle_batch(self, events: list[Event], context: Context) -> None:
+    def _rows_of(self, events: list[Event]) -> list[tuple[bytes, int, int]]:
+        """The effects of a call, unless it fails."""
         events = [event for event in events if not event.stream.startswith("$")]
         self.reached |= {key_of(event): (event.partition, event.position) for event in events}
         if self.failing & {event.stream for event in events}:
             raise RuntimeError(f"the handler fails on {quotation_of(events[0].data) * (len(events) == 1)}")
+        return [(key_of(event), event.partition, event.position) for event in events]
+
+    async def _handle_batch(self, events: list[Event], context: Context) -> None:
+        rows = self._rows_of(events)
         if self.has_table:
             with self.database:
-                rows = [(key_of(event), event.partition, event.position) for event in events]
                 self.database.executemany("INSERT INTO effects VALUES (?, ?, ?)", rows)
                 self._table.advance(context)
-        self.done |= {key_of(event) for event in events}
+        self.done |= {key for key, _, _ in rows}
 
     def _typed(self) -> Any:
         async def handle(recorded: Any, context: Context) -> None:

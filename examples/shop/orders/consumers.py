@@ -1,6 +1,5 @@
 """What the shop does with its events: `manage.py allsource_worker orders.consumers:ALL`."""
 
-from django.db import transaction
 from django.db.models import F
 
 from allsource.django import DjangoTable, get_client, new_client
@@ -9,13 +8,10 @@ from orders.models import Order, Revenue
 
 client = new_client()
 table = DjangoTable()
-options = {"table": table, "on_empty_table": "raise", "poison": "park", "total_concurrency": 4}
 
 
-@client.consumer("revenue", types=["OrderPlaced", "OrderPaid"], **options)
-@transaction.atomic
-def revenue(event, context):
-    table.advance(context)
+@client.read_model("revenue", table=table, types=["OrderPlaced", "OrderPaid"], poison="park")
+def revenue(event, connection):
     order = event.json()
     Revenue.objects.get_or_create(country=order["country"])
     row = Revenue.objects.filter(country=order["country"])
@@ -25,10 +21,8 @@ def revenue(event, context):
         row.update(paid_cents=F("paid_cents") + order["cents"])
 
 
-@client.consumer("timeouts", types=["PaymentDue"], **options)
-@transaction.atomic
-def timeouts(event, context):
-    table.advance(context)
+@client.read_model("timeouts", table=table, types=["PaymentDue"], poison="park")
+def timeouts(event, connection):
     services.close(event.stream.removeprefix("order-"), Order.Status.EXPIRED)
 
 

@@ -168,6 +168,12 @@ SECTIONS = {
         usual="--rounds 3 --seconds 3",
         quick="--rounds 1 --seconds 0.2 --per-second 20 --idle 0.2 --groups 2",
     ),
+    "read-models": Section(
+        "scripts/bench.py read_models",
+        str.strip,
+        usual="--backlog 20000 --seconds 3",
+        quick="--backlog 10 --groups 2 --per-second 20 --seconds 0.2",
+    ),
     "contexts": Section(
         "scripts/bench.py contexts",
         views.unchanged,

@@ -522,9 +522,10 @@ class PartitionWorker:
             await events.close()
 
         closing = asyncio.create_task(close_at_release())
+        joined_max = self._options.batch if self._options.is_read_model else 0
         try:
             while not self.is_releasing:
-                _, span = await events.next_span()
+                span = await events.next_joined_span(joined_max)
                 if not self.is_releasing:
                     yield span
         except AllsourceError:

@@ -18,8 +18,6 @@ from allsource.client.read_models.tables import TABLE, SqlTable
 
 PARTITIONS_MAX = 64
 """Each takes an advisory lock, of which the server has few."""
-SILENT_S = 5.0
-"""After this time without a response, the calls of a statement go on alone."""
 
 _ASKED = """json_to_recordset(CAST(CAST($2 AS text) AS json))
 AS asked (number integer, claim bigint, start bigint, history text)"""
@@ -116,10 +114,9 @@ class SharedClaims:
             asked = [values for values, served in calls.values() if not served.done()]
             found = defaultdict(list)
             with suppress(Exception):  # whatever the database's library raises
-                async with asyncio.timeout(SILENT_S):
-                    await self._table._sql_prepare()
-                    for row in (await self._table._sql_execute(sql, name, json.dumps(asked))).rows:
-                        found[row[0]].append(row)
+                await self._table._sql_prepare()
+                for row in (await self._table._sql_execute(sql, name, json.dumps(asked))).rows:
+                    found[row[0]].append(row)
             for number, (_, served) in calls.items():
                 if not served.done():
                     served.set_result(found[number])

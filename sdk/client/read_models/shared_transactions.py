@@ -206,7 +206,7 @@ def _blame(call: _Call, index: int, error: BaseException) -> None:
 def _error_of(running: asyncio.Future[None]) -> BaseException | None:
     try:
         running.result()
-    except (Exception, asyncio.CancelledError) as error:
+    except BaseException as error:  # a call of the member raises it
         return error
     return None
 
