@@ -343,6 +343,18 @@ WRONG = {
     ),
     "consumer poison": Wrong(lambda c, v: c.consumer("g", poison=v), "poison", [None, "skip", 1]),
     "consumer table": Wrong(lambda c, v: c.consumer("g", table=v, poison="park"), "table", [object()]),
+    "read_model table": Wrong(
+        lambda c, v: c.read_model("g", table=v)(asyncio.sleep), "needs a", [None, object(), "table"]
+    ),
+    **{
+        f"read_model {name}": Wrong(
+            lambda c, v, name=name: c.read_model(**{"group": "g", "table": None, name: v}), name, [5.5]
+        )
+        for name in (
+            *("group", "prefix", "types", "not_types", "start", "retry"),
+            *("poison", "on_deleted", "notices", "ordered", "on_empty_table"),
+        )
+    },
     "consumer handler": Wrong(lambda c, v: c.consumer("g")(v), "BlockingClient", [print, lambda *_: None]),
     "subscribe on_deleted": Wrong(lambda c, v: c.subscribe(on_deleted=v), "on_deleted", [None, "stop", 1]),
     "scan ordered": Wrong(lambda c, v: c.scan(ordered=v), "ordered", [None, "yes", 1]),

@@ -31,6 +31,7 @@ from allsource.client.consuming.release import Release
 from allsource.client.consuming.retry_reports import RetryReports
 from allsource.client.read_models.last_commit import LastCommit
 from allsource.client.read_models.retrying_table import RetryingTable
+from allsource.client.read_models.shared_claims import SharedClaims
 from allsource.storage.model.history import Fork
 from allsource.storage.model.stream_names.groups import mark_of_group
 from allsource.testing.node import MemoryNode
@@ -332,7 +333,11 @@ async def test_a_role_that_may_not_add_the_lineage_column_needs_it_only_for_a_lo
     with closing(sqlite3.connect(":memory:")) as connection:
         table = Unalterable(connection)
         reports = RetryReports(None, "totals", 0, 1, redact)
-        shared = {"database": Database(table, "totals"), "last": LastCommit()}
+        shared = {
+            "database": Database(table, "totals"),
+            "last": LastCommit(),
+            "claims": SharedClaims(table),
+        }
         assert (
             await RetryingTable(table, Backoff(), Release("totals"), (), reports, **shared).claim(
                 "totals", 0, 1
