@@ -51,7 +51,7 @@ from allsource.client.consuming.shared_state import SharedState
 from allsource.client.consuming.stopping import Stopping
 from allsource.client.consuming.store import Access
 from allsource.client.errors import HandlerFailed, PartitionLost
-from allsource.storage.groups.group_records import discarded_event, newest_deletion, read_definition
+from allsource.storage.groups.group_records import discarded_event, newest_deletion
 from allsource.storage.model.deletion.stored_errors import REMOVED
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -302,7 +302,8 @@ class PartitionWorker:
         self._claim = await self._claimed()
         await persist(partial(self._reports.open, self._claim.generation), self._given_up)
         # After the claim, because a member that widens the filter fences only the claims before it.
-        stored = await persist(lambda: read_definition(self._store, options.group), self._given_up)
+        read = partial(self._shared.definitions.read, self._store, self._given_up)
+        stored = await persist(read, self._given_up)
         if not stored.admits(options.filter, is_ordered=options.ordered):
             raise PartitionLost(f"the filter has changed since {self.source} was assigned")
         self.parking = Parking(

@@ -15,8 +15,11 @@ from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Options
 from allsource.client.consuming.overload import Overload
 from allsource.client.consuming.positions import Positions
+from allsource.client.consuming.retry import RetryAbandoned
+from allsource.storage.groups.group_records import GroupReader, read_definition
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import Event
+from allsource.storage.model.stream_names.group_filter import Definition
 
 EARLY_SAVES_PER_S, EARLY_SAVES_BURST = 100, 20
 """How often a member may save a position as soon as a partition has caught up, which `wait_for` notices."""
@@ -171,6 +174,27 @@ class UncountedFailures:
             raise self._last.pop(events[0].partition)[1]
 
 
+class Definitions:
+    """Lets the claims of a member share their reads of the group's definition."""
+
+    def __init__(self, group: str) -> None:
+        self._group, self._reading = group, asyncio.Lock()
+        self._begun = 0
+        self._last = 0, Definition()
+        """The number of the last read that has succeeded, and its result."""
+
+    async def read(self, store: GroupReader, given_up: asyncio.Event) -> Definition:
+        """The result of a read that begins after this call. Raises `RetryAbandoned`."""
+        earlier = self._begun
+        async with self._reading:
+            if self._last[0] <= earlier:
+                if given_up.is_set():  # in an outage, each claim would wait for all timeouts before it
+                    raise RetryAbandoned
+                self._begun += 1
+                self._last = self._begun, await read_definition(store, self._group)
+            return self._last[1]
+
+
 class SharedState:
     """The shared state of one run of a member."""
 
@@ -182,6 +206,7 @@ class SharedState:
         self.database = positions.database
         self.overload = Overload(options.group)
         self.losses = Losses()
+        self.definitions = Definitions(options.group)
         self.uncounted = UncountedFailures()
         self.histories: dict[int, int] = {}
         """By partition, the history in which the member first met it."""

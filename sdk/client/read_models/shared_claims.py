@@ -18,6 +18,8 @@ from allsource.client.read_models.tables import TABLE, SqlTable
 
 PARTITIONS_MAX = 64
 """Each takes an advisory lock, of which the server has few."""
+GATHER_S = 0.005
+"""A statement waits this long for further calls, because the store's responses spread the claims."""
 
 _ASKED = """json_to_recordset(CAST(CAST($2 AS text) AS json))
 AS asked (number integer, claim bigint, start bigint, history text)"""
@@ -110,6 +112,7 @@ class SharedClaims:
     async def _serve(self, sql: str, name: str) -> None:
         waiting = self._waiting[sql, name]
         while waiting:
+            await asyncio.sleep(GATHER_S)
             calls = {number: waiting.pop(number) for number in sorted(waiting)[:PARTITIONS_MAX]}
             asked = [values for values, served in calls.values() if not served.done()]
             found = defaultdict(list)

@@ -63,6 +63,14 @@ async def several():
     finally:
         db.close()
 
+def read_model():
+    db, table = opened()
+    seen = connect(BlockingClient).read_model("seen", table=table, **options())
+    try:
+        yield seen(lambda event, connection: 1 / event.json()["amount"])
+    finally:
+        db.close()
+
 def clear(connection):
     connection.execute("DELETE FROM seen")
 
@@ -160,6 +168,11 @@ def test_a_rebuild_waits_for_the_events_of_a_new_filter(allsource, monkeypatch, 
         monkeypatch.setenv("TYPES", each)
         allsource("rebuild shop:blocking --clear shop:clear --yes")
     assert query("SELECT * FROM seen") == [(1,), (2,), (3,)]
+
+
+def test_the_command_fails_at_an_event_at_which_workers_would_wait(node, allsource):
+    pay(node, 0)
+    assert "ZeroDivisionError" in allsource("rebuild shop:read_model --clear shop:clear --yes", 1)
 
 
 def test_deleted_events_need_a_flag(node, allsource):

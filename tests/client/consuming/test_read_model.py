@@ -5,6 +5,7 @@ import sqlite3
 from collections import Counter
 from contextlib import asynccontextmanager, closing
 
+import asyncpg
 import pytest
 import sqlalchemy
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -15,6 +16,7 @@ from allsource.client import (
     Client,
     InvalidRequest,
     NewEvent,
+    PostgresTable,
     PsycopgTable,
     SqlAlchemyTable,
     SqliteTable,
@@ -234,6 +236,30 @@ async def test_lost_commits_and_a_crash_of_the_database_lose_no_event(view, clie
         await append(clients, range(8, 40))
         await caught_up(clients)
     assert view.applied == list(range(40))
+
+
+@on_asyncpg
+async def test_a_skip_ends_a_call_that_hangs_and_no_other_event_is_lost(view, clients):
+    def hang(number, connection):
+        hanging.append(number)
+        return asyncio.Event().wait() if number == 0 else None
+
+    hanging, first = [], await clients[0].append("s", NewEvent.json("T", 0))
+    async with running(view.read_model(*clients, hang)):
+        await until(lambda: hanging)
+        await append(clients, range(1, 8))
+        await clients[0].group("g").skip(first.partition, first.first_position)
+        await caught_up(clients)
+    assert view.applied == list(range(1, 8))
+
+
+@on_asyncpg
+async def test_one_connection_is_enough(view, clients, server):
+    await append(clients, range(12))
+    async with asyncpg.create_pool(server.dsn, min_size=1, max_size=1) as pool:
+        async with running(view.read_model(*clients, table=PostgresTable(pool))):
+            await caught_up(clients)
+    assert view.applied == list(range(12))
 
 
 @on_asyncpg
