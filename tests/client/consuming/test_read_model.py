@@ -256,9 +256,11 @@ async def test_a_skip_ends_a_call_that_hangs_and_no_other_event_is_lost(view, cl
 @on_asyncpg
 async def test_one_connection_is_enough(view, clients, server):
     await append(clients, range(12))
-    async with asyncpg.create_pool(server.dsn, min_size=1, max_size=1) as pool:
-        async with running(view.read_model(*clients, table=PostgresTable(pool))):
-            await caught_up(clients)
+    async with (
+        asyncpg.create_pool(server.dsn, min_size=1, max_size=1) as pool,
+        running(view.read_model(*clients, table=PostgresTable(pool))),
+    ):
+        await caught_up(clients)
     assert view.applied == list(range(12))
 
 
