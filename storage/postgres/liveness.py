@@ -140,7 +140,7 @@ class Liveness:
         if not self._overdue():
             return
         with suppress(*all_errors()), untraced():
-            probe, _ = await dial(self._target, {}, writable=False)
+            probe, _ = await dial(self._target, {}, writable=self._target.wants_primary)
             try:
                 async with asyncio.timeout(self._target.number("connect_timeout")):
                     if await self._abort_dead(probe):
@@ -151,10 +151,12 @@ class Liveness:
 
     async def _abort_dead(self, probe: Any) -> bool:
         """Returns whether any connection was dead."""
-        suspects = [each for each in self._overdue() if not await _is_running(probe, each)]
+        began_at = monotonic()
+        suspects = {each for each in self._overdue() if not await _is_running(probe, each)}
         if suspects:
             await asyncio.sleep(_IN_TRANSIT_S)
-        if not (dead := set(suspects).intersection(self._overdue())):
+        # In a pooler's queue, the question can take so long that a later statement is overdue by now.
+        if not (dead := {each for each in suspects & self.watched if each.received_at < began_at}):
             return False
         _log.info("%s: a connection was lost without notice, and is replaced", self._target.description)
         silent_since = max(each.sent_at for each in dead)

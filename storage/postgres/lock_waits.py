@@ -22,6 +22,8 @@ from allsource.storage.postgres.failures import driver
 BRIEF_S = 0.2
 ATTEMPTS = 5
 """How many long attempts fit into the time for which a frozen process may hold a lock."""
+_PAUSES = 3
+"""With only one connection, the pause before an attempt is this many times as long as a brief attempt."""
 
 _END_FROZEN = """
     SELECT pg_terminate_backend(pid) FROM pg_stat_activity
@@ -65,7 +67,7 @@ class LockWaits:
         self._end_frozen = _END_FROZEN.format(
             seconds=frozen_s - self._long_s, table=literal(f"{quoted(schema)}.partitions")
         )
-        self._width = max(1, pool_size // 2)
+        self._width, self._takes_all = max(1, pool_size // 2), pool_size == 1
         self._turns = asyncio.Semaphore(self._width)
         self._callers = 0
 
@@ -77,14 +79,17 @@ class LockWaits:
         self._callers += 1
         try:
             async with self._turns:
+                if self._takes_all:
+                    await asyncio.sleep(_PAUSES * self.brief_s)
                 yield
         finally:
             self._callers -= 1
 
-    def attempt_s(self, *, is_connection_needed: bool) -> float:
+    def attempt_s(self, *, has_other_callers: bool) -> float:
         """The lock timeout of an attempt. It is long unless that would delay another call. A long attempt
         keeps its place in the server's queue, and makes an autovacuum yield to a migration."""
-        return self.brief_s if is_connection_needed or self._callers > self._width else self._long_s
+        delays_others = self._callers > self._width or (self._takes_all and has_other_callers)
+        return self.brief_s if delays_others else self._long_s
 
     async def end_frozen(self, connection: Any) -> None:
         """End the sessions of frozen writers."""

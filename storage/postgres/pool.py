@@ -458,8 +458,7 @@ class Pool:
         while True:
             async with waits.turn(), self.connection(pool) as connection:
                 traffic = _opened(connection).traffic
-                has_others = self._callers > 2  # this call counts twice
-                traffic.expected_s = waits.attempt_s(is_connection_needed=self._size == 1 and has_others)
+                traffic.expected_s = waits.attempt_s(has_other_callers=self._callers > 2)  # it counts twice
                 try:
                     return await attempt(connection, traffic.expected_s)
                 except driver().LockNotAvailableError:

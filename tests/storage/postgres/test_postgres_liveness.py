@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import ExitStack
+from time import monotonic
 
 import pytest
 
@@ -73,6 +74,31 @@ async def test_a_slow_statement_keeps_its_connection(gateway, own_url, checks):
 
         await events._pool.transaction(work)
     assert not any(checks)
+
+
+async def test_a_connection_that_responds_during_a_slow_check_is_kept(own_url, monkeypatch, checks):
+    """In a pooler's queue, the check takes as long as the statement, and the next one is overdue too."""
+    has_responded = asyncio.Event()
+
+    async def is_queued(_, traffic):
+        await has_responded.wait()
+        await until(lambda: traffic.is_overdue(monotonic()))
+        return False
+
+    async def work(connection):
+        await connection.execute("SELECT pg_sleep(1)")
+        has_responded.set()
+        while not checks:
+            await connection.execute("SELECT pg_sleep(1)")
+
+    async with asyncio.timeout(DEADLINE_S), Patient(own_url) as events:
+        await events._stop_background_work()
+        async with events._pool.connection() as connection:
+            monkeypatch.setattr(liveness, "SILENT_S", 0.05)
+            monkeypatch.setattr(liveness, "_is_running", is_queued)
+            monkeypatch.setattr(liveness, "_RECHECK_S", DEADLINE_S)
+            await work(connection)
+    assert checks == [False]
 
 
 async def test_the_locks_of_a_dead_connection_are_released(postgres_server, own_url):
