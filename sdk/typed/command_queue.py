@@ -86,6 +86,12 @@ class CommandQueue:
             while self._waiters:
                 self._waiters.popleft()[0].set()
 
+    def end_contention(self) -> None:
+        """Like `give_up`, for an item's queue. Later attempts do not wait either."""
+        with _mutex:
+            _contended_until.pop(self._key, None)
+            self.give_up()
+
     def _admit(self, is_shared: bool) -> bool:
         """Count an attempt as running, if it can begin now."""
         if self._running and not (is_shared and self._is_shared):

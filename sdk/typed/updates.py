@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, replace
 from typing import Any, Generic, TypeAlias, TypeVar
 
@@ -91,18 +92,19 @@ async def update(
 
     `matched_by` returns the items of the query that a decision's own events match. Commands that read and
     write the same item always conflict, so after one conflict, later commands wait for that item at once.
+    That ends with the first of them that does not write the item.
     """
     whole_number("attempts", attempts)
     key, conflicts, uncounted = (runner.store_id, stream), 0, 0
-    # In one order, which prevents deadlocks.
-    item_keys = {match: (runner.store_id, tag_of(stream), match) for match in sorted(set(query))}
+    items = sorted(set(query))  # one order prevents deadlocks
+    contention = _Contention(runner, stream, items, matched_by)
     while True:
         queues: list[command_queue.CommandQueue] = []
-        is_shared = bool(query) and uncounted < 2
+        is_shared, decision = bool(query) and uncounted < 2, None
         try:
-            for item_key in item_keys.values():
-                if uncounted == 1 or command_queue.is_contended(item_key):
-                    queues.append(await command_queue.enter(item_key, runner.new_waiter, is_shared=False))
+            await contention.enter()
+            for match in items if uncounted == 1 else ():
+                queues.append(await command_queue.enter((key, match), runner.new_waiter, is_shared=False))
             queues.append(await command_queue.enter(key, runner.new_waiter, is_shared=is_shared))
             if isinstance(loaded := await load(), AppendResult):
                 return loaded
@@ -111,8 +113,7 @@ async def update(
             try:
                 return await _store(base, stream, append, decision, expectation)
             except (WrongExpectedVersion, ConditionFailed):
-                for match in matched_by(decision):
-                    command_queue.note_conflict(item_keys[match])
+                contention.note_conflict(decision)
                 if is_shared and queues[-1].has_overlap:
                     uncounted += 1
                     continue
@@ -122,11 +123,49 @@ async def update(
         except (Unavailable, OutcomeUnknown):
             for queue in queues:
                 queue.give_up()
+            decision = None
             raise
         finally:
             for queue in reversed(queues):
                 queue.leave()
+            contention.leave(decision)
         await runner.sleep(backoff_s(conflicts - 1, _FIRST_WAIT_S, _LONGEST_WAIT_S, random.random()))
+
+
+class _Contention:
+    """The turns of one command at the contended items of its query."""
+
+    def __init__(
+        self,
+        runner: Runner,
+        stream: str,
+        items: Sequence[Match],
+        matched_by: Callable[[Decision[Any]], Iterable[Match]],
+    ) -> None:
+        self._runner, self._matched_by = runner, matched_by
+        self._keys = {match: (runner.store_id, tag_of(stream), match) for match in items}
+        self._held: dict[Match, command_queue.CommandQueue] = {}
+
+    async def enter(self) -> None:
+        for match, key in self._keys.items():
+            if command_queue.is_contended(key):
+                self._held[match] = await command_queue.enter(key, self._runner.new_waiter, is_shared=False)
+
+    def note_conflict(self, decision: Decision[Any]) -> None:
+        for match in self._matched_by(decision):
+            command_queue.note_conflict(self._keys[match])
+
+    def leave(self, decision: Decision[Any] | None) -> None:
+        """End the attempt, and the contention of each item that its decision does not write."""
+        written: set[Match] = set()
+        if self._held and decision is not None:
+            with suppress(Exception):  # the append has raised it
+                written.update(self._matched_by(decision))
+        while self._held:
+            match, queue = self._held.popitem()
+            if match not in written:
+                queue.end_contention()
+            queue.leave()
 
 
 async def _decision_of(decided: Any) -> Decision[Any]:

@@ -150,6 +150,23 @@ async def test_updates_that_share_an_item_decide_side_by_side_after_a_conflict(b
         await asyncio.gather(*[orders.update("{t}s", Match(["rules"]), decide) for _ in range(3)])
 
 
+@pytest.mark.parametrize("outcome", ["nothing", "a refusal"])
+async def test_updates_stop_waiting_for_an_item_after_one_that_does_not_write_it(base, outcome):
+    orders, all_decide, decisions = Typed(base, order_types()), asyncio.Barrier(3), []
+    await conflict(orders, Match(["course"]), "course")
+
+    async def decide(_):
+        decisions.append(1)
+        await (all_decide.wait() if len(decisions) > 1 else asyncio.sleep(0))
+        if outcome == "a refusal":
+            raise LookupError
+
+    async with asyncio.timeout(DEADLINE_S / 2):
+        updates = [orders.update("{t}s", Match(["course"]), decide) for _ in range(4)]
+        await asyncio.gather(*updates, return_exceptions=True)
+    assert len(decisions) == 4
+
+
 def test_old_conflicts_are_forgotten(monkeypatch):
     monkeypatch.setattr(command_queue, "CONTENDED_S", 0)
     for key in range(10):
