@@ -170,6 +170,8 @@ class PartitionWorker:
         self._is_stopping = False
         self._waits_at = 0
         """The position of the last event that was recorded as holding back the partition."""
+        self._waits_until = 0
+        """No event is queued until this position is handled, because a successor would repeat it."""
         self._stream_queues: dict[str, deque[Event]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._handle = handle
@@ -231,6 +233,7 @@ class PartitionWorker:
         """Record soon that the member stops. However its process ends then, that is not a crash."""
         self._is_stopping = True
         self.progress.changed.set()
+        self._is_save_due.set()
 
     def endings(self) -> list[tuple[int, MarksIn]]:
         """The partition and the mark that end an unfinished attempt. Any thread may ask."""
@@ -382,6 +385,7 @@ class PartitionWorker:
     async def _record_wait(self, event: Event, failure: HandlerFailed) -> None:
         """The advice is to skip the event, so it becomes a failure only after all earlier events."""
         self._isolation.unchecked.discard(self)
+        self._waits_until = max(self._waits_until, event.position)
         if self._options.concurrency == 1:
             self.progress.report(event.position - 1)  # the earlier events of its batch are handled
         if self._waits_at == event.position or self.progress.position < event.position - 1:
@@ -592,6 +596,8 @@ class PartitionWorker:
     def _is_queue_full(self) -> bool:
         """Whether the next event must wait. The byte budget never leaves an allowed call unused."""
         concurrency, total = self._options.concurrency, self._options.total_concurrency
+        if self.progress.position < self._waits_until:
+            return True
         if self._queued_bytes >= self._stage_bytes:
             return self._queued >= min(concurrency, total or concurrency)
         return self._queued >= concurrency * AHEAD

@@ -71,6 +71,22 @@ async def test_the_group_is_stuck_at_the_event_until_a_skip(client, options):
     assert handler.attempts == [1, 2]
 
 
+async def test_other_streams_do_not_run_ahead_of_the_event(client):
+    """Each new member would repeat their events."""
+    handler = Handler()
+    neighbour = next(f"n-{n}" for n in range(99) if partition_of(f"n-{n}", 2) == 0)
+    await append(client, HERE, "bad")
+    async with running(handler.member(client, retry=Backoff(1, 0.001, 0.001), concurrency=4)):
+        await until(lambda: len(handler.attempts) >= 2)
+        await append(client, neighbour, "ahead")
+        before = len(handler.attempts)
+        await client.group("g").wait_for(await append(client, ELSEWHERE, "other"), timeout_s=DEADLINE_S)
+        await until(lambda: len(handler.attempts) >= before + 3)
+        handler.error = None
+        await client.group("g").caught_up(timeout_s=DEADLINE_S)
+    assert handler.handled == ["other", "bad", "ahead"]
+
+
 async def test_the_event_is_attempted_until_it_succeeds(client):
     handler = Handler()
     await append(client, HERE, "bad", "after")
