@@ -167,7 +167,6 @@ class BlockingConsumer(Generic[_H]):
         self._declared: tuple[tuple[Any, ...], dict[str, Any]] = (), {}
         self._owes_stop = False
         """Whether `stop` was called, and no loop has passed that on yet."""
-        self._running: asyncio.Task[None] | None = None
 
     def _copy_on(self, client: BlockingClient) -> BlockingConsumer[_H]:
         """The same handler with the same options, as a consumer of another client."""
@@ -192,8 +191,7 @@ class BlockingConsumer(Generic[_H]):
         async def start() -> asyncio.Task[None]:
             START_GREENLET.set(starter)
             await self._pass_on_stop()
-            self._running = asyncio.create_task(self._consumer.run())
-            return self._running
+            return asyncio.create_task(self._consumer.run())
 
         async def end() -> None:
             await asyncio.shield(running)  # the consumer keeps running if this wait is interrupted
@@ -227,15 +225,6 @@ class BlockingConsumer(Generic[_H]):
         """Finish the events in progress, and let `run` return."""
         self._owes_stop = True
         self._thread.finish(self._pass_on_stop())
-
-    def _cancel(self) -> None:
-        """Cancel `run`, and wait until the member has left. The handlers' threads keep running."""
-
-        async def cancel() -> None:
-            if self._running is not None and self._running.cancel():
-                await asyncio.wait([self._running])
-
-        self._thread.finish(cancel())
 
     async def _pass_on_stop(self) -> None:
         if self._owes_stop:

@@ -238,10 +238,12 @@ class _Worker:
         if reason:
             self._log.info("worker stopping", reason=reason)
         self._set(self._stop)
-        recording = threading.Timer(BLOCKED_S, record_stop, [self._jobs])
+        recording = threading.Timer(min(BLOCKED_S, self._timeout_s), record_stop, [self._jobs])
         recording.daemon = True
         recording.start()
         self._bound_stop(reason)
+        if self._exit_at is not None:  # a blocking handler still runs, and its member has not left
+            recording.join(min(BLOCKED_S, self._exit_at - time.monotonic()))
         recording.cancel()
 
     def _bound_stop(self, reason: str) -> None:

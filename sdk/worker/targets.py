@@ -6,7 +6,6 @@ and use libraries that refuse to work inside a loop, as Django's ORM does.
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import (
@@ -41,12 +40,7 @@ class Job(NamedTuple):
 
     async def run(self) -> None:
         """Run the job, in a thread if it blocks."""
-        try:
-            await self._call(self.value.run)
-        except asyncio.CancelledError:
-            if isinstance(self.value, BlockingConsumer):  # its thread has not noticed
-                await in_own_thread(self.value._cancel)
-            raise
+        await self._call(self.value.run)
 
     async def stop(self) -> None:
         """Let `run` finish its work in progress and return."""

@@ -303,6 +303,30 @@ def test_a_stop_is_no_crash_whatever_the_handler_does(node, tmp_path, kind):
 
 
 @pytest.mark.process
+def test_a_member_keeps_its_partition_while_its_blocking_handler_runs(node, tmp_path):
+    """A successor would handle the same events beside it."""
+    source = dedent(f"""
+        import contextlib, os, time
+        from allsource import BlockingClient
+        client = BlockingClient({node.address!r}, secret=os.environ["ALLSOURCE_SECRET"], timeout_s=60)
+        @client.consumer("billing")
+        def bill(event, context):
+            print("billing", flush=True)
+            time.sleep(600)
+        @contextlib.contextmanager
+        def factory():
+            try:
+                yield bill
+            finally:
+                print(client.group("billing").state().partitions[0].member, flush=True)
+    """)
+    with started(tmp_path, source, "shop:factory", "--stop-timeout", "50ms", secret=node.secret) as process:
+        assert process.stdout.readline() == "billing\n"
+        process.terminate()
+        assert process.stdout.readline() not in ("", "\n", "None\n")
+
+
+@pytest.mark.process
 def test_the_log_outlasts_an_application_that_configures_logging(tmp_path):
     source = """
         import logging.config
