@@ -32,11 +32,11 @@ async def main() -> None:
             print(f"refused: expected {error.details['expected']}, got {error.details['actual']}")
 
         # Without aggregates: append and read. One atomic append can span streams that share a {tag}.
-        await events.append_to_stream("order-2", [NewEvent.json("OrderPlaced", {"total": 7})], "no_stream")
+        await events.append("order-2", [NewEvent.json("OrderPlaced", {"total": 7})], "no_stream")
         for event in await events.read_stream("order-1"):
             print(event.version, event.type, event.json())
         print([info.stream for info in await events.list_streams(prefix="order-")])
-        print([event.stream async for event in events.read_all(types=["OrderPlaced"])])
+        print([event.stream async for event in events.scan(types=["OrderPlaced"])])
 
 
 asyncio.run(main())

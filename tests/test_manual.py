@@ -77,7 +77,18 @@ def test_the_pages_for_a_first_service_stay_within_their_word_budget() -> None:
     first = page("README").split("\n## ")[1]
     words = {name: len(page(name).split()) for name in re.findall(r"\]\(([\w/-]+)\.md\)", first)}
     assert {"guides/commands", "guides/read-models", "operating/production"} <= words.keys()
-    assert sum(words.values()) <= 8000, words
+    assert sum(words.values()) <= 7000, words
+
+
+def words_of(*paths: Path) -> int:
+    return sum(len(path.read_text().split()) for path in paths)
+
+
+def test_the_readme_and_the_manual_stay_within_their_word_budgets() -> None:
+    """When this fails, cut what another page already says."""
+    assert words_of(README) < 850
+    assert words_of(*DOCS.glob("guides/*.md"), *DOCS.glob("operating/*.md")) <= 56_000
+    assert words_of(*MANUAL) <= 156_000
 
 
 @pytest.mark.tooling
@@ -109,19 +120,41 @@ def test_the_pages_that_source_files_name_exist() -> None:
     assert missing == []
 
 
+def example_programs() -> list[str]:
+    blocks = [block for path in (README, *MANUAL) for block in fenced(path.read_text(), "python")]
+    return blocks + [path.read_text() for path in (ROOT / "examples").rglob("*.py")]
+
+
 def test_examples_import_only_the_documented_modules() -> None:
     table = page("reference/python").partition("| import from |")[2].partition("\n\n")[0]
     public = set(re.findall(r"`(allsource[\w.]*)`", table))
-    programs = [block for path in (README, *MANUAL) for block in fenced(path.read_text(), "python")]
-    programs += [path.read_text() for path in (ROOT / "examples").rglob("*.py")]
     imported = {
         node.module
-        for program in programs
+        for program in example_programs()
         for node in ast.walk(ast.parse(program))
         if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("allsource")
     }
     assert "allsource" in imported
     assert imported <= public
+
+
+def test_no_example_lets_a_failing_handler_stop_its_worker() -> None:
+    """`poison` is `"stop"` unless a call of `consumer` says otherwise."""
+    calls = [
+        node
+        for program in example_programs()
+        for node in ast.walk(ast.parse(program))
+        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(".consumer")
+    ]
+    assert len(calls) > 10
+    assert [text for text in map(ast.unparse, calls) if not re.search("poison='(wait|park)'", text)] == []
+
+
+def test_examples_use_no_synonym() -> None:
+    synonyms = re.findall(r"^\| `(.+?)`", page("reference/python").partition("\n## Synonyms\n")[2], re.M)
+    assert "get_mark" in synonyms
+    programs = "".join(example_programs())
+    assert [name for name in synonyms if re.search(rf"\b{name}\(", programs)] == []
 
 
 def test_the_commands_that_pages_name_exist() -> None:

@@ -110,6 +110,33 @@ def test_an_example_becomes_a_code_block_and_a_public_name_a_link() -> None:
     )
 
 
+def test_a_method_links_to_its_own_entry_and_an_unindented_example_is_code() -> None:
+    assert markdown("See `Client.find`, or `append`::\n\n    find()", "Typed") == (
+        "See [`Client.find`](client.md#clientfind), or `append`:\n\n```python\nfind()\n```"
+    )
+
+
+def entry_of(name: str) -> str:
+    text = "".join(path.read_text() for path in python_reference.FOLDER.iterdir())
+    return text.partition(f"# `{name}`\n")[2].partition("\n#")[0]
+
+
+def test_a_signature_is_left_out_only_if_the_client_has_the_same_parameters() -> None:
+    same = entry_of("EventStreamRepository.read_tag")
+    assert "def read_tag(" not in same
+    assert "with `limit=1000` by default, and returns `TagEventList`" in same
+    assert "async def append(\n    *appends" in entry_of("EventStreamRepository.append")
+
+
+def test_the_entry_of_a_synonym_names_the_one_to_use() -> None:
+    table = page("reference/python").partition("\n## Synonyms\n")[2]
+    rows = re.findall(r"^\| `(.+)` \| `(.+)` \|$", table, re.MULTILINE)
+    assert ("get_mark", "read_mark") in rows
+    for synonym, preferred in rows:
+        entry = entry_of(synonym) or entry_of(f"EventStreamRepository.{synonym}")
+        assert re.search(rf"(Prefer |Another name for \[)`{preferred}\b", entry), synonym
+
+
 def parameters_by_call(cls: type) -> dict[str, list[tuple[str, object, object]]]:
     calls = [name for name in dir(cls) if name == "__init__" or not name.startswith("_")]
     return {

@@ -141,8 +141,8 @@ INTERNAL = {
     "StoredBatch": "__init__",
     "StreamInfo": "beginning_at",
     "Subscription": "__init__ pause resume rest go_on batch_of history_of passed next_unless_closed "
-    "next_unpassed next_span next_delivery passed_event passed_events passed_all on_waiting "
-    "separates_deleted counts_all_deleted trusts_cursor held_bytes_max",
+    "next_unpassed next_span next_delivery next_joined_span passed_event passed_events passed_all "
+    "on_waiting separates_deleted counts_all_deleted trusts_cursor held_bytes_max",
     "TypedSubscription": "__init__",
     "UnreadableEvent": "__init__",
 }
@@ -152,11 +152,22 @@ only the library instantiates."""
 MIRRORS = ("BlockingClient", "BlockingRepository")
 """Classes that repeat the methods of another class without `await`. The pages do not list them again."""
 
+COUNTERPARTS = {
+    "BlockingAggregate": "Aggregate",
+    "BlockingTyped": "Typed",
+    "EventStreamRepository": "Client",
+}
+"""For a class, another one with calls of the same names. A link replaces a signature that would repeat the
+other's."""
+
 INSTANTIATED = ("Backoff", "Decision", "Mark", "RetentionPolicy", "StreamAppend", "Timer")
 """The records that applications create, for which the defaults of the fields matter."""
 
-FIXTURES = ("allsource_client", "allsource_node")
-"""A test names them and never calls them, so their signatures are left out."""
+WITHOUT_SIGNATURE = ("allsource_client", "allsource_node", "connect")
+"""Functions whose signatures are left out. A test never calls a fixture, and `connect` repeats `Client`."""
+
+AMBIGUOUS = ("append", "working")
+"""Functions of `allsource.django`. On any other page, these words mean a method, and get no link."""
 
 PAGE_OF = {name: stem for stem, page in PAGES.items() for name in page.names.split()}
 
@@ -279,23 +290,28 @@ def anchor(name: str) -> str:
 
 
 def linked(text: str, owner: str) -> str:
-    """The text with a link from the first mention of each other public name."""
-    seen = {owner}
+    """The text with a link from the first mention of each other public name, or of its method."""
+    seen: set[str] = set()
 
     def link(match: re.Match[str]) -> str:
-        name = match[1]
-        if name in seen or name not in PAGE_OF:
+        name, member = match.groups()
+        if name not in PAGE_OF or name == owner or (name in AMBIGUOUS and PAGE_OF[name] != PAGE_OF[owner]):
             return match[0]
-        seen.add(name)
+        target = f"{name}.{member}" if member in methods(name) else name
+        if target in seen:
+            return match[0]
+        seen.add(target)
         page = "" if PAGE_OF[name] == PAGE_OF[owner] else f"{PAGE_OF[name]}.md"
-        return f"[{match[0]}]({page}#{anchor(name)})"
+        return f"[{match[0]}]({page}#{anchor(target)})"
 
-    return re.sub(r"(?<!`)`(\w+)(?:\.\w+)?`(?!`)", link, text)
+    return re.sub(r"(?<!`)`(\w+)(?:\.(\w+))?`(?!`)", link, text)
 
 
 def markdown(docstring: str | None, owner: str) -> str:
     """A docstring as Markdown. An indented block after `::` is a Python example."""
-    parts = re.split(r"::\n\n((?:(?: {4}.*)?\n)+)", inspect.cleandoc(docstring or "") + "\n")
+    text = inspect.cleandoc(docstring or "") + "\n"
+    # An example that is all the text after the first line has lost its indentation.
+    parts = re.split(r"::\n\n((?:(?: {4}.*)?\n)+|(?s:.+))", text)
     parts[::2] = [linked(prose, owner) for prose in parts[::2]]
     parts[1::2] = [f":\n\n```python\n{textwrap.dedent(code).strip()}\n```\n\n" for code in parts[1::2]]
     return "".join(parts).strip()
@@ -361,6 +377,14 @@ def members(name: str) -> dict[str, Attribute | Callable[..., Any]]:
     return {key: value for key, value in by_name.items() if not key.startswith("_") and key not in hidden}
 
 
+@functools.cache
+def methods(name: str) -> dict[str, Callable[..., Any]]:
+    """The methods that have an entry under this name."""
+    if not inspect.isclass(lookup(name)) or name in MIRRORS:
+        return {}
+    return {key: member for key, member in members(name).items() if not isinstance(member, Attribute)}
+
+
 def constructor(name: str) -> Callable[..., Any] | None:
     """The class's handwritten constructor. That of a named tuple or a dataclass only repeats its fields."""
     cls = lookup(name)
@@ -392,20 +416,51 @@ def field_defaults(cls: type) -> dict[str, Any]:
 # -- pages
 
 
+def changed_defaults(function: Callable[..., Any], other: Callable[..., Any]) -> list[str] | None:
+    """The defaults in which a function's parameters differ from another's. None if they differ in more."""
+    own, others = ([text.partition(" = ") for text in parameter_texts(each)] for each in (function, other))
+    if not own or [text for text, _, _ in own] != [text for text, _, _ in others]:
+        return None
+    pairs = zip(own, others, strict=True)
+    return [f"`{one[0].partition(':')[0]}={one[2]}`" for one, another in pairs if one != another]
+
+
+def comparison(name: str, function: Callable[..., Any], owner: str) -> str:
+    """A sentence to replace a method's signature, if its counterpart has the same parameters."""
+    other = methods(COUNTERPARTS[owner]).get(name) if owner in COUNTERPARTS else None
+    if other is None or (defaults := changed_defaults(function, other)) is None:
+        return ""
+    text = f"Takes the arguments of `{COUNTERPARTS[owner]}.{name}`"
+    if defaults:
+        text += f", with {' and '.join(defaults)} by default"
+    if returned(function) != returned(other):
+        text += f", and returns `{returned(function)}`"
+    return f"{text}."
+
+
 def function_entry(name: str, function: Callable[..., Any], owner: str) -> Iterator[str]:
+    docstring = inspect.getdoc(function) or ""
+    if sentence := comparison(name, function, owner):
+        mention = f"`{COUNTERPARTS[owner]}.{name}`"
+        adds_nothing = mention in docstring and sentence.endswith(f"{mention}.")
+        yield markdown(docstring if adds_nothing else f"{docstring}\n\n{sentence}", owner)
+        return
     is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
     opening = f"{'async ' * is_async}def {name}"
     binding = inspect.getattr_static(lookup(owner), name, None)
     if isinstance(binding, classmethod | staticmethod):
         opening = f"@{type(binding).__name__}\n{opening}"
-    if name not in FIXTURES:
+    if name not in WITHOUT_SIGNATURE:
         yield signature(opening, function, f" -> {returned(function)}")
-    yield markdown(inspect.getdoc(function), owner)
+    yield markdown(docstring, owner)
 
 
 def class_entry(name: str) -> Iterator[str]:
     cls, create = lookup(name), constructor(name)
-    if create is not None:
+    if cls.__name__ != name:
+        yield linked(f"Another name for `{cls.__name__}`, which is the one to use.", name)
+        return
+    if create is not None and name != "BlockingClient":  # its docstring refers to `Client`
         yield signature(f"class {name}", create)
     if cls.__base__.__name__ in PAGE_OF:
         yield linked(f"A subclass of `{cls.__base__.__name__}`.", name)

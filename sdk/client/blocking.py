@@ -303,7 +303,7 @@ class BlockingClient(Blocking):
         )
         self._thread = LazyThread(self._target._reconnect, self._target.close, max(timeout_s, _STALL_S_MIN))
 
-    connect = constructor(__init__, "The same as `BlockingClient(...)`.")
+    connect = constructor(__init__, "Prefer `BlockingClient(...)`, which is the same.")
 
     def open(self) -> None:
         """Connect now instead of at the first use; raises as `Client.open` does."""

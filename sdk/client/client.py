@@ -2,7 +2,7 @@
 
 ::
 
-    async with Client.connect(["127.0.0.1:7101"], secret=secret) as client:
+    async with Client(["127.0.0.1:7101"], secret=secret) as client:
         result = await client.append("account-1", NewEvent.json("Opened", {"owner": "Ada"}), "no_stream")
         async for event in client.stream("account-1"):
             print(event.version, event.type, event.json())
@@ -167,7 +167,8 @@ class Client(ClientWrites):
         self._is_closed = False
 
     connect = constructor(
-        __init__, "The same as `Client(...)`. It does not connect: use `async with` or `open()`."
+        __init__,
+        "Prefer `Client(...)`, which is the same. Neither connects before `async with` or `open()`.",
     )
 
     async def open(self) -> None:
@@ -286,7 +287,7 @@ class Client(ClientWrites):
         """Make a function the handler of a consumer group. The group's members share the events, and each
         stream is handled in order::
 
-            @client.consumer("billing", types=["OrderPaid"], concurrency=16)
+            @client.consumer("billing", types=["OrderPaid"], concurrency=16, poison="wait")
             async def bill(event: Event, context: Context) -> None: ...
 
             await bill.run()

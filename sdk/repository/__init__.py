@@ -5,7 +5,7 @@
     from allsource import NewEvent, open_repository
 
     async with open_repository(os.environ["EVENTS"]) as events:
-        await events.append_to_stream("order-1", NewEvent.json("OrderPlaced", {"total": 5}))
+        await events.append("order-1", NewEvent.json("OrderPlaced", {"total": 5}))
 
 A program that uses only this API can move from an embedded store (`memory://`, `rocksdb:`, `postgresql:`)
 to a cluster (`allsource:`) by changing the address. Its calls take the arguments of a `Client`'s, and its

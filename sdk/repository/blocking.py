@@ -22,7 +22,7 @@ class BlockingRepository(Blocking):
     """`EventStreamRepository` without `await`. Many threads may use it::
 
     with BlockingRepository("rocksdb:///var/lib/shop") as events:
-        events.append_to_stream("order-1", NewEvent.json("OrderPlaced", {"total": 5}))
+        events.append("order-1", NewEvent.json("OrderPlaced", {"total": 5}))
     """
 
     _target: EventStreamRepository

@@ -463,7 +463,7 @@ class EventTypes(Generic[V]):
     ) -> Callable[[Any, X], Any]:
         """A decorator that makes a consumer group's handler take `Recorded` instead of events::
 
-            @client.consumer("billing", types=types.event_types(OrderPaid))
+            @client.consumer("billing", types=types.event_types(OrderPaid), poison="wait")
             @types.handler
             async def bill(order: Recorded[OrderPaid], context: Context) -> None: ...
 

@@ -326,7 +326,7 @@ class EventStreamRepository(ABC):
     async def append_to_stream(
         self, entity_id: str, events: Events, expected_version: Expectation = "any"
     ) -> AppendResult:
-        """Append one event or several to one stream; see `append`."""
+        """Prefer `append`, which takes these arguments too."""
         return await self.append(StreamAppend(entity_id, events, expected_version))
 
     async def append(
@@ -873,7 +873,7 @@ class EventStreamRepository(ABC):
         raise NotImplementedError
 
     async def get_mark(self, partition: int, name: str) -> Mark | None:
-        """Return a mark of a partition, or None if it was never set."""
+        """Prefer `read_mark`. This form returns None for a mark that was never set."""
         return await self._find_mark(partition, name, "")
 
     async def read_mark(
@@ -996,7 +996,7 @@ class EventStreamRepository(ABC):
     def read_all(
         self, *, types: Types = (), since: datetime | None = None, until: datetime | None = None
     ) -> AsyncGenerator[Event, None]:
-        """`scan` of all partitions."""
+        """Prefer `scan`, which takes these arguments too."""
         return self.scan(types=types, since=since, until=until)
 
     def scan(
@@ -1068,7 +1068,7 @@ class EventStreamRepository(ABC):
     # -- stream metadata
 
     async def get_stream_info(self, entity_id: str) -> StreamInfo:
-        """Return a stream's metadata. Raises `NotFound`."""
+        """Prefer `stream_info`, which returns the same."""
         return await self._stream_info(EntityId(entity_id))
 
     async def stream_info(
@@ -1088,7 +1088,7 @@ class EventStreamRepository(ABC):
     async def _stream_info(self, stream: EntityId) -> StreamInfo: ...
 
     async def get_watermark(self, entity_id: str) -> int:
-        """The version up to which the stream is durable; raises `NotFound`."""
+        """Prefer `stream_info`. This form returns only its `current_version`."""
         return (await self.get_stream_info(entity_id)).current_version
 
     async def verify_gapless(self, entity_id: str) -> bool:
@@ -1105,7 +1105,7 @@ class EventStreamRepository(ABC):
     async def get_streams_by_partition(
         self, partition: int, *, prefix: str = "", after: str = "", limit: int | None = 1000
     ) -> list[StreamInfo]:
-        """List up to `limit` streams (None: all) of a partition after `after`, in UTF-8 byte order."""
+        """Prefer `list_streams`, which takes these arguments too."""
         partition = checked_partition(partition, self.partition_count)
         return await self.list_streams(partition=partition, prefix=prefix, after=after, limit=limit)
 

@@ -61,9 +61,10 @@ async def follow(session, capsys):
         assert capsys.readouterr().out.splitlines() == re.findall(r"print\(.*\)  # (.*)", session)
         client = names["client"]
         assert [timer.stream async for timer in client.scan_timers(prefix="order-")] == ["order-2"]
-        await names["register"](client, 8, "ada@example.com")
-        with pytest.raises(ValueError, match="taken"):
-            await names["register"](client, 9, "Ada@example.com")
+        await names["register"](client, "8", "ada@example.com")
+        for other in ("9", "{9}", "a{}b", "}{"):
+            with pytest.raises(ValueError, match="taken"):
+                await names["register"](client, other, "Ada@example.com")
     finally:
         if "blocking" in names:
             names["blocking"].close()
