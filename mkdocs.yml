@@ -123,7 +123,7 @@ nav:
       - PostgreSQL: reference/postgresql.md
       - Nodes on PostgreSQL: reference/postgresql-nodes.md
       - Web console: reference/console.md
-      - Releases 0.1 to 0.3: reference/early-releases.md
+      - Early releases: reference/early-releases.md
       - Benchmarks: reference/benchmarks.md
       - Native protocol: source/cluster/protocol/PROTOCOL.md
   - Python API:

@@ -16,6 +16,8 @@ from allsource.cli.targets import target_options
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "cli.md"
 WIDTH = 100
+REPEATED_WORDS_MAX = 8
+"""A longer description of an option is printed only for the first command that has it."""
 
 INTRODUCTION = """\
 # Command line
@@ -44,12 +46,25 @@ def context_of(command: click.Command, name: str, parent: click.Context | None =
     )
 
 
-def help_of(command: click.Command, context: click.Context) -> str:
+def described_once(option: click.Parameter, path: str, first_paths: dict[str, str]) -> click.Parameter:
+    """The option, with a pointer in place of a long description that an earlier command has."""
+    if not isinstance(option, click.Option) or option.hidden or not option.help:
+        return option
+    first = first_paths.setdefault(f"{option.opts} {option.help}", path)
+    if first == path or len(option.help.split()) <= REPEATED_WORDS_MAX:
+        return option
+    shortened = copy(option)
+    shortened.help = f"As in `{first}`."
+    return shortened
+
+
+def help_of(command: click.Command, context: click.Context, first_paths: dict[str, str]) -> str:
     """The command's help. A link replaces the connection options, unless it describes them differently."""
     records = [option.get_help_record(context) for option in CONNECTION.params]
     shared = [option for option in command.params if option.get_help_record(context) in records]
     shown = copy(command)
-    shown.params = [option for option in command.params if option not in shared]
+    path = context.command_path.removeprefix("allsource ")
+    shown.params = [described_once(one, path, first_paths) for one in command.params if one not in shared]
     shown.add_help_option = context.parent is None
     text = f"```text\n{shown.get_help(context)}\n```\n"
     if len(shared) == len(records):
@@ -58,17 +73,19 @@ def help_of(command: click.Command, context: click.Context) -> str:
     return f"{text}\nTakes these [connection options](#connection-options): {names}.\n" if shared else text
 
 
-def sections(command: click.Command, name: str, parent: click.Context | None = None) -> Iterator[str]:
+def sections(
+    command: click.Command, name: str, first_paths: dict[str, str], parent: click.Context | None = None
+) -> Iterator[str]:
     """The help of a command, followed by that of its subcommands."""
     context = context_of(command, name, parent)
     level = "###" if parent and parent.parent else "##"
-    yield f"{level} `{context.command_path}`\n\n{help_of(command, context)}"
+    yield f"{level} `{context.command_path}`\n\n{help_of(command, context, first_paths)}"
     if isinstance(command, click.Group):
         for child in command.list_commands(context):
             subcommand = command.get_command(context, child)
             assert subcommand is not None
             if not subcommand.hidden:
-                yield from sections(subcommand, child, context)
+                yield from sections(subcommand, child, first_paths, context)
 
 
 def reference() -> str:
@@ -76,7 +93,7 @@ def reference() -> str:
     options = context.make_formatter()
     CONNECTION.format_options(context, options)
     introduction = INTRODUCTION.format(options=options.getvalue().rstrip())
-    return "\n".join([introduction, *sections(cli, "allsource")])
+    return "\n".join([introduction, *sections(cli, "allsource", {})])
 
 
 if __name__ == "__main__":
