@@ -35,7 +35,7 @@ SMOKE_TESTS = (
     "tests/config/test_load.py",
     "tests/node/http/test_http_reference.py",
     "tests/node/observe/test_certificate_watch.py",
-    "tests/node/observe/test_logging.py",
+    "tests/storage/test_process_log.py",
     "tests/node/observe/test_prometheus.py",
     "tests/outbox/test_django.py::test_migrate_append_and_relay",
     "tests/outbox/test_writer.py::test_every_connection[postgres-sa-session]",

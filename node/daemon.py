@@ -54,7 +54,6 @@ from allsource.node.bootstrap.join_state import JoinState
 from allsource.node.bootstrap.origins import LISTEN_FIRST_S
 from allsource.node.compiled import loading
 from allsource.node.lost_files import ending_on_lost_files
-from allsource.node.observe.logging import node_log
 from allsource.node.reconcile.local_replicas import DamagedPartitions
 from allsource.node.replica.exit import (
     EXIT_LEFT,
@@ -74,6 +73,7 @@ from allsource.storage.migration.format1 import MIGRATED_FROM
 from allsource.storage.model.errors import AllsourceError, DiskFull, InvalidRequest, StorageFault
 from allsource.storage.model.printable import printable_lines
 from allsource.storage.model.recovery.forced import FORCED
+from allsource.storage.process_log import node_log
 
 EXIT_OK, EXIT_SETTINGS = 0, 2
 

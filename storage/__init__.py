@@ -9,6 +9,7 @@ Modules
     postgres/       the PostgreSQL backend and repository
     open            opens a backend by name
     platform        checks that this machine can run RocksDB and nodes
+    process_log     the log of a node or a worker on standard error, which never blocks or raises
     files/          data directories, checkpoints, fsync and full disks
     migration/      converts data of log format 1, for every backend
     reading/        the read engine of nodes and embedded stores

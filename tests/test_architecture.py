@@ -109,8 +109,8 @@ MAY_IMPORT = {
     "allsource.telemetry": ("allsource.telemetry", "allsource.storage.model"),
     "allsource.testing": ("allsource",),
     "allsource.typed": ("allsource.typed", "allsource.client", "allsource.storage"),
-    "allsource.worker": (  # it logs as a node does
-        *("allsource.worker", "allsource.client", "allsource.config", "allsource.node.observe.logging"),
+    "allsource.worker": (
+        *("allsource.worker", "allsource.client", "allsource.config", "allsource.storage.process_log"),
         *("allsource.outbox", "allsource.storage.concurrency", "allsource.storage.model"),
         "allsource.cluster.protocol.requests",
     ),

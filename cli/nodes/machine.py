@@ -24,9 +24,9 @@ from allsource.cli.output import note
 from allsource.cli.preflight import read_pipes
 from allsource.config.listening import http_listen_address, listen_address
 from allsource.config.schema import NodeSettings, Settings
-from allsource.node.observe.logging import node_log
 from allsource.node.replica.exit import EXIT_LEFT, EXIT_STORAGE, EXIT_SYNC_FAILED
 from allsource.node.service_manager import notify_ready
+from allsource.storage.process_log import node_log
 
 _NEEDS_OPERATOR = (EXIT_SYNC_FAILED, EXIT_STORAGE, 2, EXIT_LEFT)
 """The statuses that a restart does not cure, the gravest first. 2 means invalid settings."""

@@ -8,10 +8,9 @@
 * `connection_limits`: reports the connections that were refused at a limit.
 * `pause_watch`: reports the node's own pauses and slow syncs.
 * `reloads`: reports failed reloads, and users that differ between nodes.
-* `logging`: sets up the log, and writes its lines without blocking or raising.
 * `log_backoff`: limits how often a lasting condition or a repeated event is logged.
 * `leadership`: merges leadership changes into one log line.
 * `audit`: logs administrative actions and rejected credentials.
 
-Nothing here makes a decision, and no decision waits for it.
+`storage.process_log` writes the lines. Nothing here makes a decision, and no decision waits for it.
 """

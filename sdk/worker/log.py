@@ -19,7 +19,7 @@ from logging.handlers import MemoryHandler, QueueHandler
 from structlog.typing import FilteringBoundLogger
 
 from allsource.config.schema import LogSettings
-from allsource.node.observe.logging import LEVELS, SHUTDOWN_DRAIN_S, ProcessLog
+from allsource.storage.process_log import LEVELS, SHUTDOWN_DRAIN_S, ProcessLog
 
 LINE_BYTES_MAX = 256 << 10
 """A chain of tracebacks through a framework is longer than any line of a node."""

@@ -1,8 +1,8 @@
-"""The node's log on standard error, for people or for log collectors.
+"""The log of a node or a worker on standard error, for people or for log collectors.
 
-`info` reports changes of state (leaders, peers, starts and stops), never single requests: at 20,000
-requests a second, logging would be most of the work. Every line has `node`; `partition` and `term` appear
-where they apply. Leadership changes share a line (`leadership`).
+A node's `info` reports changes of state (leaders, peers, starts and stops), never single requests: at
+20,000 requests a second, logging would be most of the work. Every line has `node`; `partition` and `term`
+appear where they apply. Leadership changes share a line.
 
 Logging never raises and never blocks (RULES.md rule 31). The exception is `critical`, which
 precedes an exit and waits briefly for its line to be written. Tracebacks omit the values of variables,

@@ -18,7 +18,7 @@ import pytest
 import structlog
 
 from allsource.config.schema import LogSettings
-from allsource.node.observe.logging import (
+from allsource.storage.process_log import (
     LINE_BYTES_MAX,
     QUEUED_BYTES_MAX,
     LogSink,
