@@ -366,7 +366,7 @@ class Parts:
         )
         faults = FaultLog(self._log, self._instruments, clock_us)
         return Server(
-            NativeHandler(self.participation, admission, self._user_named, faults.met),
+            NativeHandler(self.participation, admission, self._user_named, faults.report),
             acceptor,
             *listen_address(settings, self._me),
             on_peer=self._dialled_by,
@@ -375,7 +375,7 @@ class Parts:
             connections_max=caps.clients,
             unauthenticated_max=caps.unauthenticated,
             on_refusal=self._incarnation_check.refused_by,
-            on_violation=ProtocolViolations(self._log, self._instruments, clock_us).heard,
+            on_violation=ProtocolViolations(self._log, self._instruments, clock_us).report,
             on_error=lambda why, origin: error_log.client(
                 "rejected a connection on the peer port", why=why, peer=origin
             ),

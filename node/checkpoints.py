@@ -174,7 +174,7 @@ class ScavengeControl:
         """Request a scavenge, and return the report."""
         member = self._serving()
         with suppress(NotFound):  # the scavenge must cover the replicas that the newest map assigns here
-            member.reconciler.heard(map_in(await call(member.service.submit, NEWEST, StreamPage)))
+            member.reconciler.apply_map(map_in(await call(member.service.submit, NEWEST, StreamPage)))
         await member.scavenger.request()
         return await self.report()
 

@@ -183,7 +183,7 @@ class Participation:
         assert welcome.start is not None, "a peer's welcome names its start"
         incarnation = self._incarnations[peer] = welcome.start.incarnation
         self.peer_errors.pop(peer, None)
-        self.view.met(peer, incarnation, welcome.compiled)
+        self.view.record_handshake(peer, incarnation, welcome.compiled)
         self.view.profiles[peer] = profile_in(welcome)
         if self._founds_otherwise(peer, welcome):
             return

@@ -166,7 +166,7 @@ class NodeStatus:
         self._has_caught_up_in_part = False
         """The same for the partitions that can have a leader."""
 
-    def met(self, peer: str, incarnation: int, compiled: bool | None) -> None:
+    def record_handshake(self, peer: str, incarnation: int, compiled: bool | None) -> None:
         """Record what a peer said about its current start in a handshake."""
         self._incarnations[peer] = incarnation
         self._compiled[peer] = compiled

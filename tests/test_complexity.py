@@ -56,7 +56,6 @@ EXCEPTIONS = {
     "storage/model/queries.py stream_read PLR0917": 9,
     "storage/model/queries.py tag_read PLR0917": 9,
     "storage/postgres/failures.py explain C901": 13,
-    "storage/reading/searching.py collect C901": 13,
     "tests/node/http/test_http_reference.py tries C901": 14,
     "tests/node/observe/exposition.py _of_family C901": 13,
     "tests/node/requests/test_queue.py test_many_threads_lose_and_duplicate_nothing C901": 14,

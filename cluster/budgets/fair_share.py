@@ -109,7 +109,7 @@ class FairShares:
         """Whether several users have sent requests in the last few seconds."""
         return self.compete_until_us > 0 and self._now_us() < self.compete_until_us
 
-    def met(self, user: str, now_us: int) -> None:
+    def record_user_change(self, user: str, now_us: int) -> None:
         """Record a request from a different user than the last one."""
         if self.last is not None:
             if now_us >= self.compete_until_us:
@@ -170,7 +170,7 @@ class UserWindow:
         Otherwise the caller must start one or call `pass_on`."""
         shares = self._shares
         if shares.last != self.user and type(request) not in NO_WORK:
-            shares.met(self.user, now_us)
+            shares.record_user_change(self.user, now_us)
         room = self.limit - self.in_flight
         if now_us < shares.compete_until_us:
             room = min(shares.most - self.in_flight, room)

@@ -168,7 +168,7 @@ class Group:
     ) -> None:
         replica = replica_name(sender, line.replica_generation)
         if line.leader == self.node_id:
-            leadership.heard(replica, now)
+            leadership.record_contact(replica, now)
         if leadership.arrived(replica, line.last, now):
             self._environment.link_moved(sender, now)
 

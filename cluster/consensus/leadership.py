@@ -153,7 +153,7 @@ class Leadership:
         has_old = progress.state == REPLICATE and progress.match >= progress.fetched
         return has_old and progress.next + SLACK_ENTRIES > self._log.last_index
 
-    def heard(self, replica: str, now: int) -> None:
+    def record_contact(self, replica: str, now: int) -> None:
         """The replica responded in our term, or its node's heartbeat says that it follows us."""
         progress = self.progress.get(replica)
         if progress is not None:

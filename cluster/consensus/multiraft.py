@@ -328,14 +328,14 @@ class MultiRaft(Environment):
         self.newest_beats[sender] = beat
 
     def _on_beat(self, sender: str, beat: Heartbeat, now: int) -> None:
-        self.detector.heard(sender, now)
+        self.detector.record_contact(sender, now)
         self.registry.set_node_readiness(sender, beat.readiness)
         if (beat.pausing is None) != (sender in self.outdated_peers):
             self.outdated_peers ^= {sender}
             self._update_readiness()
         self.damaged[sender] = beat.damaged
         self._balance.beat(sender, beat)
-        self._moves.heard(sender, beat)
+        self._moves.record_heartbeat(sender, beat)
         if not self.detector.skip_tick(now):
             self._judge(now)
         for status in beat.groups:
@@ -362,7 +362,7 @@ class MultiRaft(Environment):
         if peer not in self._peers:
             return
         self._now = now
-        self.detector.heard(peer, now)
+        self.detector.record_contact(peer, now)
         self._links.connected(peer, now)
         self.registry.set_node_reached(peer, True)
         self._judge(now)

@@ -183,7 +183,7 @@ class ReadRounds:
             if group.leadership is None or group.term != term:
                 continue
             replica = replica_name(sender, replica_generation)
-            group.leadership.heard(replica, now)
+            group.leadership.record_contact(replica, now)
             share.agreed.add(replica)
             if has_majority(group.log.configuration, share.agreed):
                 reads = self._take_up_to(round_.number, partition, term)

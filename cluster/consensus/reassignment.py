@@ -289,7 +289,7 @@ class Reassignments:
             return list(target)
         return [leadership.kept_by(node_of(replica)) or replica for replica in target]
 
-    def heard(self, peer: str, beat: Heartbeat) -> None:
+    def record_heartbeat(self, peer: str, beat: Heartbeat) -> None:
         """Record which of the groups that the peer leads are settled, according to its heartbeat."""
         terms = {line.partition: line.term for line in beat.groups if line.settled}
         self._reports[peer] = _Report(beat.map_version, terms)

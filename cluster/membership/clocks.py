@@ -47,7 +47,7 @@ class ClusterClock:
         self._median: int | None = None
         """The last median of several clocks, minus our monotonic clock."""
 
-    def heard(self, peer: str, peer_wall_us: int, now: int) -> None:
+    def record_peer_time(self, peer: str, peer_wall_us: int, now: int) -> None:
         """Record the time in a peer's heartbeat."""
         self._peers[peer] = _ClockReport(peer_wall_us - now, now)
 

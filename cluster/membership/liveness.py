@@ -80,7 +80,7 @@ class FailureDetector:
 
     # -- inputs
 
-    def heard(self, peer: str, now: int) -> None:
+    def record_contact(self, peer: str, now: int) -> None:
         """A heartbeat arrived or a handshake finished: the peer is up."""
         known = self._peers[peer]
         if now > known.heard_at:

@@ -122,7 +122,7 @@ class NodeCertificates:
         """The contexts for a new connection, reloaded first if the files have changed."""
         if self._clock() >= self._look_at:
             self._look_at = self._clock() + LOOK_S
-            self._look()
+            self._reload_if_changed()
         return self._contexts
 
     def has_failed_reload(self) -> bool:
@@ -167,7 +167,7 @@ class NodeCertificates:
                     return expiry.describe(self._me.name, now)
         return f"this node's certificate would be refused by its peers: {error.verify_message}"
 
-    def _look(self) -> None:
+    def _reload_if_changed(self) -> None:
         seen = _seen(self._files)
         is_change = seen != self._seen
         if not (is_change or self._last_error):

@@ -60,7 +60,7 @@ class PendingHandshake:
         with contextlib.suppress(OSError):  # already disconnected
             self.peername = accepted.getpeername()
 
-    def look(self, now: float) -> None:
+    def check_timeout(self, now: float) -> None:
         """Do nothing: the listener enforces this connection's timeout."""
 
     def drop(self, why: object = None) -> None:

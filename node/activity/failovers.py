@@ -143,7 +143,7 @@ class FailoverWatch:
         self._unheard: set[int] = set()
         """The partitions without a leader that this node hears itself."""
 
-    def heard(self, peer: str, now: int) -> None:
+    def record_heartbeat(self, peer: str, now: int) -> None:
         """A member's heartbeat arrived."""
         self._heard_at[peer] = now
         self._lost_at.pop(peer, None)

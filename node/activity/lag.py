@@ -33,7 +33,7 @@ class ReplicaLag:
         self._beats: dict[str, deque[_Heartbeat]] = {}
         """By node, the newest first."""
 
-    def heard(self, node: str, groups: Sequence[GroupStatus], now: int) -> None:
+    def record_heartbeat(self, node: str, groups: Sequence[GroupStatus], now: int) -> None:
         """Keep the groups of a member's heartbeat, which may be this node's own."""
         if node not in self._beats:
             self._beats[node] = deque(maxlen=BEATS_KEPT)

@@ -90,19 +90,19 @@ class ActivityRecorder:
 
     # -- inputs
 
-    def heard(self, peer: str, beat: Heartbeat) -> None:
+    def record_heartbeat(self, peer: str, beat: Heartbeat) -> None:
         """A peer's heartbeat has passed the checks of consensus."""
         now = self._steady_us()
         if self._replica.core.registry.get_node(peer) is not None:
-            self._failovers.heard(peer, now)
-            self._lag.heard(peer, beat.groups, now)
+            self._failovers.record_heartbeat(peer, now)
+            self._lag.record_heartbeat(peer, beat.groups, now)
             self._traffic.add(peer, beat.sample)
         if not self._failovers.is_current(now):
             self.poll()
 
     def sent(self) -> None:
         """This node has sent its heartbeats."""
-        self._lag.heard(self._node_id, self._replica.sent_groups, self._steady_us())
+        self._lag.record_heartbeat(self._node_id, self._replica.sent_groups, self._steady_us())
         self.poll()
 
     def lost(self, peer: str) -> None:

@@ -300,7 +300,7 @@ def _every_answer(answered: Callable[[int], None], error_log: ClientErrorLog, ac
 
     @web.middleware
     async def every_answer(request: web.Request, handler: Handler) -> web.StreamResponse:
-        connection_context_of(request).begun(request.can_read_body)
+        connection_context_of(request).on_request_start(request.can_read_body)
         response = await answer_to(request, handler)
         if not request.content.is_eof():  # the rest of this body would be parsed as the next request
             response.force_close()

@@ -133,7 +133,7 @@ async def read_bytes(request: web.Request, bytes_max: int) -> bytes:
     if length > bytes_max:
         raise _too_large(bytes_max, length)
     context = connection_context_of(request)
-    if not context.room_for(length):
+    if not context.has_room_for(length):
         raise Overloaded("this node has reached its memory limit for HTTP requests; try again later")
     chunks, size = [], 0
     try:
@@ -145,7 +145,7 @@ async def read_bytes(request: web.Request, bytes_max: int) -> bytes:
     except (web.RequestPayloadError, ConnectionError):
         # The client disconnected mid-body or sent invalid chunks. It rarely sees this response.
         raise InvalidRequest("the body ended early, or its HTTP framing is invalid") from None
-    context.received()
+    context.on_body_end()
     return b"".join(chunks)
 
 

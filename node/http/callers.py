@@ -182,7 +182,7 @@ class Callers:
         if (refused := accounts.connected(context, user)) is not None:
             raise refused
         if is_new:
-            context.at_end(lambda: accounts.disconnected(context))
+            context.call_on_close(lambda: accounts.disconnected(context))
 
     async def _find(self, request: web.Request) -> Caller | None:
         if SIGNATURE_HEADER in request.headers:

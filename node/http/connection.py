@@ -36,7 +36,7 @@ _T = TypeVar("_T")
 LINGER_S = 2.0
 """How long the rest of a rejected body is read and discarded, so that the sender sees the response."""
 
-AHEAD_MAX = 64 << 10
+PIPELINED_BYTES_MAX = 64 << 10
 """Bytes of pipelined requests that may arrive before the current request has its response."""
 
 UNSENT_BYTES = 128 << 10
@@ -46,7 +46,7 @@ _TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == 
 """A Python that was built for old kernels, such as conda-forge's, lacks the name of this option."""
 WRITE_BUFFER_BYTES = 64 << 10
 """Response bytes that a transport may buffer before writers wait."""
-TAKEN_S = 0.001
+FIRST_POLL_S = 0.001
 """The first delay in polling whether a response was read. Each delay is a quarter longer, so the next
 request waits little longer than necessary."""
 
@@ -87,16 +87,20 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         self._certificates = certificates
         self._clock = loop.time
         self._timeout_watch = TimeoutWatch(listener.timeouts, loop.time())
-        self._held = 0
-        self._charged = 0
-        """What `_held` counts as in the budget."""
-        self._ahead = 0
-        self._unsent = 0
-        self._queued: deque[bytes] = deque()
+        self._buffered_bytes = 0
+        """The memory of the connection's requests and responses."""
+        self._charged_bytes = 0
+        """How much of that memory counts against the budget (`_set_buffered`)."""
+        self._pipelined_bytes = 0
+        """Bytes of later requests that have arrived before the current one has its response."""
+        self._unsent_bytes = 0
+        """The transport's write buffer at the last `check_timeout`."""
+        self._deferred_packets: deque[bytes] = deque()
+        """Received data that waits for a later loop iteration."""
         self._is_paused = False
-        self._end: Callable[[], object] | None = None
-        """For a streaming response: called when the connection closes."""
-        self._at_end: list[Callable[[], object]] = []
+        self._stop_streaming: Callable[[], object] | None = None
+        """Set while the response is a stream (SSE or WebSocket). Called when the connection closes."""
+        self._close_callbacks: list[Callable[[], object]] = []
 
     # -- from the transport
 
@@ -110,12 +114,12 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         super().connection_made(transport)
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self._queued.clear()
-        self._hold(0)
-        if self._end is not None:
+        self._deferred_packets.clear()
+        self._set_buffered(0)
+        if self._stop_streaming is not None:
             self._listener.streaming -= 1
-            self._end()
-        for end in self._at_end:
+            self._stop_streaming()
+        for end in self._close_callbacks:
             end()
         self._listener.ended(self)
         super().connection_lost(exc)
@@ -124,10 +128,10 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         if not data:  # aiohttp calls this to process its own buffer again
             self._feed(data)
         elif self._account_for(len(data)):
-            for packet in [data] if self._end is None else _pieces(data):
-                if self._queued or not self._listener.packets.take(self._cost(packet)):
-                    self._queued.append(packet)
-                    self._ask_for_turns([packet])
+            for packet in [data] if self._stop_streaming is None else _pieces(data):
+                if self._deferred_packets or not self._listener.packets.take(self._cost(packet)):
+                    self._deferred_packets.append(packet)
+                    self._schedule_packets([packet])
                 else:
                     self._feed(packet)
 
@@ -137,26 +141,26 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         """Switch to WebSocket. Data that the client sent early is time-sliced too."""
         early, self._message_tail = _pieces(self._message_tail), b""
         super().set_parser(parser, data_received_cb)
-        self._queued.extendleft(reversed(early))
-        self._ask_for_turns(early)
+        self._deferred_packets.extendleft(reversed(early))
+        self._schedule_packets(early)
 
     def _cost(self, packet: bytes) -> int:
         """The packet's cost, in units of `PACKETS_PER_TURN`."""
         return 1 + len(packet) // (
-            PACKET_BYTES if self._end is None else MESSAGES_BYTES // PACKETS_PER_TURN
+            PACKET_BYTES if self._stop_streaming is None else MESSAGES_BYTES // PACKETS_PER_TURN
         )
 
-    def _ask_for_turns(self, queued: Sequence[bytes]) -> None:
+    def _schedule_packets(self, queued: Sequence[bytes]) -> None:
         if queued and self.transport is not None:
             self.transport.pause_reading()
         for packet in queued:
-            self._listener.packets.call(self._cost(packet), self._feed_queued)
+            self._listener.packets.call(self._cost(packet), self._feed_deferred)
 
-    def _feed_queued(self) -> None:
-        if not self._queued:
+    def _feed_deferred(self) -> None:
+        if not self._deferred_packets:
             return
-        self._feed(self._queued.popleft())
-        if not self._queued and not self._is_paused and self.transport is not None:
+        self._feed(self._deferred_packets.popleft())
+        if not self._deferred_packets and not self._is_paused and self.transport is not None:
             self.transport.resume_reading()
 
     def _feed(self, data: bytes) -> None:
@@ -173,7 +177,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
     def resume_reading(self, resume_parser: bool = True) -> None:
         self._is_paused = False
         super().resume_reading(resume_parser)
-        if self._queued and self.transport is not None:
+        if self._deferred_packets and self.transport is not None:
             self.transport.pause_reading()
 
     # -- memory accounting
@@ -181,20 +185,20 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
     def _account_for(self, size: int) -> bool:
         """Charge received bytes to the budget. Returns False if the connection is closed instead."""
         phase = self._timeout_watch.phase
-        if phase is Phase.CLOSING or self._end is not None:
+        if phase is Phase.CLOSING or self._stop_streaming is not None:
             return True  # discarded, or handled at once (WebSocket credit)
         if phase is Phase.IDLE:
             self._enter(Phase.HEAD)
         elif phase in (Phase.WORKING, Phase.ANSWER):
-            self._ahead += size
-            if self._ahead > AHEAD_MAX:
+            self._pipelined_bytes += size
+            if self._pipelined_bytes > PIPELINED_BYTES_MAX:
                 self.drop("HTTP: a client pipelined too many bytes; connection closed")
                 return False
         self._timeout_watch.moved(size)
         if size > self._listener.budget.room():
             self._reject_over_budget()
             return False
-        self._hold(self._held + size)
+        self._set_buffered(self._buffered_bytes + size)
         return True
 
     def _reject_over_budget(self) -> None:
@@ -208,39 +212,42 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         else:
             self.drop("HTTP: memory limit reached; connection closed")
 
-    def _hold(self, size: int) -> None:
-        """Charge the connection's bytes to the budget. The charge for a response is capped, unless the
-        others are charged as much as the cap, so at most one response exceeds its charge. Bodies and pages
-        count in full, because only the budget stops their growth."""
+    def _set_buffered(self, size: int) -> None:
+        """Record that the connection buffers `size` bytes, and charge them to the budget.
+
+        A large response is charged only up to a cap, as long as the other connections together are charged
+        less than that cap. So at most one response is undercharged. Request bodies and pages are always
+        charged in full, because only the budget stops their growth.
+        """
         budget = self._listener.budget
         charge = budget.charge_for(size)
         if charge < size and (
             self._timeout_watch.phase in (Phase.BODY, Phase.WORKING)
-            or budget.total - self._charged >= charge
+            or budget.total - self._charged_bytes >= charge
         ):
             charge = size
-        budget.change(charge - self._charged)
-        self._held, self._charged = size, charge
+        budget.change(charge - self._charged_bytes)
+        self._buffered_bytes, self._charged_bytes = size, charge
 
     def _enter(self, phase: Phase) -> None:
         self._timeout_watch.enter(phase, self._clock())
-        makes_room = phase in (Phase.IDLE, Phase.HEAD)
+        is_evictable = phase in (Phase.IDLE, Phase.HEAD)
         if phase is Phase.CLOSING and self.transport is not None:
-            makes_room = not self.transport.get_write_buffer_size()  # TLS waits for close_notify
-        self._listener.is_waiting(self, makes_room)
+            is_evictable = not self.transport.get_write_buffer_size()  # TLS waits for close_notify
+        self._listener.is_waiting(self, is_evictable)
 
-    def look(self, now: float) -> None:
+    def check_timeout(self, now: float) -> None:
         """Called once a second. Drops the connection if it has timed out."""
         transport = self.transport
         if transport is None:
             return
         unsent = transport.get_write_buffer_size()
         if self._timeout_watch.phase is Phase.ANSWER:
-            self._timeout_watch.moved(max(0, self._unsent - unsent))
-            self._hold(self._held)  # the cap may have become available
+            self._timeout_watch.moved(max(0, self._unsent_bytes - unsent))
+            self._set_buffered(self._buffered_bytes)  # the cap may have become available
         elif self._timeout_watch.phase in (Phase.IDLE, Phase.CLOSING):
-            self._hold(unsent)
-        self._unsent = unsent
+            self._set_buffered(unsent)
+        self._unsent_bytes = unsent
         if self._timeout_watch.is_overdue(now):
             self.drop("HTTP: a connection was too slow")
 
@@ -256,14 +263,14 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
     def budget(self) -> MemoryAccount:
         return self._listener.budget
 
-    def begun(self, has_body: bool) -> None:
-        self._ahead = 0
+    def on_request_start(self, has_body: bool) -> None:
+        self._pipelined_bytes = 0
         self._enter(Phase.BODY if has_body else Phase.WORKING)
 
-    def room_for(self, size: int) -> bool:
-        return size <= self._listener.budget.room() + self._charged  # part of it has already arrived
+    def has_room_for(self, size: int) -> bool:
+        return size <= self._listener.budget.room() + self._charged_bytes  # part of it has already arrived
 
-    def received(self) -> None:
+    def on_body_end(self) -> None:
         self._enter(Phase.WORKING)
 
     async def turn(self, size: int) -> None:
@@ -279,7 +286,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         size = self.charge_for(size)
         if self.transport is None or size > self._listener.budget.room():
             return False
-        self._hold(self._held + size)
+        self._set_buffered(self._buffered_bytes + size)
         return True
 
     def has_room_ahead(self) -> bool:
@@ -287,50 +294,50 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
 
     def hold_ahead(self, more: int) -> None:
         if self.transport is not None:
-            self._hold(self._held + more)
+            self._set_buffered(self._buffered_bytes + more)
 
-    def follows(self, end: Callable[[], object]) -> bool:
+    def start_streaming(self, end: Callable[[], object]) -> bool:
         if self.transport is None:
             return False
         if self._listener.streaming >= self._listener.streaming_max:
             self._listener.on_limit("http_subscriptions", self._listener.streaming_max, "")
             return False
         self._listener.streaming += 1
-        self._end = end
+        self._stop_streaming = end
         return True
 
-    def at_end(self, end: Callable[[], object]) -> None:
+    def call_on_close(self, end: Callable[[], object]) -> None:
         if self.transport is None:
             end()
         else:
-            self._at_end.append(end)
+            self._close_callbacks.append(end)
 
-    def answering(self, size: int) -> None:
+    def on_response_start(self, size: int) -> None:
         if self.transport is None:
             return
         self._enter(Phase.ANSWER)
-        self._hold(size + self._ahead)
-        self._unsent = size
+        self._set_buffered(size + self._pipelined_bytes)
+        self._unsent_bytes = size
 
-    async def taken(self) -> None:
+    async def wait_until_read(self) -> None:
         """Wait until the client has read most of the response.
 
         Without TLS, aiohttp has already waited. The TLS layer accepts all writes at once, so without this
         wait the closing timeout could cut off a slow reader in the middle of its last response.
         """
-        wait_s = TAKEN_S
+        wait_s = FIRST_POLL_S
         while self.transport is not None and self.transport.get_write_buffer_size() > WRITE_BUFFER_BYTES:
             await asyncio.sleep(wait_s)
             wait_s = min(1.25 * wait_s, self._listener.timeouts.poll_s)
 
-    def answered(self, *, is_last: bool) -> None:
+    def on_response_end(self, *, is_last: bool) -> None:
         if self.transport is None:
             return
-        self._hold(self.transport.get_write_buffer_size() + self._ahead)
+        self._set_buffered(self.transport.get_write_buffer_size() + self._pipelined_bytes)
         if is_last:
             self._enter(Phase.CLOSING)
         else:
-            self._enter(Phase.HEAD if self._ahead else Phase.IDLE)
+            self._enter(Phase.HEAD if self._pipelined_bytes else Phase.IDLE)
 
     # -- errors that the application does not see
 

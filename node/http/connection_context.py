@@ -26,14 +26,14 @@ class ConnectionContext:
         """The memory budget that all connections share."""
         return MemoryAccount(sys.maxsize)
 
-    def begun(self, has_body: bool) -> None:
+    def on_request_start(self, has_body: bool) -> None:
         """The request's headers are complete and a handler has started."""
 
-    def room_for(self, size: int) -> bool:
+    def has_room_for(self, size: int) -> bool:
         """Whether the budget has space for a body of this size."""
         return True
 
-    def received(self) -> None:
+    def on_body_end(self) -> None:
         """The body is complete."""
 
     async def turn(self, size: int) -> None:
@@ -59,21 +59,21 @@ class ConnectionContext:
     def hold_ahead(self, more: int) -> None:
         """Adjust the bytes charged for a subscription's buffered pages."""
 
-    def follows(self, end: Callable[[], object]) -> bool:
+    def start_streaming(self, end: Callable[[], object]) -> bool:
         """Register a streaming response; `end` is called when the connection closes. Returns False if there
         are too many already."""
         return True
 
-    def at_end(self, end: Callable[[], object]) -> None:
+    def call_on_close(self, end: Callable[[], object]) -> None:
         """Call `end` when the connection closes."""
 
-    def answering(self, size: int) -> None:
+    def on_response_start(self, size: int) -> None:
         """A response of this size is being written. It replaces all else charged to the request."""
 
-    async def taken(self) -> None:
+    async def wait_until_read(self) -> None:
         """Wait until the client has read nearly all of the response."""
 
-    def answered(self, *, is_last: bool) -> None:
+    def on_response_end(self, *, is_last: bool) -> None:
         """The response was handed to the socket. `is_last` says that the connection will close."""
 
 

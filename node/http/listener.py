@@ -47,7 +47,7 @@ class ListenerLimits(NamedTuple):
 class ListenerConnection(Protocol):
     """What the listener needs from a connection."""
 
-    def look(self, now: float) -> None:
+    def check_timeout(self, now: float) -> None:
         """Called once a second. An overdue connection closes itself."""
 
     def drop(self, why: str) -> None:
@@ -163,4 +163,4 @@ class HttpListener:
         self._timer = self._loop.call_later(self.timeouts.poll_s, self._poll)
         now = self._loop.time()
         for connection in tuple(self.connections):
-            connection.look(now)
+            connection.check_timeout(now)

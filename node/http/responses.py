@@ -83,15 +83,15 @@ class Answer(web.Response):
 
     async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
         self._context = connection_context_of(request)
-        self._context.answering(self.content_length or 0)
+        self._context.on_response_start(self.content_length or 0)
         return await super().prepare(request)
 
     async def write_eof(self, data: bytes = b"") -> None:
         try:
             await super().write_eof(data)
-            await self._context.taken()
+            await self._context.wait_until_read()
         finally:
-            self._context.answered(is_last=not self.keep_alive)
+            self._context.on_response_end(is_last=not self.keep_alive)
 
 
 def respond(

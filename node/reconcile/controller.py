@@ -156,7 +156,7 @@ class Controller:
                 raise refusal
             with suppress(WrongExpectedVersion):
                 await self._append(changed, newest.version)
-                self._reconciler.heard(changed)
+                self._reconciler.apply_map(changed)
                 return changed
         raise MapChanged("the cluster map keeps changing; nothing was changed, try again")
 
@@ -214,7 +214,7 @@ class Controller:
         except NotFound:  # the map is still the founding one, which every founder has
             return self._reconciler.map
         newest = map_in(page)
-        self._reconciler.heard(newest)
+        self._reconciler.apply_map(newest)
         return newest
 
     async def _append(self, changed: ClusterMap, expected: int) -> None:

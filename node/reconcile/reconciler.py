@@ -121,7 +121,7 @@ class Reconciler:
 
     def _on_map_read(self, answer: object) -> None:
         if isinstance(answer, StreamPage):
-            self.heard(map_in(answer))
+            self.apply_map(map_in(answer))
 
     def committed(self, commit: int) -> None:
         """Handle a commit in the control partition, which may contain a newer map."""
@@ -136,10 +136,10 @@ class Reconciler:
         except Unavailable:
             self._late_commit = commit
             return
-        if not self.heard(newest):
+        if not self.apply_map(newest):
             self._late_commit = commit
 
-    def heard(self, newest: ClusterMap) -> bool:
+    def apply_map(self, newest: ClusterMap) -> bool:
         """Apply a committed map, unless a newer one is known. Returns False if it cannot be stored now.
         This is the only source of maps for a node whose replica of the control partition is corrupt."""
         if newest.version > self.map.version:

@@ -483,7 +483,7 @@ def _build_requests(
         wall_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
         clock_lag_us=lambda: cluster_clock.lag(clocks.wall(), clocks.steady()),
         scheduler=context.time_slices(ANSWERS_US),
-        on_fault=faults.met,
+        on_fault=faults.report,
         control=settings.partitions,
         tag_bytes_of=context.tag_bytes_of,
         archive_refusal=context.archive_refusal,
@@ -499,7 +499,7 @@ def _build_requests(
         scheduler=YieldingTimeSlices(
             context.loop.call_soon, clocks.steady, READS_US, context.has_many_users
         ),
-        on_fault=faults.met,
+        on_fault=faults.report,
         waiting_bytes_max=settings.limits.held_bytes_max // 4,  # the rest is for other requests
     )
     service = Service(

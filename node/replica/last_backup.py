@@ -69,7 +69,7 @@ class LastBackup:
         with suppress(AllsourceError):  # the driver and the scrub report a failure of storage
             self._replica.backup_us = stored_backup_us(self._storage)
 
-    def heard(self, beat: Heartbeat) -> None:
+    def record_heartbeat(self, beat: Heartbeat) -> None:
         """Learn from a peer's heartbeat. No sync is needed, because the peers repeat it after a crash."""
         if beat.backup_us and beat.backup_us != self._replica.backup_us:
             now_us = self._wall_us()

@@ -168,14 +168,14 @@ class ServingNode:
         """Handle a peer's heartbeat."""
         self.driver.beat(peer, beat)
         self.users_digests[peer] = beat.users_digest
-        self.scavenger.last_backup.heard(beat)
+        self.scavenger.last_backup.record_heartbeat(beat)
         machine = self.reconciler.machines.get(peer, peer)
         if beat.wall_us and machine != self.reconciler.machines.get(self.core.node_id):
-            self._cluster_clock.heard(machine, beat.wall_us, self._clock())
+            self._cluster_clock.record_peer_time(machine, beat.wall_us, self._clock())
         self._instruments.beat_received()
         self._peers.poll()
         if not beat.stuck:
-            self.activity.heard(peer, beat)
+            self.activity.record_heartbeat(peer, beat)
 
     def connected(self, peer: str, incarnation: int) -> None:
         """The connections to the peer are established."""

@@ -149,8 +149,8 @@ class RequestContext:
       `passed_over_us`: when it was first woken by events that its filter excludes, or 0.
     - `local`: any replica may serve the request.
     - `min_index`, `history`: the log index and history in a read's token, or 0 without a token. The
-      constructor takes both as one number (`parse_token`). `follows`: the read is a subscription's, and
-      `history` is the one that it names.
+      constructor takes both as one number (`parse_token`). `is_subscription`: the read is a subscription's,
+      and `history` is the one that it names.
     - `source`: the connection, or None for a caller with one request at a time (HTTP).
     - `user`: the user on whose behalf the request is forwarded, or empty.
     - `checked`: the result of validating an append's events ahead of time, if that was done.
@@ -168,11 +168,11 @@ class RequestContext:
         "continuation",
         "deadline_us",
         "deadlines",
-        "follows",
         "forwarded",
         "has_waited",
         "history",
         "in_doubt",
+        "is_subscription",
         "local",
         "min_index",
         "out",
@@ -227,7 +227,7 @@ class RequestContext:
         self.deadlines: Deadlines | None = None
         self.size = REQUEST_OVERHEAD_BYTES
         self.waits = False
-        self.follows = False
+        self.is_subscription = False
         self.has_waited = False
         self.passed_over_us = 0
         if isinstance(request, AppendRequest):
@@ -241,7 +241,7 @@ class RequestContext:
             if type(request) is ReadStream or isinstance(request, PageRead):  # the former is faster
                 self.waits = request.waits
                 if request.history is not None:
-                    self.history, self.follows = request.history, True
+                    self.history, self.is_subscription = request.history, True
                 if request.types or request.not_types:
                     self.size += _size_of(request.types + request.not_types)
             if isinstance(request, ReadTag):

@@ -18,7 +18,7 @@ from allsource.node.observe.log_backoff import Throttle
 from allsource.storage.model.errors import AllsourceError
 
 OnFault = Callable[[Exception], AllsourceError]
-"""The type of `FaultLog.met`."""
+"""The type of `FaultLog.report`."""
 
 EVERY_US = 1_000_000
 VIOLATION_EVERY_US = 10_000_000
@@ -35,7 +35,7 @@ class FaultLog:
         self._instruments = instruments
         self._throttle = Throttle(EVERY_US, now_us)
 
-    def met(self, error: Exception) -> AllsourceError:
+    def report(self, error: Exception) -> AllsourceError:
         """Count the error, log it subject to the rate limit, and return the error for the caller."""
         self._instruments.failed()
         if times := self._throttle.count():
@@ -60,7 +60,7 @@ class ProtocolViolations:
         self._instruments = instruments
         self._throttle = Throttle(VIOLATION_EVERY_US, now_us)
 
-    def heard(self, peer: str, error: ProtocolError) -> None:
+    def report(self, peer: str, error: ProtocolError) -> None:
         """Count the violation, and log it subject to the rate limit."""
         self._instruments.failed()
         if times := self._throttle.count(peer):

@@ -91,9 +91,9 @@ class ClusterMonitor:
         node_id = connection.node_id
         self._awaiting_status.add(node_id)
         call = self._dispatcher.call_node(connection, Ping(), _extended(_REFRESH_TIMEOUT_S, connection))
-        call.future.add_done_callback(partial(self._heard, node_id))
+        call.future.add_done_callback(partial(self._on_pong, node_id))
 
-    def _heard(self, node_id: str, answer: asyncio.Future[Pong]) -> None:
+    def _on_pong(self, node_id: str, answer: asyncio.Future[Pong]) -> None:
         self._awaiting_status.discard(node_id)
         if not answer.cancelled():
             answer.exception()  # a node that does not respond is already treated as silent

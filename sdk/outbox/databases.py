@@ -1,7 +1,7 @@
 """The relay's own connection to the application's database.
 
 A connection opens at its first use, and again after a failure. Its methods raise `Unavailable` if a later
-attempt may succeed, and otherwise `StorageFault`. No message has the password.
+attempt may succeed, and otherwise `StorageFault`. No error message contains the password.
 """
 
 from __future__ import annotations
@@ -24,15 +24,17 @@ from allsource.storage.postgres.liveness import Liveness, connection_class
 from allsource.storage.postgres.target import parse_target
 
 Statement = tuple[str, Sequence[str]]
+"""SQL with `?` placeholders, and their values."""
 
 _URL = re.compile(r"(postgres|postgresql|sqlite)(?:\+\w+)?://(.*)", re.DOTALL)
 _STATEMENT_S = 60.0
 _NO_TABLES = "has no outbox; call `Outbox().create(connection)` and commit, or run Django's `migrate`"
-_BEGIN = (
+_BEGIN_WRITE = (
     "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT set_config('synchronous_commit', 'local', true)"
     " WHERE current_setting('synchronous_commit') = 'off'"
 )
-"""A row's receipt is reused after its deletion, so a crash must not bring the row back (`term`)."""
+"""Makes the commit durable even if `synchronous_commit` is off. The relay reuses a row's receipt once it
+has deleted the row (`term`), so a crash of the database must not undo that deletion."""
 _BEGIN_READ = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'"
 """For a database whose default is SERIALIZABLE. There a plain read of the outbox would conflict with every
 append, and make transactions of the application fail that succeed without a relay."""
@@ -40,6 +42,7 @@ _NO_KEY = (
     "the table allsource_outbox_relay has no primary key, as during pg_restore. If no restore is running,"
     " run: DELETE FROM allsource_outbox_relay; ALTER TABLE allsource_outbox_relay ADD PRIMARY KEY (id)"
 )
+_UNDEFINED_TABLE, _NO_MATCHING_CONSTRAINT, _INSUFFICIENT_PRIVILEGE = "42P01", "42P10", "42501"
 _SQLITE_TRANSIENT = ("BUSY", "LOCKED", "FULL", "IOERR", "NOMEM", "PROTOCOL")
 
 
@@ -51,7 +54,8 @@ class Database(Protocol):
     location: str
     """Where the outbox is, without the credentials."""
     awaits_tables: bool
-    """Whether PostgreSQL's missing tables are `Unavailable`, because they were there before."""
+    """Whether missing tables in PostgreSQL raise `Unavailable` instead of `StorageFault`. The relay sets it
+    once it has seen the tables, because a restore drops them for a while."""
 
     async def run(self, *statements: Statement) -> list[Any]:
         """Run the statements in one transaction. The last may be a SELECT, which returns the rows and may
@@ -90,7 +94,7 @@ def database_of(url: str, *, only_reads: bool = False) -> Database:
 
 
 class _Postgres:
-    """It keeps no state in its session, so a pooler in any mode may be in between."""
+    """An outbox in PostgreSQL. The session holds no state, so a connection pooler may use any mode."""
 
     now_ms = "CAST(extract(epoch FROM clock_timestamp()) * 1000 AS BIGINT)"
     awaits_tables = False
@@ -98,12 +102,12 @@ class _Postgres:
     def __init__(self, url: str, only_reads: bool = False) -> None:
         self._target = parse_target(url, "public")
         self._needs_primary = self._target.wants_primary or not only_reads
-        self._schema = f"{quoted(self._target.schema)}." if re.search(r"[?&]schema=", url) else ""
+        self._schema_prefix = f"{quoted(self._target.schema)}." if re.search(r"[?&]schema=", url) else ""
         place = map(self._target.parameters.get, ("host", "hostaddr", "port", "dbname", "options"))
         self.location = repr([*place, self._target.schema])
         self._connection: Any = None
         self._isolation: str | None = None
-        """The connection's default."""
+        """The connection's default isolation level, or None before the first read."""
         self._lock, self._liveness = asyncio.Lock(), Liveness(self._target)
 
     async def run(self, *statements: Statement) -> list[Any]:
@@ -112,12 +116,13 @@ class _Postgres:
 
     async def try_update(self, statement: Statement) -> bool:
         async with self._connected():
-            if self._isolation != "read committed":  # a concurrent change would make it fail
+            if self._isolation != "read committed":  # at other levels, a concurrent change is an error
                 return False
-            return bool(await self._connection.execute(self._inlined(*statement)) != "UPDATE 0")
+            return bool(await self._connection.execute(self._inline_values(*statement)) != "UPDATE 0")
 
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[None]:
+        """Give the block exclusive use of an open connection. Any failure closes the connection."""
         async with self._lock:
             if self._connection is None:
                 self._connection, is_pooled = await dial(
@@ -136,14 +141,14 @@ class _Postgres:
             except BaseException as error:
                 await self.close()  # which also rolls back
                 if isinstance(error, connection_errors()):
-                    raise self._explained(error) from None
+                    raise self._translate_error(error) from None
                 raise
 
     async def _run(self, statements: Sequence[Statement]) -> list[Any]:
-        texts = [self._inlined(*statement) for statement in statements]
+        texts = [self._inline_values(*statement) for statement in statements]
         query = texts.pop() if texts[-1].startswith("SELECT") else None
         if texts:  # in one message, so that a relay that is paused or cut off never keeps a lock
-            await self._connection.execute(f"{_BEGIN}; {'; '.join(texts)}; COMMIT")
+            await self._connection.execute(f"{_BEGIN_WRITE}; {'; '.join(texts)}; COMMIT")
         return [] if query is None else await self._read(self._connection, query)
 
     async def _read(self, connection: Any, query: str) -> list[Any]:
@@ -156,23 +161,25 @@ class _Postgres:
         return rows
 
     async def hidden_outboxes(self) -> list[str]:
-        if self._schema:
+        if self._schema_prefix:
             return []
         return [row[0] for row in await self.run((hidden_copies("allsource_outbox").lstrip(), ()))]
 
-    def _inlined(self, text: str, values: Sequence[str]) -> str:
+    def _inline_values(self, text: str, values: Sequence[str]) -> str:
+        """The statement with its values as literals, and its tables in the URL's schema. A message with
+        several statements cannot have parameters. Hexadecimal literals need no escaping."""
         first, *rest = text.split("?")
         for value, following in zip(values, rest, strict=True):
             first += f"convert_from(decode('{value.encode().hex()}', 'hex'), 'UTF8'){following}"
-        return first.replace(" allsource_outbox", f" {self._schema}allsource_outbox")
+        return first.replace(" allsource_outbox", f" {self._schema_prefix}allsource_outbox")
 
-    def _explained(self, error: BaseException) -> AllsourceError:
+    def _translate_error(self, error: BaseException) -> AllsourceError:
         where, state = self._target.description, getattr(error, "sqlstate", "")
-        if state == "42P01":  # pg_restore drops the tables and creates them again
+        if state == _UNDEFINED_TABLE:
             return (Unavailable if self.awaits_tables else StorageFault)(f"{where} {_NO_TABLES}")
-        if state == "42P10":
+        if state == _NO_MATCHING_CONSTRAINT:
             return Unavailable(f"{where}: {_NO_KEY}")
-        if state == "42501":
+        if state == _INSUFFICIENT_PRIVILEGE:
             return StorageFault(
                 f"{where}: {error}; grant this user SELECT, INSERT, UPDATE and DELETE on the tables"
                 " allsource_outbox and allsource_outbox_relay"
@@ -189,7 +196,7 @@ class _Postgres:
 
 
 class _Sqlite:
-    """Its connection lives in a thread of its own, because a statement may wait for a lock."""
+    """An outbox in SQLite. The connection has its own thread, because a statement may wait for a lock."""
 
     now_ms = "CAST((julianday('now') - 2440587.5) * 86400000 AS BIGINT)"
     awaits_tables = False
@@ -258,6 +265,7 @@ def _inode_of(path: Path) -> int | None:
 
 
 def _clear_if_empty(connection: sqlite3.Connection) -> None:
-    """Overwrite the first page of an empty table. A writer that has split it leaves copies of rows."""
+    """If the outbox is empty, make SQLite overwrite the table's first page. When a writer splits that page,
+    copies of its rows stay in it."""
     if not connection.execute("SELECT 1 FROM allsource_outbox LIMIT 1").fetchall():
         connection.execute("DELETE FROM allsource_outbox")

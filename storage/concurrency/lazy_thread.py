@@ -1,10 +1,11 @@
 """A `LoopThread` that starts, and connects its client, at the first call in each process.
 
-The first caller makes the attempt, and concurrent callers share its outcome, so an outage does not queue
-them. A failed attempt leaves no thread, and the next call makes a new one.
+The first caller tries to connect. Concurrent callers wait for that attempt and share its outcome, so during
+an outage they fail together, and not one after the other. A failed attempt leaves no thread, and the next
+call starts a new attempt.
 
-As in `loop_thread`, no lock is taken: `dict.setdefault` elects the caller atomically. A fork is detected by
-the process id, because servers that fork in C run no hooks.
+As in `loop_thread`, no lock is taken: `dict.setdefault` atomically chooses the caller that connects. A fork
+is detected by the process id, because servers that fork in C run no hooks.
 """
 
 from __future__ import annotations
@@ -28,17 +29,21 @@ class Attempt:
 
     def __init__(self, stall_s: float) -> None:
         self.thread = LoopThread(stall_s=stall_s)
-        self.is_connected = self.has_ended = self.is_explicit = False
+        self.is_connected = self.has_ended = False
+        self.was_opened = False
+        """Whether the program has called `open`, and is therefore expected to call `close`."""
         self.error: AllsourceError | None = None
         self._waiters: list[Wakeup] = []
 
     def end(self) -> None:
+        """Wake the callers that wait for the outcome."""
         self.has_ended = True
         while self._waiters:
             self._waiters.pop().set()
 
     def wait(self, timeout_s: float) -> None:
-        """The wait is bounded, because a signal handler may have interrupted the caller that connects."""
+        """Wait for the outcome, and raise the attempt's error. The wait is bounded, because this call may
+        come from a signal handler that has interrupted the connecting thread."""
         self._waiters.append(ended := Wakeup())
         if not (self.has_ended or ended.wait(timeout_s)):
             raise Unavailable("the store cannot be reached: another thread is still trying to connect")
@@ -52,14 +57,15 @@ class LazyThread:
     def __init__(self, connect: Step, disconnect: Step, stall_s: float) -> None:
         self._connect, self._disconnect, self._stall_s = connect, disconnect, stall_s
         self._attempts: dict[int, Attempt] = {}
-        """By process id. A child keeps its parent's, whose finalizers would disturb the shared sockets."""
+        """By process id. A forked child keeps its parent's attempt alive, because freeing it would run
+        finalizers on sockets that the parent still uses."""
         self._was_used = False
         self.is_closed = False
 
     def __del__(self) -> None:
-        """A program that has not opened its client is unlikely to close it."""
+        """Stop the threads of a client that connected without `open`, since nobody may call `close`."""
         for attempt in self._attempts.values():
-            if not attempt.is_explicit:
+            if not attempt.was_opened:
                 attempt.thread.stop(self._disconnect)
 
     # -- lifecycle
@@ -78,9 +84,9 @@ class LazyThread:
         """Connect now. Raises `InvalidRequest` the second time, and after `close`."""
         if not self._was_used:  # programs close a new client as a precaution, and then open it
             self.is_closed = False
-        if self.is_closed or (attempt := self._connection()).is_explicit:
+        if self.is_closed or (attempt := self._connection()).was_opened:
             raise InvalidRequest("a client is opened once; make a new one to open it again")
-        attempt.is_explicit = True
+        attempt.was_opened = True
 
     def disconnect(self) -> None:
         """Stop the thread of this process. The next call connects again."""
@@ -94,22 +100,24 @@ class LazyThread:
             attempt.thread.stop(self._disconnect)
 
     def _connection(self) -> Attempt:
+        """The successful attempt of this process. Runs an attempt, or waits for another thread's."""
         process = os.getpid()
         while True:
             self._check_not_closed()
             if (attempt := self._attempts.get(process)) is None:
-                if self._attempts.setdefault(process, attempt := Attempt(self._stall_s)) is attempt:
-                    self._make(attempt)
+                attempt = Attempt(self._stall_s)
+                if self._attempts.setdefault(process, attempt) is attempt:  # no other thread was faster
+                    self._run_attempt(attempt)
             elif attempt.is_connected:
                 return attempt
             else:
                 attempt.wait(self._stall_s + CHECK_S)
 
-    def _make(self, attempt: Attempt) -> None:
+    def _run_attempt(self, attempt: Attempt) -> None:
         try:
             self._was_used = True
             attempt.thread.start()
-            self._check_not_closed()  # `close` could not stop the thread before its start
+            self._check_not_closed()  # a `close` before the start has not stopped the thread
             # Background tasks must not inherit the context of the request that happens to be first.
             Context().run(attempt.thread.request, self._connect())
             attempt.is_connected = True
@@ -154,6 +162,7 @@ class LazyThread:
         yield from self.connected().each(items, at_once)
 
     def _thread_for(self, call: Coroutine[Any, Any, Any]) -> LoopThread:
+        """Like `connected`. A failure closes the coroutine, so that Python does not warn about it."""
         try:
             return self.connected()
         except BaseException:

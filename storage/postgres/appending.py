@@ -242,7 +242,7 @@ class Appending:
 
     async def _decide_then_write(self, connection: Any) -> AppendResult:
         command = deletion_in(self.request)
-        log, position, newest_us = await self._look(connection, command)
+        log, position, newest_us = await self._lock_and_read(connection, command)
         condition = self.request.condition
         if condition is not None and condition.after < log.tags[tag_of(self.request.parts[0].stream)]:
             log = replace(log, match=await self._search(connection))
@@ -325,7 +325,9 @@ class Appending:
         await deleting.remember(connection, change, max(timestamp_us, from_us))
         await deleting.apply(connection, [change])
 
-    async def _look(self, connection: Any, command: Deletion | None) -> tuple[LockedState, int, int]:
+    async def _lock_and_read(
+        self, connection: Any, command: Deletion | None
+    ) -> tuple[LockedState, int, int]:
         """Lock the partition, and return its state, last position and last timestamp."""
         streams = [part.stream for part in self.request.parts] + ([command.stream] if command else [])
         ids = [UUID(bytes=part.first_id) for part in self.checked]

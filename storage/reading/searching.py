@@ -27,6 +27,8 @@ from allsource.storage.reading.runs import PageBuilder
 
 LOOKUPS_MAX: int = 96
 """The most lookups in the index for one page, besides the first one of each label."""
+_END = 0, 0
+"""The `next_from` and `next_us` of the last page."""
 
 
 class LabelSearch:
@@ -62,42 +64,54 @@ class LabelSearch:
         self._entry: Entry | None = None
         """The entry that was fetched last. One entry can hold many candidates."""
 
-    def collect(self) -> tuple[int, int]:  # noqa: C901
+    def collect(self) -> tuple[int, int]:
         """Fill the page. Returns `next_from` and `next_us`, as in `FoundPage`. Raises `Corrupt`."""
-        forward, last, wanted = self._forward, self._last, self._from_number
-        since_us, until_us = self._since_us, self._until_us
-        number = max(wanted, 1) if forward else min(wanted or last, last)
-        if self._page.is_full or not 1 <= number <= last:
-            return 0, 0
-        if forward and since_us:
-            number = self._skip_to(since_us, number)
-        elif not forward and until_us:
-            number = self._skip_to(until_us + 1, number)
-        page, start = self._page, number
+        forward, last, page = self._forward, self._last, self._page
+        number = max(self._from_number, 1) if forward else min(self._from_number or last, last)
+        if page.is_full or not 1 <= number <= last:
+            return _END
+        number = start = self._skip_to_time_range(number)
+
         for row, is_candidate in candidate_parts(self._query, self._rows, number, forward=forward):
             if row.first_number > last:
-                return 0, 0
+                return _END
             if (last_of(row) < number) if forward else (row.first_number > number):
                 continue  # an earlier item of the query has found this part
             number = max(number, row.first_number) if forward else min(number, last_of(row))
-            is_exhausted = number != start and (self._lookups_left <= 0 or page.is_full or page.pauses())
-            if is_candidate or is_exhausted:
-                entry = self._entry_of(row)
-                time_us = entry.timestamp_us
-                if (0 < until_us < time_us) if forward else (time_us < since_us):
-                    return 0, 0
-                if is_exhausted and self._scope is not None and page.slices:
-                    page.paused_at = number
-                    return page.after_events  # this row may be of a hidden stream
-                if is_exhausted:
-                    return number, time_us
-                events_left = page.events_left
-                number = self._add(entry, row, number)
-                if page.events_left < events_left:
-                    page.after_events = number, time_us
-                if page.events_left <= 0 or page.bytes_left <= 0:
-                    return (number, time_us) if 1 <= number <= last else (0, 0)
-        return 0, 0
+            # A page never ends at its start, so that every request makes progress.
+            must_stop = number != start and (self._lookups_left <= 0 or page.is_full or page.pauses())
+            if not (is_candidate or must_stop):
+                continue
+            entry = self._entry_of(row)
+            time_us = entry.timestamp_us
+            if (0 < self._until_us < time_us) if forward else (time_us < self._since_us):
+                return _END
+            if must_stop:
+                return self._stop_at(number, time_us)
+            events_left = page.events_left
+            number = self._add(entry, row, number)
+            if page.events_left < events_left:
+                page.after_events = number, time_us
+            if page.events_left <= 0 or page.bytes_left <= 0:
+                return (number, time_us) if 1 <= number <= last else _END
+        return _END
+
+    def _skip_to_time_range(self, number: int) -> int:
+        """The number at which to begin, given the read's time range."""
+        if self._forward and self._since_us:
+            return self._skip_to(self._since_us, number)
+        if not self._forward and self._until_us:
+            return self._skip_to(self._until_us + 1, number)
+        return number
+
+    def _stop_at(self, number: int, time_us: int) -> tuple[int, int]:
+        """Where the next page begins, if the search stops before the row at `number`. That row may belong
+        to a stream outside the user's scope. A page that has events then continues after its last event,
+        so that it discloses neither the row's number nor its time."""
+        if self._scope is None or not self._page.slices:
+            return number, time_us
+        self._page.paused_at = number
+        return self._page.after_events
 
     def _add(self, entry: Entry, row: TagSlice, number: int) -> int:
         """Add a candidate's events from `number` on, if any matches. Returns the next number to read."""
@@ -126,8 +140,8 @@ class LabelSearch:
         return number
 
     def _skip_to(self, time_us: int, number: int) -> int:
-        """Move `number` in reading order to where the rows of the query's first label cross a time.
-        Forward, the result is at that time or later, and backward it is earlier.
+        """Move `number` in reading order past the events before `time_us`, or backward past those from
+        `time_us` on. Only the rows of the query's first label are compared.
 
         This is a binary search. Its first probe is at `number`, which is usually in the range already.
         """
@@ -150,6 +164,7 @@ class LabelSearch:
         return low if self._forward else low - 1
 
     def _rows(self, label: str, number: int, most: int) -> Sequence[TagSlice]:
+        """At most `most` index rows of a label, in reading order from `number`. Counts as one lookup."""
         self._lookups_left -= 1
         log, partition, tag = self._log, self._partition, self._tag
         if label == ANY_LABEL:
@@ -157,12 +172,13 @@ class LabelSearch:
         return log.label_slices(partition, label, tag, number, forward=self._forward, slices_max=most)
 
     def _entry_of(self, row: TagSlice) -> Entry:
+        """The entry that the row points to. A fetch counts towards the page's bound on work."""
         entry = self._entry
         if entry is None or entry.index != row.index:
-            left_behind = 0 if entry is None else entry.memory_bytes
+            previous_bytes = 0 if entry is None else entry.memory_bytes
             self._entry = entry = self._entries.at(self._partition, [row.index], in_passing=True)[0]
             self._page.charge(entry)
-            self._page.passed(left_behind, entry.memory_bytes if left_behind else 0)
+            self._page.passed(previous_bytes, entry.memory_bytes if previous_bytes else 0)
         return entry
 
     def _part_of(self, entry: Entry, row: TagSlice) -> LocatedPart:

@@ -73,10 +73,10 @@ async def test_each_node_is_shown_as_compiled_pure_or_unknown() -> None:
             ]
 
         own = "compiled" if loading.is_used() else "python"
-        view.met("n2", 1, True)
+        view.record_handshake("n2", 1, True)
         assert shown() == [own, "compiled", "unknown"]
-        view.met("n2", 2, None)  # it was rolled back to 103af6a
-        view.met("n3", 1, False)
+        view.record_handshake("n2", 2, None)  # it was rolled back to 103af6a
+        view.record_handshake("n3", 1, False)
         assert shown() == [own, "unknown", "python"]
 
 

@@ -23,9 +23,9 @@ NOTICED = 3 * SUSPICION
 
 def is_stoppable(node: SimNode) -> bool:
     core, lag = node.core, ReplicaLag()
-    lag.heard(node.name, node.driver.replica.sent_groups, 0)
+    lag.record_heartbeat(node.name, node.driver.replica.sent_groups, 0)
     for peer, beat in core.newest_beats.items():
-        lag.heard(peer, beat.groups, 0)
+        lag.record_heartbeat(peer, beat.groups, 0)
     leaders = [core.leader_of(partition) for partition in range(node.plan.partitions)]
     return not stop_waits_for(core, lag.of(leaders, core.detector.is_up), node.clock())
 

@@ -156,13 +156,13 @@ class Subscriptions:
                 sending = asyncio.create_task(_send(request, transport, events, feed, heartbeat))
                 self._open[sending] = caller
                 sending.add_done_callback(self._open.pop)
-                if not context.follows(sending.cancel):
+                if not context.start_streaming(sending.cancel):
                     sending.cancel()
                     raise Overloaded("too many subscriptions over HTTP on this node; use another node")
                 await asyncio.wait([sending])
         finally:
             feed.close()
-            context.answered(is_last=True)  # starts the closing timeout
+            context.on_response_end(is_last=True)  # starts the closing timeout
             await transport.close()
         transport.response.force_close()
         return transport.response

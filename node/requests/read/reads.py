@@ -323,7 +323,7 @@ class Reads:
                 return
         answer: Answer | AllsourceError
         try:
-            names_history = context.follows or request.token != ""
+            names_history = context.is_subscription or request.token != ""
             if names_history and (changed := self._check_history(context, request)) is not None:
                 context.finish(changed)
                 return
@@ -375,7 +375,7 @@ class Reads:
         self._respond(context, answer)
 
     def _respond(self, context: RequestContext, answer: Answer | AllsourceError) -> None:
-        if context.follows and isinstance(answer, Page) and answer.deleted and answer.forward:
+        if context.is_subscription and isinstance(answer, Page) and answer.deleted and answer.forward:
             self._instruments.passed_over(answer.deleted)
         if context.source is None and isinstance(answer, Page | FoundPage):
             self._scheduler.charge(RENDERING_US_PER_EVENT * sum(piece.take for piece in answer.slices))
@@ -406,9 +406,11 @@ class Reads:
         """The error for a read that names another history, or else None. Raises `Corrupt`."""
         partition = context.partition
         lineage = self._replica.lineage(partition)
-        if context.history == history_at(lineage, INDEX_MAX if context.follows else context.min_index):
+        if context.history == history_at(
+            lineage, INDEX_MAX if context.is_subscription else context.min_index
+        ):
             return None
-        if not context.follows:
+        if not context.is_subscription:
             error = HistoryChanged(
                 f"token {request.token!r} belongs to another history of partition {partition}: another "
                 "cluster returned it, or a restore or a forced recovery has lost its append. Read without "

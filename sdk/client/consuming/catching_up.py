@@ -72,13 +72,13 @@ class CatchUp:
             ends = await asyncio.gather(*map(feed.newest, sources))
             self._ends = {partition: end for partition, end in enumerate(ends) if end}
         for polls in count():
-            obstacle = await self._look(self._ends, checks_filter=polls % CHECK_EVERY == 0)
+            obstacle = await self._find_obstacle(self._ends, checks_filter=polls % CHECK_EVERY == 0)
             if not obstacle:
                 return
             self._obstacle = obstacle
             await asyncio.sleep(backoff_s(polls + 1, POLL_FIRST_S, POLL_MOST_S))
 
-    async def _look(self, ends: dict[int, int], *, checks_filter: bool) -> str:
+    async def _find_obstacle(self, ends: dict[int, int], *, checks_filter: bool) -> str:
         """What the wait is waiting for; empty if the group has caught up."""
         await self._note_reached(ends, checks_filter=checks_filter)
         if len(self._reached) < len(ends):

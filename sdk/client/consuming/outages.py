@@ -210,7 +210,7 @@ class Database:
         while self._probe is not None:
             await asyncio.sleep(PROBE_EVERY_S if self.error is None else MOST_S)
             with suppress(InvalidRequest, TimeoutError):
-                if await self._look() is None:
+                if await self._probe_once() is None:
                     async with asyncio.timeout(PROBE_TIMEOUT_S):
                         await self._check_positions()
 
@@ -247,7 +247,7 @@ class Database:
         class. Raises `RetryAbandoned`, and `InvalidRequest` if waiting cannot help. With `shares`, the
         success of any probe that begins after this call is enough."""
         errors: dict[type, Exception] = {}
-        failures, look = 0, partial(self._look_or_hear, self._probes if shares else inf)
+        failures, look = 0, partial(self._probe_until_any_success, self._probes if shares else inf)
         while self._probe is not None:
             error = None if given_up.is_set() else await unless_given_up(look(), given_up)
             if given_up.is_set():
@@ -261,10 +261,10 @@ class Database:
                 break
         return list(errors.values())
 
-    async def _look_or_hear(self, after: float) -> Exception | None:
-        """`_look`, which any other success ends if it is slow. Only a probe shows a restart, so it gets
-        `SLOW_S` first."""
-        successes, look = self._successes, asyncio.create_task(self._look(after))
+    async def _probe_until_any_success(self, after: float) -> Exception | None:
+        """`_probe_once`, which any other success ends if it is slow. Only a probe shows a restart, so it
+        gets `SLOW_S` first."""
+        successes, look = self._successes, asyncio.create_task(self._probe_once(after))
         try:
             while not (await asyncio.wait([look], timeout=SLOW_S))[0]:
                 if self._successes != successes:
@@ -309,7 +309,7 @@ class Database:
             return True
         return False
 
-    async def _look(self, after: float = inf) -> Exception | None:
+    async def _probe_once(self, after: float = inf) -> Exception | None:
         """Probe once and return the error, unless a probe later than number `after` has succeeded."""
         assert self._probe is not None
         async with self._probing:

@@ -60,7 +60,7 @@ class GroupPosition(NamedTuple):
     prefixes: tuple[int, ...] = ()
     """If it has several prefixes, the scope of each."""
 
-    def follows(self, stream: str) -> bool:
+    def may_need(self, stream: str) -> bool:
         """Whether the group may need the events of this stream."""
         return any(is_in_scope(stream, scope) for scope in self.prefixes or (self.scope,))
 
@@ -150,7 +150,7 @@ class Holds:
 
 def slowest_follower(groups: Iterable[GroupPosition], stream: str) -> GroupPosition | None:
     """Of the groups that follow a stream, the one with the lowest position."""
-    return min((each for each in groups if each.follows(stream)), key=attrgetter("position"), default=None)
+    return min((each for each in groups if each.may_need(stream)), key=attrgetter("position"), default=None)
 
 
 def held_back(expired: Expired, groups: Sequence[GroupPosition], unhandled: int) -> Expired:
@@ -171,7 +171,7 @@ def held_back(expired: Expired, groups: Sequence[GroupPosition], unhandled: int)
 def may_need_more(stream: str, planned: Iterable[GroupPosition], current: Iterable[GroupPosition]) -> bool:
     """Whether a group that follows the stream was created, reset or claimed again since the plan."""
     generations = {position.group: position.generation for position in planned}
-    return any(now.generation != generations.get(now.group) and now.follows(stream) for now in current)
+    return any(now.generation != generations.get(now.group) and now.may_need(stream) for now in current)
 
 
 def policies_at(store: RetentionLog, bound: int = NUMBER_MAX) -> StoredPolicies:

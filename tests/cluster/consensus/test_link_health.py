@@ -151,7 +151,7 @@ class Node:
         for _ in range(microseconds // 50_000):
             self.now += 50_000
             for peer in ("b", "c"):
-                self.core.detector.heard(peer, self.now)
+                self.core.detector.record_contact(peer, self.now)
             self.core.tick(self.now)
             sent += self.turn()
         return sent

@@ -306,7 +306,7 @@ def test_a_replica_is_released_only_if_its_leader_confirms_with_the_same_map(
     known = Reassignments("a", 1)
     known.adopt("abcd", [("b", "c", "d"), ("b", "c", "d")], 5)
     line = GroupStatus(0, said.get("term", 2), "b", 2, settled=bool(said.get("settled", True)))
-    known.heard("b", Heartbeat(1, [line], map_version=said.get("map_version", 5)))
+    known.record_heartbeat("b", Heartbeat(1, [line], map_version=said.get("map_version", 5)))
     assert known.is_over(bench.group) is is_over
 
 

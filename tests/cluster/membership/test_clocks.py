@@ -15,7 +15,7 @@ WALL = 1_800_000_000 * SECOND
 def clock(*peers_ahead: int) -> ClusterClock:
     made = ClusterClock()
     for number, ahead in enumerate(peers_ahead):
-        made.heard(f"n{number + 2}", WALL + ahead, NOW)
+        made.record_peer_time(f"n{number + 2}", WALL + ahead, NOW)
     return made
 
 
@@ -47,14 +47,14 @@ def test_the_previous_median_decides_between_two_clocks(own: int, peer: int, is_
     watched = clock(0) if is_step else clock(peer, 0)
     assert watched.time(WALL + (0 if is_step else own), NOW) == WALL
     passed = FRESH_US + SECOND
-    watched.heard("n2", WALL + passed + peer, NOW + passed)
+    watched.record_peer_time("n2", WALL + passed + peer, NOW + passed)
     assert watched.time(WALL + passed + own, NOW + passed) == WALL + passed
 
 
 def test_a_clock_that_falls_behind_gradually_is_not_followed() -> None:
     watched = clock()
     for lost in range(0, 60 * SECOND, SECOND):  # the monotonic clock loses that time too
-        watched.heard("n2", WALL + lost, NOW)
+        watched.record_peer_time("n2", WALL + lost, NOW)
         assert watched.time(WALL, NOW) >= WALL + lost - DIFFERENCE_MAX_US
 
 

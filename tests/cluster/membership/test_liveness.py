@@ -26,7 +26,7 @@ def run_until(
         if now == beat_at + HEARTBEAT:
             beat_at = now
             for peer in beating:
-                d.heard(peer, now)
+                d.record_contact(peer, now)
         seen += [(now // MS, peer, state) for peer, state in d.tick(now)]
     return seen
 
@@ -41,20 +41,20 @@ def test_a_peer_is_not_up_before_contact_and_goes_down_if_it_stays_silent() -> N
 
 def test_a_handshake_marks_a_peer_up_and_heartbeats_keep_it_up() -> None:
     d = detector("a", "b")
-    d.heard("a", 10 * MS)
+    d.record_contact("a", 10 * MS)
     assert d.is_up("a")
     assert run_until(d, 10 * MS, 3000 * MS, beating=("a",)) == [(10, "a", UP), (500, "b", DOWN)]
 
 
 def test_a_silent_peer_is_first_suspected_and_then_down() -> None:
     d = detector()
-    d.heard("a", 0)
+    d.record_contact("a", 0)
     assert run_until(d, 0, 1000 * MS) == [(0, "a", UP), (250, "a", SUSPECT), (500, "a", DOWN)]
 
 
 def test_suspicion_needs_two_missed_heartbeats_when_the_interval_is_long() -> None:
     d = FailureDetector("me", ["a"], heartbeat_us=200 * MS, suspicion_us=500 * MS, now=0)
-    d.heard("a", 0)
+    d.record_contact("a", 0)
     d.tick(100 * MS)
     d.tick(300 * MS)
     assert d.tick(399 * MS) == []
@@ -63,7 +63,7 @@ def test_suspicion_needs_two_missed_heartbeats_when_the_interval_is_long() -> No
 
 def test_eof_raises_suspicion_and_a_refused_reconnect_marks_the_peer_down() -> None:
     d = detector()
-    d.heard("a", 0)
+    d.record_contact("a", 0)
     d.tick(0)
     d.lost("a", 10 * MS)
     assert d.tick(10 * MS) == [("a", SUSPECT)]
@@ -73,10 +73,10 @@ def test_eof_raises_suspicion_and_a_refused_reconnect_marks_the_peer_down() -> N
 
 def test_a_reconnect_after_eof_clears_the_suspicion() -> None:
     d = detector()
-    d.heard("a", 0)
+    d.record_contact("a", 0)
     d.tick(0)
     d.lost("a", 10 * MS)
-    d.heard("a", 12 * MS)
+    d.record_contact("a", 12 * MS)
     d.refused("a", 13 * MS)
     assert d.tick(13 * MS) == [], "up again before anybody was told, and a stale refusal is not believed"
     assert d.is_up("a")
@@ -84,7 +84,7 @@ def test_a_reconnect_after_eof_clears_the_suspicion() -> None:
 
 def test_after_eof_without_refusal_only_silence_marks_the_peer_down() -> None:
     d = detector()
-    d.heard("a", 100 * MS)
+    d.record_contact("a", 100 * MS)
     d.lost("a", 110 * MS)
     assert run_until(d, 110 * MS, 1000 * MS) == [(600, "a", DOWN)]
 
@@ -96,7 +96,7 @@ def test_a_peer_that_was_never_connected_is_down_when_refused() -> None:
     d.lost("a", 6 * MS)
     assert d.state("a") == DOWN, "EOF does not raise the dead"
     assert d.tick(200 * MS) == d.tick(400 * MS) == d.tick(600 * MS) == [], "nor does time"
-    d.heard("a", 650 * MS)
+    d.record_contact("a", 650 * MS)
     assert d.tick(650 * MS) == [("a", UP)]
 
 
@@ -107,8 +107,8 @@ def test_the_first_tick_reports_only_changes() -> None:
 
 def test_a_local_pause_marks_no_peer_down() -> None:
     d = detector("a", "b")
-    d.heard("a", 0)
-    d.heard("b", 0)
+    d.record_contact("a", 0)
+    d.record_contact("b", 0)
     run_until(d, 0, 400 * MS, beating=("a", "b"))
     woke = 30_400 * MS
     assert d.distrusts_itself(woke), "even before the tick that is overdue"
@@ -125,7 +125,7 @@ def test_a_local_pause_marks_no_peer_down() -> None:
 
 def test_a_peer_silent_before_a_local_pause_is_not_declared_dead_right_after_it() -> None:
     d = detector()
-    d.heard("a", 0)
+    d.record_contact("a", 0)
     run_until(d, 0, 490 * MS)
     woke = 2000 * MS
     assert d.tick(woke) == []
@@ -143,10 +143,10 @@ def test_a_gap_of_half_the_suspicion_timeout_is_not_a_stall() -> None:
 
 def test_a_contact_time_is_not_in_the_future_after_a_local_pause() -> None:
     d = detector()
-    d.heard("a", 0)
+    d.record_contact("a", 0)
     d.tick(0)
     woke = 10_000 * MS
-    d.heard("a", woke)
+    d.record_contact("a", woke)
     d.tick(woke)
     seen = run_until(d, woke, woke + 2000 * MS)
     assert seen == [(10_250, "a", SUSPECT), (10_500, "a", DOWN)]
@@ -154,7 +154,7 @@ def test_a_contact_time_is_not_in_the_future_after_a_local_pause() -> None:
 
 def test_eof_and_refusal_count_even_right_after_a_local_pause() -> None:
     d = detector()
-    d.heard("a", 0)
+    d.record_contact("a", 0)
     d.tick(0)
     d.tick(5000 * MS)
     d.lost("a", 5001 * MS)
@@ -194,9 +194,9 @@ def test_a_live_peer_is_never_declared_dead_and_a_silent_one_is_in_time(seed: in
         ticked_at, now = now, min(d.next_deadline(), next_beat) + lag
         stalled = stalled or (now - ticked_at > SUSPICION // 2 and now > died_at and told_at is None)
         if now >= next_beat:
-            d.heard("beats", now)
+            d.record_contact("beats", now)
             if now < died_at:
-                d.heard("dies", now)
+                d.record_contact("dies", now)
             next_beat = now + HEARTBEAT + draw.randrange(100) * MS
         for peer, state in d.tick(now):
             assert (peer, state) != ("beats", DOWN), f"seed {seed} at {now}"
@@ -210,7 +210,7 @@ def test_a_live_peer_is_never_declared_dead_and_a_silent_one_is_in_time(seed: in
 
 def test_the_duration_of_a_peers_silence_is_reported() -> None:
     d = detector()
-    d.heard("a", 100 * MS)
+    d.record_contact("a", 100 * MS)
     run_until(d, 100 * MS, 3100 * MS)
     assert d.silent_us("a") == 3000 * MS
     assert d.silent_us("me") == d.silent_us("a stranger") == 0
@@ -223,7 +223,7 @@ def test_skipped_ticks_change_no_verdict_and_no_deadline(seed: int) -> None:
     ticking, skipping = detector(*"abcd"), detector(*"abcd")
     for _ in range(1000):
         now += draw.choices((1, 20, 120, 300), (30, 30, 3, 1))[0] * MS
-        event = draw.choices(("heard", "lost", "refused", "watch"), (40, 1, 1, 1))[0]
+        event = draw.choices(("record_contact", "lost", "refused", "watch"), (40, 1, 1, 1))[0]
         peer = "e" if event == "watch" else draw.choices("abcd", (10, 10, 3, 1))[0]
         for each in (ticking, skipping):
             getattr(each, event)(peer, now)

@@ -27,8 +27,8 @@ class View:
         while self.ms < end:
             self.ms += 10
             for peer in beating if self.ms % 100 == 0 else ():
-                self.detector.heard(peer, self.ms * MS)
-                self.watch.heard(peer, self.ms * MS)
+                self.detector.record_contact(peer, self.ms * MS)
+                self.watch.record_heartbeat(peer, self.ms * MS)
             self.poll()
 
     def poll(self) -> None:

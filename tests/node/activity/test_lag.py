@@ -9,7 +9,7 @@ from allsource.node.activity.lag import ReplicaLag
 
 
 def beat(lag: ReplicaLag, node: str, at: int, index: int) -> None:
-    lag.heard(node, [GroupStatus(0, 1, "a", index, index)], at)
+    lag.record_heartbeat(node, [GroupStatus(0, 1, "a", index, index)], at)
 
 
 @pytest.mark.parametrize("behind", [0, 5000])
@@ -35,12 +35,12 @@ def test_a_silent_replica_falls_behind() -> None:
 
 def test_the_uncommitted_entries_of_a_former_leader_do_not_count() -> None:
     lag = ReplicaLag()
-    lag.heard("a", [GroupStatus(0, 2, "a", 30, 30)], 1)
-    lag.heard("b", [GroupStatus(0, 1, "b", 10, 50)], 2)
+    lag.record_heartbeat("a", [GroupStatus(0, 2, "a", 30, 30)], 1)
+    lag.record_heartbeat("b", [GroupStatus(0, 1, "b", 10, 50)], 2)
     assert lag.of(["a"], lambda node: True) == [{"a": 0, "b": 20}]
 
 
 def test_partitions_without_a_leader_or_out_of_range_have_no_lag() -> None:
     lag = ReplicaLag()
-    lag.heard("b", [GroupStatus(0, 1, "", 1, 1), GroupStatus(1 << 40, 1, "a", 1, 1)], 0)
+    lag.record_heartbeat("b", [GroupStatus(0, 1, "", 1, 1), GroupStatus(1 << 40, 1, "a", 1, 1)], 0)
     assert lag.of([None], lambda node: True) == [{}]

@@ -25,7 +25,7 @@ from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.config.schema import Limits
 from allsource.node.http import json_bodies
 from allsource.node.http import responses as answers
-from allsource.node.http.connection import AHEAD_MAX, HttpConnection
+from allsource.node.http.connection import PIPELINED_BYTES_MAX, HttpConnection
 from allsource.node.http.listener import PACKETS_PER_TURN, ListenerLimits
 from allsource.node.http.timeouts import Timeouts
 from allsource.storage.model.chunks import pack_events
@@ -218,10 +218,10 @@ async def test_only_one_response_at_a_time_is_charged_less_than_its_size() -> No
         clients = [await listener.send(b"") for _ in range(2)]
         await until(lambda: len(listener.server.connections) == 2)
         first, second = listener.server.connections
-        first.answering(2 * MIB)
-        second.answering(3 * MIB)
+        first.on_response_start(2 * MIB)
+        second.on_response_start(3 * MIB)
         assert listener.server.held_bytes > 3 * MIB
-        first.answered(is_last=False)
+        first.on_response_end(is_last=False)
         await until(lambda: MIB // 2 < listener.server.held_bytes < MIB)
         hang_up(*clients)
 
@@ -231,7 +231,7 @@ async def test_the_pages_of_one_request_are_charged_in_full() -> None:
         client = await listener.send(b"")
         await until(lambda: listener.server.connections)
         (connection,) = listener.server.connections
-        connection.begun(has_body=False)
+        connection.on_request_start(has_body=False)
         assert [connection.hold_page(MIB // 4) for _ in range(5)] == [True] * 4 + [False]
         hang_up(client)
 
@@ -241,7 +241,7 @@ async def test_pipelined_input_is_bounded() -> None:
         listener.service.meet = lambda request, reply: ToyService.SWALLOW
         reader, writer = await listener.send(GET)
         await until(lambda: len(listener.service.seen) == 1)
-        writer.write(GET * (2 * AHEAD_MAX // len(GET)))
+        writer.write(GET * (2 * PIPELINED_BYTES_MAX // len(GET)))
         with suppress(ConnectionError):
             assert await reader.read() == b""
         await until(lambda: listener.server.held_bytes == 0)
@@ -308,11 +308,11 @@ async def test_a_slow_reader_gets_all_of_its_last_response(
     certificates = NodeCertificates(authorities.files("n1"), CertificateSubject(CLUSTER, "node", "n1"))
     trust = trusting(authorities.place / "nodes-ca.pem")
     looks: list[float] = []
-    look = HttpConnection.look
+    check_timeout = HttpConnection.check_timeout
 
     def counted(connection: HttpConnection, now: float) -> None:
         looks.append(now)
-        look(connection, now)
+        check_timeout(connection, now)
 
     def ask(port: int) -> socket.socket:
         connection = socket.socket()
@@ -339,7 +339,7 @@ async def test_a_slow_reader_gets_all_of_its_last_response(
         connection = await asyncio.to_thread(ask, listener.server.port)
         await until(lambda: listener.told == [200])
         sent_at = asyncio.get_running_loop().time()
-        monkeypatch.setattr(HttpConnection, "look", counted)
+        monkeypatch.setattr(HttpConnection, "check_timeout", counted)
         await until(
             lambda: not listener.server.connections or looks[-1:] > [sent_at + 3 * timeouts.closing_s]
         )

@@ -116,7 +116,7 @@ class Case:
     def erase(self, partitions: list[int]) -> None:
         assert not partitions
 
-    def heard(self, newest: ClusterMap) -> bool:
+    def apply_map(self, newest: ClusterMap) -> bool:
         self.newest = newest
         return True
 

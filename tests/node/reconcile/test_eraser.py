@@ -69,7 +69,7 @@ class Node(Case):
             reply(StreamPage(request.stream, CONTROL, EVENTS, 1, 1, behind % (EVENTS + 1), True, ()))
 
     async def change(self, make):
-        self.reconciler.heard(make(self.reconciler.map))
+        self.reconciler.apply_map(make(self.reconciler.map))
         return self.reconciler.map
 
     async def copy(self):
