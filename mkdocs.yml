@@ -158,8 +158,7 @@ nav:
       - Storage: internals/storage.md
       - Subscriptions: internals/subscriptions.md
       - Ordered reading: internals/ordering.md
-      - Deletion and scavenging: internals/deletion.md
-      - Import: internals/import.md
+      - Deletion, timers, restore and import: source/storage/model/RULES.md
       - Admission: internals/admission.md
       - Kernels: internals/kernels.md
       - Compiled nodes: internals/compiled.md

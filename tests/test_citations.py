@@ -10,6 +10,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 RULES = ROOT / "cluster" / "consensus" / "RULES.md"
+STORAGE_RULES = ROOT / "storage" / "model" / "RULES.md"
 
 _NUMBERS = r"(\d+(?:(?:, | and | or | to )\d+)*)"
 _RULE = re.compile(rf"(?<![\w-])[Rr]ules? {_NUMBERS}")
@@ -48,25 +49,36 @@ def numbers(text: str) -> set[int]:
     return {int(number) for number in re.findall(r"\d+", text)}
 
 
-def rules() -> list[int]:
-    return [
-        int(number) for number in re.findall(r"^- \*\*Rule (\d+)\.\*\*", RULES.read_text(), re.MULTILINE)
-    ]
+def rules(page: Path) -> list[tuple[int, str]]:
+    """The number and the text of each rule."""
+    found = re.findall(r"^- \*\*Rule (\d+)\.\*\*(.*(?:\n  .*)*)", page.read_text(), re.MULTILINE)
+    return [(int(number), text) for number, text in found]
 
 
 def test_every_rule_has_its_own_number() -> None:
-    assert sorted(rules()) == list(range(1, 49))
+    assert sorted(number for number, _ in rules(RULES)) == list(range(1, 49))
+    assert [number for number, _ in rules(STORAGE_RULES)] == list(range(101, 141))
+
+
+def test_every_storage_rule_has_a_reason_and_names_tests_that_exist() -> None:
+    sources = (text for path, text in texts().items() if path.is_relative_to(ROOT / "tests"))
+    defined = {name for text in sources for name in re.findall(r"def (test_\w+)\(", text)}
+    for number, text in rules(STORAGE_RULES):
+        named = set(re.findall(r"`(test_\w+)`", text))
+        assert "*Why:*" in text, f"rule {number} has no reason"
+        assert named, f"rule {number} names no test"
+        assert named <= defined, f"rule {number} names the missing {named - defined}"
 
 
 def test_every_rule_that_is_cited_exists() -> None:
-    known = set(rules())
+    known = {number for number, _ in rules(RULES) + rules(STORAGE_RULES)}
     wrong = [f"{where}: rule {what}" for where, what in cited(_RULE) if not numbers(what) <= known]
     assert not wrong, "\n".join(["", *wrong])
     assert sum(1 for _ in cited(_RULE)) > 50, "the pattern finds nothing any more"
 
 
 def test_no_rule_of_another_paper_is_cited() -> None:
-    """`RULES.md` is the only list of rules in the repository."""
+    """The two `RULES.md` are the only lists of rules in the repository."""
     foreign = re.compile(r"\b([A-Z]{2,}) [Rr]ules? \d")
     wrong = [f"{where}: {what} rule" for where, what in cited(foreign)]
     assert not wrong, "\n".join(["", *wrong])

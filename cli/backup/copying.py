@@ -2,8 +2,8 @@
 
 The copy proceeds in rounds. Each round finds a cut, and extends every log to it. The backup is complete
 after a round in which every leader answered and no copied record was scavenged as of an index after the
-cut. Such a record may lack a mark or an event because of a later record, which the copy must then include.
-A failed node, an interrupted command and an incremental backup are all just another round.
+cut. Such a record may lack a mark or an event because of a later record, which the copy must then include
+(rule 119). A failed node, an interrupted command and an incremental backup are all just another round.
 """
 
 from __future__ import annotations

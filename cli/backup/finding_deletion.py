@@ -1,4 +1,4 @@
-"""Finds the deletion that `restore --before-deletion` undoes, and the backup to restore."""
+"""Finds the deletion that `restore --before-deletion` undoes, and the backup to restore (rule 130)."""
 
 from __future__ import annotations
 

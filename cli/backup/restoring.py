@@ -140,7 +140,7 @@ class BackupRestore(Restore):
 
     def _check_groups(self, *, undelete: bool) -> None:
         """Report the groups that need missing events, if retention waits for groups in those streams.
-        Without `undelete`, this raises `InvalidRequest`."""
+        Without `undelete`, this raises `InvalidRequest` (rule 129)."""
         history, end = self._policy_history, self._ends[partition_of(POLICY_STREAM, len(self._ends))]
         since_point = history[max(0, sum(at_us <= end.timestamp_us for at_us, _ in history) - 1) :]
 
@@ -272,7 +272,7 @@ class BackupRestore(Restore):
 
     def _find_timers(self, until_us: int, *, revive_timers: bool) -> None:
         """Work out the timer records that scavenging has removed. Without `revive_timers`, raises
-        `InvalidRequest` if a cancelled timer may be pending again."""
+        `InvalidRequest` if a cancelled timer may be pending again (rule 131)."""
         streams = []
         for partition in filter(self._is_scavenged, range(len(self._ends))):
             timers = self._scavenged_timers(partition, until_us, revive_timers=revive_timers)
@@ -341,7 +341,7 @@ class BackupRestore(Restore):
 
     def _later_deletions(self, known: list[Manifest], *, undelete: bool) -> dict[int, LaterDeletions]:
         """By partition, the deletions after the restore point that affect the result. Without `undelete`,
-        raises `InvalidRequest` unless retention can have made them all."""
+        raises `InvalidRequest` unless retention can have made them all (rule 127)."""
         deleting = [
             partition
             for partition, end in enumerate(self._ends)

@@ -1,7 +1,7 @@
 """Finds the consumer groups that still need events which a restore would leave out.
 
-Retention has waited for the groups before it truncated a stream. A restore to an earlier point repeats that
-truncation, but returns the groups to positions before it, and drops their later outputs.
+A restore repeats the later truncations of retention (rule 127), but returns the groups to earlier
+positions, at which they may not have handled the truncated events yet (rule 129).
 """
 
 from __future__ import annotations
@@ -41,51 +41,64 @@ def groups_that_need(
     restored: Iterable[Entry],
     horizon_us: int | None,
 ) -> set[str]:
-    """`missing` has the first and last missing version of streams, and `restored` their partition's log."""
-    rewind, log = GroupRewind(NUMBER_MAX if horizon_us is None else horizon_us), _Log(missing)
+    """Those of `groups` that have not handled a missing event of one partition, or have parked one.
+
+    `missing` maps a stream to its first and last missing version, and `restored` is the partition's log.
+    The groups return to their positions at `horizon_us`. With None, they keep their last ones.
+    """
+    rewind, scan = GroupRewind(NUMBER_MAX if horizon_us is None else horizon_us), _PartitionScan(missing)
     for entry in restored:
         rewind.read([entry])
-        log.read(entry)
+        scan.read(entry)
     positions = rewind.positions()
-    return {group for group in groups if log.lacks_events_for(group, positions.get(group, 0))}
+    return {group for group in groups if scan.lacks_events_for(group, positions.get(group, 0))}
 
 
-class _Log:
-    """What a partition's log says about its missing events and its groups."""
+class _PartitionScan:
+    """Collects from a partition's log where the missing events were, and what each group has parked."""
 
     def __init__(self, missing: Mapping[str, tuple[int, int]]) -> None:
         self._missing = missing
         self._marks: dict[str, Mark] = {}
-        self._ends: dict[str, int] = {}
-        """By stream, the position of its last missing event."""
-        self._hole_end = 0
-        """The last position whose stream scavenging has removed. It stands in for an unknown end."""
+        self._last_missing: dict[str, int] = {}
+        """By stream, the position of its last missing event, if the log still has that event's part."""
+        self._last_unattributed = 0
+        """The last position in a filler or a gap. These name no stream (rule 113), so this is the highest
+        position that a missing event without a part can have had."""
         self._parked: dict[str, dict[int, bool]] = {}
         """By group and position, whether the parked event is missing."""
 
     def read(self, entry: Entry) -> None:
+        """Take the next entry of the log."""
         if entry.kind == GAP and entry.count:
-            self._hole_end = entry.next_position - 1
+            self._last_unattributed = entry.next_position - 1
         for append in entry.appends:
             self._marks.update((mark.name, mark) for mark in append.marks if mark.name.startswith(_MARKS))
         for located in entry.located_parts():
             part = located.part
             _, last = self._missing.get(part.stream, (0, 0))
             if is_filler(part):
-                self._hole_end = located.first_position + part.count - 1
+                self._last_unattributed = located.first_position + part.count - 1
             elif part.first_version <= last <= part.last_version:
-                self._ends[part.stream] = located.first_position + last - part.first_version
+                self._last_missing[part.stream] = located.first_position + last - part.first_version
             elif (group := group_owning(part.stream)) and "/parked/" in part.stream:
                 for link in entry.events_of(located):
-                    apply_link(self._parked.setdefault(group, {}), link, self._parks_missing(link))
+                    apply_link(
+                        self._parked.setdefault(group, {}), link, self._is_link_to_missing_event(link)
+                    )
 
-    def _parks_missing(self, link: Event) -> bool:
+    def _is_link_to_missing_event(self, link: Event) -> bool:
         if (event := parked_event(link)) is None or event.stream not in self._missing:
             return False
         first, last = self._missing[event.stream]
         return first <= event.version <= last
 
     def lacks_events_for(self, group: str, position: int) -> bool:
-        follows = position_in(self._marks.get, group).follows
-        later = (stream for stream in self._missing if self._ends.get(stream, self._hole_end) > position)
-        return any(self._parked.get(group, {}).values()) or any(map(follows, later))
+        """Whether a group that continues after `position` needs a missing event."""
+        if any(self._parked.get(group, {}).values()):
+            return True
+        reader = position_in(self._marks.get, group)
+        return any(
+            reader.may_need(stream) and self._last_missing.get(stream, self._last_unattributed) > position
+            for stream in self._missing
+        )

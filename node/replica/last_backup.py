@@ -1,4 +1,4 @@
-"""What a node knows about the cluster's newest backup, and which deletions wait for the next one.
+"""What a node knows about the newest backup (rule 118), and which deletions wait for the next one.
 
 `allsource backup` tells the nodes that run. Each node repeats the time in its heartbeats, so a node that
 was down, or joins later, learns it before it receives a deletion. Release 0.8 neither sends nor reads it.

@@ -119,7 +119,7 @@ class _Limit(NamedTuple):
 
 
 class CutGuard:
-    """Keeps scavenging behind every consistent cut whose checkpoint is still to be taken.
+    """Keeps scavenging behind every consistent cut whose checkpoint is still to be taken (rule 119).
 
     A restore truncates each log at the cut (`node.cut`). If an earlier entry had been rewritten because of
     a record after the cut, the restored log would lack events, or a mark's move, that nothing in it

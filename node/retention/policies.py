@@ -4,8 +4,8 @@ A change replaces all policies, and needs the role `delete` under each prefix wh
 That depends on the stored policies, so `admission.authorization` cannot decide it. The change expects the
 version that it was compared with, and so cannot overwrite a policy that was not compared.
 
-Suspended policies stay suspended unless the change asks to resume them. The node enforces that, so it also
-holds for older client libraries.
+Suspended policies stay suspended unless the change asks to resume them (rule 132). The node enforces that,
+so it also holds for older client libraries.
 """
 
 from __future__ import annotations

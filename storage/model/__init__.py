@@ -1,5 +1,7 @@
 """model: events, partitioning and the log format, as pure code.
 
+RULES.md has the rules of deletion, timers, restore and import. The code cites them as rules 101 to 140.
+
 Packages
     appends/       the request to append, the decision on it, and its result
     reads/         the requests and pages of reads, searches and subscriptions

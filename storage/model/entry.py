@@ -34,9 +34,9 @@ identifies an append (`Place`); acknowledgements, retries, conflicts and reads w
 hold a checksum for each chunk, and the header's checksum covers the heads. A follower verifies everything,
 and a reader only the chunks that it returns.
 
-Format 3 adds what `scavenge` leaves behind. A *hollow* part has no chunks: its events are deleted. A
-*filler* is a hollow part without a stream, which only occupies positions. A *gap* stands for a run of
-committed entries of one term that hold nothing any more.
+Format 3 adds what `scavenge` leaves behind (rule 110). A *hollow* part has no chunks: its events are
+deleted. A *filler* is a hollow part without a stream, which only occupies positions. A *gap* stands for a
+run of committed entries of one term that hold nothing any more.
 
 Format 4 adds labels and timer records (`timer_records`), and only a record with either has it. A hollow
 part has no labels. Timer records need scavenging, so they count as deletions do for the flag.

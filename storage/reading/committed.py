@@ -79,9 +79,7 @@ def was_deleted_by(
     """Whether every event of the append at `place` was deleted at `until_us` or earlier. With
     `unless_kept`, False if it keeps its ids. Raises `Corrupt`.
 
-    The ids of a deleted append identify a retry for the deduplication window. The index of ids cannot tell
-    when that ends: each replica scavenges at its own pace, and a stream's first and last deleted parts keep
-    their rows for good. The deletion records therefore decide.
+    The deletion records decide this, and not the index of ids (rule 105).
     """
     if not log.has_deletions or partition >= log.partition_count:
         return False

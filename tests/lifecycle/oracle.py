@@ -53,8 +53,8 @@ async def check(world: World) -> None:
 
 
 async def events_are_readable(world: World) -> None:
-    """Each acknowledged event is readable with its version and data, unless it was deleted or has expired.
-    Notes in the model what retention has deleted."""
+    """Each acknowledged event is readable with its version and data, unless it was deleted or has expired
+    (rule 103). Notes in the model what retention has deleted."""
     model = world.model
     found = await asyncio.gather(*[read(world, stream) for stream in model.streams])
     note_expired(world)
@@ -126,14 +126,14 @@ def note_expired(world: World) -> None:
 
 
 def policies_are_applied(world: World) -> None:
-    """The policies delete what exceeds their limits."""
+    """The policies delete what exceeds their limits, unless they are suspended (rules 108 and 132)."""
     note_expired(world)
     for event in () if world.model.suspended else must_expire(world):
         raise NotYet(f"{event} has expired, and is still stored")
 
 
 def no_file_holds_removed_data(world: World, files: Mapping[Path, bytes], removed: list[Stored]) -> None:
-    """The files hold nothing of these events. They do hold the others, so the search works."""
+    """The files hold nothing of these events (rule 112). They do hold the others, so the search works."""
 
     def holders(event: Stored) -> list[Path]:
         return [path for path, content in files.items() if event.data[:16] in content]
@@ -205,7 +205,7 @@ async def effects_happen_once(world: World, group: Group) -> None:
 
 
 async def events_are_handled(world: World, group: Group) -> None:
-    """A group with members handles or parks each matching event, or reports that it was deleted.
+    """A group with members handles or parks each matching event, or reports that it was deleted (rule 103).
     A removed snapshot needs no report."""
     wanted, events = world.model.filters[group.name], world.model.events.values()
     skips = group.options["on_deleted"] == "skip"

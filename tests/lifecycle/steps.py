@@ -903,8 +903,8 @@ async def restore(world: World, back: int, until: int, undelete: bool, before_de
 
 
 def note_placeholders(world: World, events: list[Event], named: list[list[int]]) -> None:
-    """An event that a restore has named as erased may have another id, type and position. The original then
-    counts as deleted, because a read model can still have its effects."""
+    """An event that a restore has named as erased (rule 128) may have another id, type and position. The
+    original then counts as deleted, because a read model can still have its effects."""
     model, previous = world.model, None
     originals = {(one.stream, one.version): one for one in model.live()}
     for event in events:
@@ -1006,7 +1006,8 @@ async def export(world: World) -> None:
 
 @step(2, again=YES_NO)
 async def import_again(world: World, again: bool) -> None:
-    """Import the cluster's own export. That changes nothing, and deleted events do not count as present."""
+    """Import the cluster's own export. That changes nothing (rule 136), and deleted events do not count as
+    present."""
     in_file = exported(world)
     only_if(in_file)
     listed = [event for event in world.model.events.values() if event.key in in_file]
@@ -1097,7 +1098,8 @@ async def import_csv(world: World) -> None:
 
 @step(1, stream=STREAMS, by_field=YES_NO, restores=SELDOM)
 async def import_overlap(world: World, stream: str, by_field: bool, restores: bool) -> None:
-    """Import rows, delete them, and import a file that repeats some of them. Only its new row is stored."""
+    """Import rows, delete them, and import a file that repeats some of them. Only its new row is stored
+    (rule 137)."""
     model, file = world.model, world.directory / "rows.csv"
     only_if(model.streams.get(stream, Stream()).state != "closed" and not world.wrong_clock)
     only_if(model.suspended or not model.policies)
@@ -1146,7 +1148,8 @@ def without_events(file: Path) -> str:
 @step(1, keep_times=YES_NO)
 async def migrate(world: World, keep_times: bool = False) -> None:
     """Move to a new cluster by export and import. Streams keep their versions and deletions, and causes
-    stay before their effects. The timers of the export's earlier runs then change nothing."""
+    stay before their effects. The timers of the export's earlier runs then change nothing
+    (rules 133, 135 and 139)."""
     only_if(world.model.events and not (keep_times and world.model.may_be_postdated))
     if len({event.id for event in world.model.events.values()}) < len(world.model.events):
         world.cluster.export.unlink(missing_ok=True)  # an import stops at an id that its file has twice

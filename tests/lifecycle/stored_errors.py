@@ -15,7 +15,7 @@ from tests.lifecycle.world import World, expect, require
 
 
 async def errors_go_with_their_events(world: World, group: Group) -> None:
-    """A parked event loses its error at once, and a failure soon."""
+    """A parked event loses its error at once, and a failure soon (rule 107)."""
     removed = {one.place: one for one in world.model.events.values() if one.deleted or one.erased}
     handle = world.client.group(group.name)
     for clause, records in ((require, await handle.parked()), (expect, (await handle.state()).failures)):

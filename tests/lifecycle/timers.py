@@ -15,8 +15,8 @@ TIMED_STREAMS = ("order-1", "order-2", "log-1")
 
 
 async def timers_fire_when_due(world: World) -> None:
-    """Exactly the timers that are not due are pending. Notes in the model the events of the others, whose
-    number `oracle.events_are_readable` checks."""
+    """Exactly the timers that are not due are pending (rules 120 to 122). Notes in the model the events of
+    the others, whose number `oracle.events_are_readable` checks."""
     model = world.model
     pending = {timer.stream: timer async for timer in world.client.scan_timers()}
     for stream in pending.keys() - model.timers.keys():
@@ -52,7 +52,7 @@ async def timers_fire_when_due(world: World) -> None:
 
 
 async def final_states_hold(world: World) -> None:
-    """The cancellation of a timer that has fired is rejected. That writes nothing."""
+    """The cancellation of a timer that has fired is rejected (rule 122). That writes nothing."""
     for stream in [stream for stream, ended in world.model.ended.items() if ended.has_fired]:
         with suppress(TimerFired):
             await world.client.append(stream, [], cancel_timers=[NAME])
@@ -60,7 +60,7 @@ async def final_states_hold(world: World) -> None:
 
 
 def note_removed(world: World, stream: str) -> None:
-    """A deletion or an erasure has cancelled the stream's timer, or has forgotten that it fired."""
+    """A removal has cancelled the stream's timer (rule 125), or has forgotten that it fired."""
     model = world.model
     if timer := model.timers.pop(stream, None):
         model.removed_timers.append(timer.data)
@@ -69,7 +69,7 @@ def note_removed(world: World, stream: str) -> None:
 
 
 def may_be_doubtful(model: Model, later: Model) -> bool:
-    """Whether a timer of the time of `model` has changed by the `later` time."""
+    """Whether a timer of the time of `model` has changed by the `later` time (rule 131)."""
     return any(_differs(stream, model, later) for stream in {*model.timers, *model.ended})
 
 
@@ -87,6 +87,7 @@ def note_scavenged_history(model: Model, later: Model) -> None:
 
 
 def no_file_holds_removed_timers(world: World, files: Mapping[Path, bytes]) -> None:
+    """The files hold no data of the timers that a removal has covered (rule 125)."""
     for data in world.model.removed_timers:
         holders = [path for path, content in files.items() if data[:16] in content]
         require(not holders, f"a timer was removed, and is still in {holders[:1]}")

@@ -1,4 +1,4 @@
-"""Finds the ids of the deleted events that an export passes over.
+"""Finds the ids of the deleted events that an export passes over (rule 134).
 
 A consumer group handles its events again after an import. The copy must know the ids of deleted outputs as
 the source does, or it would store them again. Their lines precede the next event of their stream, so the

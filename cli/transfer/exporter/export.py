@@ -6,8 +6,9 @@ import asyncio
 import os
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -176,7 +177,7 @@ def _check_destination(file: Path, form: str) -> None:
 
 
 @contextmanager
-def _claimed_directory(path: Path) -> Iterator[None]:
+def _locked_directory(path: Path) -> Iterator[None]:
     """Create and lock a directory. A new one is removed if it stays empty because the export fails."""
     is_new = not path.exists()
     path.mkdir(parents=True, exist_ok=True)
@@ -184,7 +185,7 @@ def _claimed_directory(path: Path) -> Iterator[None]:
         if IS_POSIX:
             descriptor = os.open(path, os.O_RDONLY)
             closing.callback(os.close, descriptor)
-            _claim(path, descriptor)
+            _lock(path, descriptor)
         try:
             yield
         except BaseException:
@@ -193,7 +194,7 @@ def _claimed_directory(path: Path) -> Iterator[None]:
             raise
 
 
-def _claim(file: Path, opened: BinaryIO | int) -> None:
+def _lock(file: Path, opened: BinaryIO | int) -> None:
     """Lock the file against a concurrent export."""
     if not IS_POSIX:
         return
@@ -203,6 +204,30 @@ def _claim(file: Path, opened: BinaryIO | int) -> None:
         fcntl.flock(opened, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         raise click.ClickException(f"another export is writing into {file}") from None
+
+
+class _SectionWriter:
+    """Writes the lines of a run, and ends a section whenever it is large or old enough."""
+
+    def __init__(self, sink: Sink, end_at: Callable[[str], SectionEnd], cursor: str, is_open: bool) -> None:
+        self.cursor = cursor
+        """The subscription's cursor after the last event that was written."""
+        self.is_open = is_open
+        """Whether the file lacks its closing line."""
+        self._sink, self._end_at = sink, end_at
+        self._size, self._deadline = 0, time.monotonic() + SECTION_S
+
+    def write(self, text: bytes, *, may_end_section: bool = True) -> None:
+        if text:
+            self._sink.write(text)
+        self._size += len(text)
+        self.is_open = True
+        if may_end_section and (self._size >= SECTION_BYTES or time.monotonic() >= self._deadline):
+            self.end_section()
+
+    def end_section(self) -> None:
+        self._sink.end_section(self._end_at(self.cursor))
+        self._size, self._deadline = 0, time.monotonic() + SECTION_S
 
 
 class Export:
@@ -219,8 +244,9 @@ class Export:
         self.timers = 0
         """How many of the selected timers are pending."""
         self._timers_digest = ""
-        """Of the timer lines with which the file ends."""
+        """The digest of the timer lines with which the file ends."""
         self._ended_cursor: dict[int, int] = {}
+        """By partition, the log index up to which the file has the ended timers."""
         self._barriers: dict[int, Barrier] = {}
         self._selection = selection
         self._start = start
@@ -228,9 +254,10 @@ class Export:
         self._count = 0
         """The number of events in the file, including earlier runs."""
         self._deletions = 0
-        """The same for deletion lines."""
+        """The number of deletion lines in the file, including earlier runs."""
         self._deletion_cursor: DeletionCursor = {}
         self.mentions_kept_ids = True
+        """Whether to tell the user how to carry over kept ids (rule 137)."""
 
     async def run(self, target: Target, path: Path) -> None:
         async with for_export(target.connect()) as client:
@@ -266,7 +293,7 @@ class Export:
         async with target.connect() as client:
             now = await EndPositions.of(client, self._selection)
             header = await self._header(client)
-            with _claimed_directory(path):
+            with _locked_directory(path):
                 dataset = Dataset(path)
                 if dataset.header is not None:
                     self._check_same(path, dataset.header, header)
@@ -321,7 +348,7 @@ class Export:
         if is_new:
             path.touch()
         with path.open("r+b") as file:
-            _claim(path, file)
+            _lock(path, file)
             try:
                 yield file
             except BaseException:
@@ -361,8 +388,8 @@ class Export:
     async def _batches(
         self, events: Subscription, now: EndPositions, ids: DeletedIds | None = None
     ) -> AsyncIterator[tuple[list[Event], list[DeletedEventsLine], str]]:
-        """Yield the events up to `now`, except those of system streams, the `ids` of the deleted ones among
-        them, and each batch's cursor."""
+        """Read the events up to `now`. For each batch, yield its events outside system streams, the lines
+        with the `ids` of its deleted events (rule 134), and its cursor."""
         if not (total := now.missing(cursor := events.cursor)):
             return
         async for batch in events.batches():
@@ -395,10 +422,12 @@ class Export:
                 raise HistoryChanged(f"partition {partition} has lost deletions", partition=partition)
             yield (
                 partition,
-                DeletionRecords(self._after(version, records), newest, self._after(version, removals)),
+                DeletionRecords(
+                    self._selected_after(version, records), newest, self._selected_after(version, removals)
+                ),
             )
 
-    def _after(self, version: int, records: list[DeletionRecord]) -> list[DeletionRecord]:
+    def _selected_after(self, version: int, records: list[DeletionRecord]) -> list[DeletionRecord]:
         return [
             each
             for each in records
@@ -406,8 +435,11 @@ class Export:
             and (each.state.is_barrier or has_stream(self._selection, each.stream))
         ]
 
-    def _note_barrier(self, partition: int, removals: list[DeletionRecord], found: ExportedTimers) -> None:
-        """Keep the newest of these records that may concern exported timers."""
+    def _update_barrier(
+        self, partition: int, removals: list[DeletionRecord], found: ExportedTimers
+    ) -> None:
+        """Set the partition's barrier to the newest of these records that may cover the data of an
+        exported timer (rule 126)."""
         if partition not in self._ended_cursor and partition not in found.changed:
             return
         known = [self._barriers[partition]._replace(is_settled=True)] if partition in self._barriers else []
@@ -428,67 +460,71 @@ class Export:
         *,
         is_open: bool,
     ) -> None:
-        """Write the events up to `now`, then the deletions, which so explain every missing event, and then
-        the timers. `is_open`: the file lacks its closing line. On cancellation, the lines written so far
-        are kept."""
-        cursor, size, ends = events.cursor, 0, time.monotonic() + SECTION_S
+        """Write one run: the events up to `now`, the deletions, and the timers (rule 133). `is_open` says
+        that the file lacks its closing line. After a cancellation, the lines written so far stay valid."""
+        output = _SectionWriter(sink, partial(self._section_end, continues=True), events.cursor, is_open)
         barriers = dict(self._barriers)
         ids = DeletedIds(client, header.partitions, self._selection)
-        advises = self.mentions_kept_ids and header.has_whole_streams
-        await ids.advise(self._selection.sources(header.partitions) if advises else ())
-
-        def write(text: bytes, *, is_last: bool = False) -> None:
-            nonlocal size, ends, is_open
-            if text:
-                sink.write(text)
-            size, is_open = size + len(text), True
-            if not is_last and (size >= SECTION_BYTES or time.monotonic() >= ends):
-                sink.end_section(self._section_end(cursor, continues=True))
-                size, ends = 0, time.monotonic() + SECTION_S
-
+        if self.mentions_kept_ids and header.has_whole_streams:
+            await ids.advise(self._selection.sources(header.partitions))
         try:
             async with reporting_outages(events):
-                while True:
-                    async for exported, deleted, cursor in self._batches(events, now, ids):
-                        text = b"".join(map(other_bytes, deleted)) + lines_of(
-                            StoredBatch.of_events(exported)
-                        )
-                        self._deletions += len(deleted)
-                        self._count += len(exported)
-                        self.written += len(exported)
-                        write(text, is_last=not now.missing(cursor))
-                    numbers = now.numbers_in(cursor)
-                    pending = await pending_at(client, self._selection, numbers, self._ended_cursor)
-                    if not pending.unfinished:
-                        break
-                    now.ends.update({source: numbers[source] + 1 for source in pending.unfinished})
-            removed: set[str] = set()
-            try:
-                async for partition, (records, _, removals) in self._new_deletions(
-                    client, header.partitions
-                ):
-                    self._note_barrier(partition, removals, pending)
-                    if not records:
-                        continue
-                    lines = _deletion_lines(records)
-                    self._deletions += len(lines)
-                    self._deletion_cursor[partition] = records[-1].version, records[-1].timestamp_us
-                    self.deleted_from.update(record.stream for record in records)
-                    write(b"".join(map(other_bytes, lines)))
-                    at = pending.positions.get(partition, 0)
-                    removed.update(
-                        each.stream for each in records if each.position > at and each.may_cancel
-                    )
-            except AccessDenied:
-                note(_DELETIONS_DENIED)
-            pending = await without_removed(client, pending, removed, header.partitions)
+                timers = await self._write_events(client, events, now, ids, output)
+            cancelled = await self._write_deletions(client, header.partitions, timers, output)
+            timers = await without_removed(client, timers, cancelled, header.partitions)
         except asyncio.CancelledError:
-            if is_open:
-                sink.end_section(self._section_end(cursor, continues=True))
+            if output.is_open:
+                output.end_section()
             raise
         finally:
             self.progress.end()
-        self._end_run(sink, cursor, pending, is_open=is_open or barriers != self._barriers)
+        self._end_run(sink, output.cursor, timers, is_open=output.is_open or barriers != self._barriers)
+
+    async def _write_events(
+        self,
+        client: Client,
+        events: Subscription,
+        now: EndPositions,
+        ids: DeletedIds,
+        output: _SectionWriter,
+    ) -> ExportedTimers:
+        """Write the events up to `now`, and return the timers that were pending after the last one. If that
+        event is inside an append that changed timers, `now` moves on to the end of the append."""
+        while True:
+            async for exported, deleted, cursor in self._batches(events, now, ids):
+                output.cursor = cursor
+                text = b"".join(map(other_bytes, deleted)) + lines_of(StoredBatch.of_events(exported))
+                self._deletions += len(deleted)
+                self._count += len(exported)
+                self.written += len(exported)
+                output.write(text, may_end_section=bool(now.missing(cursor)))
+            numbers = now.numbers_in(output.cursor)
+            timers = await pending_at(client, self._selection, numbers, self._ended_cursor)
+            if not timers.unfinished:
+                return timers
+            now.ends.update({source: numbers[source] + 1 for source in timers.unfinished})
+
+    async def _write_deletions(
+        self, client: Client, partitions: int, timers: ExportedTimers, output: _SectionWriter
+    ) -> set[str]:
+        """Write the deletions that the file lacks. Returns the streams in which a deletion may have
+        cancelled some of the `timers` after they were read."""
+        cancelled: set[str] = set()
+        try:
+            async for partition, (records, _, removals) in self._new_deletions(client, partitions):
+                self._update_barrier(partition, removals, timers)
+                if not records:
+                    continue
+                lines = _deletion_lines(records)
+                self._deletions += len(lines)
+                self._deletion_cursor[partition] = records[-1].version, records[-1].timestamp_us
+                self.deleted_from.update(record.stream for record in records)
+                output.write(b"".join(map(other_bytes, lines)))
+                read_at = timers.positions.get(partition, 0)
+                cancelled.update(one.stream for one in records if one.position > read_at and one.may_cancel)
+        except AccessDenied:
+            note(_DELETIONS_DENIED)
+        return cancelled
 
     def _end_run(self, sink: Sink, cursor: str, found: ExportedTimers, *, is_open: bool) -> None:
         """Write the timers and the closing line, unless the file is up to date."""
@@ -515,7 +551,8 @@ class Export:
 
 
 def _deletion_lines(records: list[DeletionRecord]) -> list[DeletionLine]:
-    """A line cannot erase versions that it deletes, so such erasures come first, in lines of their own."""
+    """The lines for these records. A line's state cannot show that a deleted version is also erased
+    (rule 114), so such erasures come first, in lines of their own."""
     erasures = [
         each._replace(state=DeletionState(erased=each.erased_deleted))
         for each in records

@@ -1,4 +1,4 @@
-"""Stores an export with new timestamps, and still keeps causes before their effects.
+"""Stores an export with new timestamps, and still keeps causes before their effects (rule 135).
 
 An effect has a later time than its cause, but an export lists each partition on its own. So a temporary
 SQLite database puts the events in the order of their original times, and the import stores them in *steps*.

@@ -1,4 +1,4 @@
-"""One run of `import`: checks the input, stores it, and records the progress.
+"""One run of `import`: checks the input, stores it, and records the progress (rule 136).
 
 The cluster records the progress in a mark named after the export's id. The mark moves to the end of a
 section once all earlier events are stored. An import can therefore resume from any machine, and a

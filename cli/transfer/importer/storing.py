@@ -1,8 +1,9 @@
 """Appends imported events to their streams in order, exactly once, and at their original versions.
 
 Each partition's appends are sequential; partitions run concurrently. History needs an append for each time,
-so it is sent in *chains*: each append expects a version that only the one before it can create. No other
-writer can create it, because that write would give the partition a later time than the history has.
+so it is sent in *chains* (rule 135): each append expects a version that only the one before it can create.
+No other writer can create it, because that write would give the partition a later time than the history
+has.
 
 An append has an expected version, so nothing is stored twice, however an earlier run batched the events.
 On a version conflict the stream is read, and events that already exist are skipped. If the stream has other
@@ -12,8 +13,9 @@ events:
 - otherwise (`whole` is false: filtered by type or time), events are appended after the existing ones.
 
 In a stream that others write continuously, no expected version is ever met. After `_CONFLICTS_MAX`, an
-append that need not keep its versions therefore relies on its indexed ids alone. Undeleted copies cannot,
-because two imports can give them different ids. Their append is halved, and waits for a pause.
+append that need not keep its versions therefore relies on its indexed ids alone (rule 136). Undeleted
+copies cannot, because two imports can give them different ids. Their append is halved, and waits for a
+pause.
 
 The cluster indexes only the first id of each part of an append. An exported event whose id a handler may
 have derived therefore begins a part, so that the handler's append is still recognized as a retry. That is

@@ -1,8 +1,8 @@
 """What `import` checks beyond its contract (docs/guarantees.md): whether a row is stored under another id.
 
 Whether two equal rows without an id are one event cannot be decided. These checks guess, and are best
-effort. They stay because released programs rely on their rejections. **They get no new rules**: a row that
-they miss, or reject in error, is not a fault. The remedy is `--id`.
+effort (rule 140). They stay because released programs rely on their rejections. **They get no new rules**:
+a row that they miss, or reject in error, is not a fault. The remedy is `--id`.
 
 The import uses them only through `interface`.
 

@@ -2,8 +2,8 @@
 
 A stream loses its oldest events, and the cluster forgets their ids after the deduplication window. If the
 stream has a later event of the input, the missing ones before it are deleted. Otherwise the first missing
-events are *in doubt*: as many as the stream has lost, if they are old enough. An import never skips
-those on its own. It stops if storing them could undo a user's deletion or erasure, and else it warns.
+events are *in doubt* (rule 137): as many as the stream has lost, if they are old enough. An import never
+skips those on its own. It stops if storing them could undo a user's deletion or erasure, and else it warns.
 """
 
 from __future__ import annotations

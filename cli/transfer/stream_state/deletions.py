@@ -1,4 +1,4 @@
-"""Applies the deletions of an import's input to the cluster.
+"""Applies the deletions of an import's input to the cluster (rule 138).
 
 An export names deleted events by their versions in the source. But a version does not identify an event
 here: a stream of the same name may have events of its own, and `--behind`, `--undelete` or a filtered

@@ -1,4 +1,4 @@
-"""Makes the copies of timers that the source has erased count as deleted data.
+"""Makes the copies of timers that the source has erased count as deleted data (rules 126 and 139).
 
 An import ends such a copy like a cancelled one, without a deletion record. Purges and the checks of
 checkpoints and backups use those records, so a timer barrier follows. An export names the newest record

@@ -343,7 +343,7 @@ def _decide_deletion(
 def _decide_barrier(
     chunks: Sequence[Chunk], command: Deletion, log: DecisionLog
 ) -> NewAppend | ExpectationFailed:
-    """A partition needs a timer barrier only if a timer has changed since its last one."""
+    """A partition needs a timer barrier only if a timer has changed since its last one (rule 126)."""
     change, last = log.mark(COUNT_MARK), log.mark(mark_name(command.stream)) or MarkAt(0, 0, 0, 0)
     if change is None or (change.index, change.ordinal) <= (last.index, last.ordinal):
         return ExpectationFailed(nothing_to_remove(command.stream), last.index)
@@ -364,7 +364,7 @@ def deletion_record(
 
 
 def skipped_versions(request: AppendRequest, log: DecisionLog) -> list[NewAppend]:
-    """The appends that must precede an accepted deletion, in its entry, if it skips versions.
+    """The appends that must precede an accepted deletion, in its entry, if it skips versions (rule 106).
 
     They are what scavenging leaves of deleted events: a hollow part at the stream's first version, one at
     its last, and those that the request has `remembered`. Other versions take no positions. The nodes of

@@ -1,4 +1,4 @@
-"""Ids that outlast the deduplication window, so that an import stores no row twice however late it recurs.
+"""Ids that outlast the deduplication window, so that no later import stores a row twice (rule 137).
 
 An append with `keeps_ids` moves the mark `KEPT_IDS_MARK`. Scavenging removes the data of its deleted events
 as usual, but keeps that move and the hollow parts. Only another append with `keeps_ids` meets these ids

@@ -3,6 +3,7 @@
 Modules
     retention_plan   turns the policies into truncations
     retention_sizes  measures the streams under a prefix, for `max_bytes`
+    backup_wait      which deletions scavenging leaves for the next backup
     scavenge         rewrites a log without its deleted data
 
 Constraints

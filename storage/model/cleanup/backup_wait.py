@@ -1,4 +1,4 @@
-"""Which deletions background scavenging leaves for the next backup, so that a restore can undo them."""
+"""Which deletions background scavenging leaves for the next backup (rules 117 and 118)."""
 
 from __future__ import annotations
 

@@ -5,8 +5,7 @@ in its index. It reads no events, except for `max_bytes` (`retention_sizes`). Th
 and its memory is only a cache, so a round can be abandoned at any step. Another can continue from its
 `Progress`.
 
-Every truncation costs a record, so a round waits until a limit is exceeded by a tenth, or the writers have
-paused. An `exact` round does not wait.
+A round postpones a small excess (rule 108), unless it is `exact`.
 """
 
 from __future__ import annotations

@@ -1,31 +1,21 @@
 """Physical removal: rewrites a log without what its deletion records and newer mark moves made obsolete.
 
-Each replica scavenges its own log, and only committed entries. A rewritten entry keeps its term, index,
-positions, and the numbering of its appends and parts, so index rows are only removed, never changed. There
-are four passes, each with its own cursor (`ScavengeProgress`):
+Each replica scavenges the committed entries of its own log (rule 111). There are four passes, each with its
+own cursor (`ScavengeProgress`):
 
-1. **Clear.** For each deletion record, the deleted parts lose their chunks, and erased events their data
-   and metadata. A *hollow* part keeps its stream, versions and first event id, so a retry is recognized.
-   A part loses its labels once all its events are deleted or erased.
-2. **Forget.** When the record is older than the deduplication window, hollow parts become *fillers*, which
-   only occupy positions and have no index rows. The record that it superseded goes too, unless that
-   archives erased versions (`erasure_archive`), or exports and restores need it (`deletions.replaces`). Two
-   hollow parts of a stream stay: the first carries its creation time, and the last deleted one may carry
-   its newest version and its tag's newest number. So does its last one before each fork (`history`), which
-   tells what the stream and its tag had reached there. An import can keep all its parts (`kept_ids`).
-3. **Prune.** A move of a mark is removed once a later move is committed. A consumer group's claims and
-   resets stay (`groups.sets_position`).
-4. **Prune timers.** A timer record and its marks are removed once a later record of the stream is older
-   than the deduplication window, so that a restore to an earlier point finds them. Clearing removes them
+1. **Clear** removes the data of deleted and erased events, and leaves *hollow* parts (rule 112).
+2. **Forget** turns hollow parts into *fillers* and empty entries into *gaps* (rule 113), and removes
+   superseded deletion records (rule 114). A stream's last part before each fork (`history`) stays hollow,
+   to show what the stream and its tag had reached there. So do the parts with kept ids (rule 137).
+3. **Prune** removes the superseded moves of marks (rule 115).
+4. **Prune timers** removes the superseded timer records and their marks (rule 125). Clearing removes them
    at once for a deletion that removes timers or the event of one. The empty record of a deletion stays
    as long as the deletion's own record, because a backup may still hold the timers that it cancelled.
 
-The first two passes stop before a record that waits for a backup (`backup_wait`). The later records that do
-not wait are cleared ahead of the cursor, so that erasures and retention still take effect.
+The first two passes stop before a record that waits for a backup (rule 117). The later records that do not
+wait are cleared ahead of the cursor, so that erasures and retention still take effect.
 
-An entry with nothing left becomes a *gap*, and merges with adjacent gaps of its term, except across
-a fork. Every step is idempotent and stores its progress atomically with its changes, so a crash only
-repeats work.
+Every step is idempotent and stores its progress atomically with its changes, so a crash only repeats work.
 """
 
 from __future__ import annotations
@@ -130,7 +120,8 @@ def progress_of(store: ScavengeStore, partition: int) -> ScavengeProgress:
 
 
 def pending_barrier(store: ScavengeStore, partition: int, bound: int = NUMBER_MAX) -> MarkAt | None:
-    """The mark of the newest timer barrier up to `bound`, unless the timer records before it are pruned."""
+    """The mark of the newest timer barrier up to `bound`, unless the timer records before it are pruned
+    (rule 126)."""
     name = mark_name(deletions_stream(partition, store.partition_count))
     mark = store.mark(partition, name, index_max=bound) if store.has_format_4 else None
     return mark if mark is not None and mark.index > progress_of(store, partition).timers else None
@@ -144,7 +135,7 @@ def cleared_of(store: ScavengeStore, partition: int) -> int:
 
 def rewritten_as_of(store: ScavengeStore, partition: int) -> int:
     """The `bound` of the newest run that rewrote an entry here, or 0. A copy of the log that ends before
-    this index may lack the records that justify a rewrite."""
+    this index may lack the records that justify a rewrite (rule 119)."""
     return int(store.get_meta(_bound_key(partition)) or 0)
 
 
@@ -254,7 +245,7 @@ class Scavenge:
 
     def _covers_waiting(self, command: Deletion, state: DeletionState) -> bool:
         """Whether retention's truncation follows one that may wait. States are cumulative, so clearing by
-        the later one would remove the events of both."""
+        the later one would remove the events of both (rule 109)."""
         return state.expired_from > self._current.state_of(command.stream).first_version
 
     def _collect_ahead(self, piece: StreamSlice, command: Deletion, indexes: set[int]) -> Iterator[None]:
@@ -530,7 +521,7 @@ class Scavenge:
         return newest is not None and (newest.index, newest.ordinal) > (index, ordinal)
 
     def _is_needed(self, entry: Entry, ordinal: int, record: LocatedPart) -> bool:
-        """Whether exports and restores need a deletion record that is superseded."""
+        """Whether exports and restores need a deletion record that is superseded (rule 114)."""
         if (entry.index, ordinal) in self._replaced:
             return False
         return not record_in(entry.chunks(record)[0])[0].only_truncates

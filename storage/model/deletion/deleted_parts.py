@@ -1,5 +1,5 @@
 """What identifies a deleted append during the deduplication window, as it passes from one cluster to
-another.
+another (rule 134).
 
 `export` reads these parts from the source (`reading.deleted`). An import's deletion takes them along, and
 the leader writes them as hollow parts into the versions that it skips (`decision.skipped_versions`). The

@@ -1,21 +1,16 @@
 """Logical deletion: the commands, the state that they leave, and how that state is stored.
 
-A deletion is an append of one event to its partition's *deletion stream* (`partition.deletions_stream`). It
-is therefore routed, ordered, replicated and deduplicated like any append, and has a position at which a
-subscriber can receive it as a notice.
+A deletion is an append of one event to its partition's *deletion stream* (rule 101).
 
 * The event's data is the `Deletion` command, as the caller sent it.
-* The event's metadata is the stream's resulting `DeletionState`, which the leader adds. The state is
-  cumulative, so the newest record of a stream supersedes all earlier ones, except for what those have
-  archived (`erasure_archive`). Exports and restores need some earlier ones too (`replaces`).
+* The event's metadata is the stream's resulting `DeletionState`, which the leader adds (rule 102). It omits
+  what earlier records have archived (rule 104).
 * The same append moves the mark `mark_name(stream)`. The index of marks then finds a stream's newest record
   as of any log index (`state_at`).
 
-An import must also reproduce deletions of events that it never had. Its command can therefore *skip*
-versions first. The leader then writes what scavenging would have left of them
-(`decision.skipped_versions`).
+An import's command can first *skip* versions that this cluster never had (rule 106).
 
-Readers apply the state to whatever the log still holds. `scavenge` removes the bytes later.
+Readers apply the state to whatever the log still holds (rule 103). `scavenge` removes the bytes later.
 """
 
 from __future__ import annotations
@@ -108,7 +103,7 @@ class Deletion(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     timer_labels: Labels = ()
     """Also cancel the stream's timers that have all these labels."""
     by_retention: bool = False
-    """For `truncate`: a node's retention has sent it, and no user."""
+    """For `truncate`: a node's retention has sent it, and no user (rule 109)."""
 
     @property
     def cancels_timers(self) -> bool:
@@ -117,7 +112,7 @@ class Deletion(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
 
     @property
     def only_truncates(self) -> bool:
-        """Whether retention can have sent it. A truncation before version 1 concerns timers."""
+        """Whether it is a truncation of events. A truncation before version 1 concerns only timers."""
         return self.operation == "truncate" and self.before > 1
 
     @property
@@ -299,7 +294,7 @@ def truncation(stream: str, before: object, expected_version: Expectation = "any
 
 
 def expiry(stream: str, before: int) -> Deletion:
-    """The truncation that a node's retention sends. It does not wait for a backup."""
+    """The truncation that a node's retention sends. It does not wait for a backup (rule 117)."""
     return Deletion("truncate", _deletable(stream), before=before, by_retention=True)
 
 
@@ -350,8 +345,8 @@ def timer_erasure(stream: str, labels: tuple[str, ...]) -> Deletion:
 
 
 def timer_barrier(partition: int, partition_count: int) -> Deletion:
-    """The command after which the data of a partition's ended timers counts as deleted. It is a
-    truncation of the deletion stream that deletes no record."""
+    """The command after which the data of a partition's ended timers counts as deleted (rule 126). It needs
+    the role `delete` on any stream, and is no notice."""
     return Deletion("truncate", deletions_stream(partition, partition_count))
 
 
@@ -517,8 +512,7 @@ def record_in(chunk: Chunk) -> tuple[Deletion, DeletionState]:
 
 
 def replaces(later: tuple[Deletion, DeletionState], earlier: tuple[Deletion, DeletionState]) -> bool:
-    """Whether a stream's later record shows what a state cannot: that a user has removed data, which a
-    restore must know, and which deleted versions are also erased, which `import --undelete` must know."""
+    """Whether a stream's later record lets scavenging remove an earlier one (rule 114)."""
     (command, state), (old_command, old_state) = later, earlier
     if old_command.operation != "erase":
         return not command.only_truncates

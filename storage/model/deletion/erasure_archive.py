@@ -1,4 +1,4 @@
-"""The erased versions that no longer fit into a stream's deletion records.
+"""The erased versions that no longer fit into a stream's deletion records (rule 104).
 
 Each record repeats its stream's erased ranges (`deletions`), so their number must stay small. A record that
 has too many *archives* some: its append copies them to marks, and later records omit them. A mark's

@@ -1,9 +1,8 @@
 """The errors that consumer groups store, which may quote the event on which a handler failed.
 
-Such an error goes when its event is erased or deleted. The record around it stays, because members of every
-release must be able to read it. An erasure in a group's stream therefore removes only errors
-(`DeletionState.errors_only`), and the node submits it (`node.retention.stored_errors`). A repository in
-PostgreSQL rewrites the row instead (`postgres.stored_errors`).
+Such an error goes when its event is erased or deleted (rule 107). An erasure in a group's stream removes
+only errors (`DeletionState.errors_only`), and the node submits it (`node.retention.stored_errors`). A
+repository in PostgreSQL rewrites the row instead (`postgres.stored_errors`).
 
 Scavenging removes the errors of resolved failures in the same way (`groups.resolved_errors`).
 

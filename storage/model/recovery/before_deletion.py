@@ -1,4 +1,4 @@
-"""The point just before a user's deletion from one stream, for `restore --before-deletion`."""
+"""The point just before a user's deletion from one stream, for `restore --before-deletion` (rule 130)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Erased events that a restore writes in place of those that no backup has copied.
+"""Erased events that a restore writes in place of those that no backup has copied (rule 128).
 
 A stream's readable versions are consecutive. A restore that keeps the events before a scavenged one must
 therefore store an event under that version too.

@@ -1,4 +1,4 @@
-"""What a restore to an earlier point does about the deletions that came after it.
+"""What a restore to an earlier point does about the deletions that came after it (rules 127 and 128).
 
 Such a deletion concerns the restored log in two ways. It must stay in effect, unless the operator asks to
 undo it. And scavenging may have removed its events before the backup copied them, so that the log lacks

@@ -1,4 +1,4 @@
-"""What an import does to the timers of a stream.
+"""What an import does to the timers of a stream (rule 139).
 
 An import first stores what the source remembers (`FiredTimers`), and then sets a *copy* of each pending
 timer. The record pairs the copies with their originals, so that a later export ends them.

@@ -1,4 +1,4 @@
-"""What a restore to an earlier point does about timer records that scavenging has removed.
+"""What a restore to an earlier point does about timer records that scavenging has removed (rule 131).
 
 The last record of a stream before the point may be missing from a backup, because a later one superseded
 it. That leaves a gap in the stream's revisions. The history in the first record after the point then tells

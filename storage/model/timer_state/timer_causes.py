@@ -1,4 +1,4 @@
-"""Which changes of a timer a handler has already made, when its events are delivered again.
+"""Which changes of a timer a handler has already made, when its events are delivered again (rule 124).
 
 A timer is recognized by the id of its event. A cancellation has no such id, and a handler that makes only
 the last change of a batch sets other timers when the batch is divided. So the client library sends the
@@ -12,7 +12,8 @@ singly, and each *claims* one of the batch's cancellations. The last claim shows
 the row then covers no later event. A parked event repeats a cancellation only if one is left to claim.
 
 A stream forgets its oldest timers and appends. From then on, it also skips a *superseded* change:
-the consumer has changed the name for a later event.
+the consumer has changed the name for a later event. If the handler's code was changed before a reset, the
+new code then takes effect only from that event on, unless the group or the timer gets a new name.
 
 A consumer is a group in one partition, or an ordered group with batches. A group that changes between
 these, or whose events are imported into another cluster, is a new consumer. The `Reach` of its other rows

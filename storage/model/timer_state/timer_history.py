@@ -1,4 +1,4 @@
-"""The history in a timer record: what became of the newest timer of each name.
+"""The history in a timer record: what became of the newest timer of each name (rule 123).
 
 It is a string of fixed-size rows, oldest first. An append decodes only the rows of the names that it
 changes, because it may concern a thousand streams with full histories.

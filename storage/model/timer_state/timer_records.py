@@ -1,8 +1,7 @@
 """How a partition stores timers, and what an append does to them.
 
-Timers are not events, and take no positions, so no read or subscription meets them. An append that changes
-a stream's timers carries a *timer record* (`entry.Append.timers`) with all of them. As with deletions, the
-newest record of a stream supersedes the earlier ones, and system marks index it:
+A *timer record* (`entry.Append.timers`) has all timers of one stream (rule 120). The newest record of a
+stream supersedes the earlier ones, and system marks index it (rule 121):
 
     $timers/stream/<stream's digest>         points to the newest record. Its position is the time at which
                                              the stream is queued, or 0 if no timer is pending.
@@ -14,14 +13,12 @@ newest record of a stream supersedes the earlier ones, and system marks index it
 A stream is queued at its earliest due time, but never before the append that queues it. Timestamps do not
 decrease, so nothing is ever added to the part of the queue that lies before the log's committed time.
 
-A firing is an ordinary append of the timers' events, whose record lacks those timers. It is rejected unless
-they are still pending. So a firing and a cancellation are ordered like any two appends, and exactly one of
-them takes effect (RULES.md rule 46).
+A firing is an ordinary append of the timers' events, whose record lacks those timers (rule 122).
 
 Scavenging removes superseded records, so each record also has a *history*: where the newest timer of each
-name was set, and where and how it ended. A retry and a restore consult it. A timer that leaves the history
-leaves a digest, by which a repeated batch still recognizes it. Release 0.4 ignores both, and writes records
-without them.
+name was set, and where and how it ended. A retry and a restore consult it (rule 123). A timer that leaves
+the history leaves a digest, by which a repeated batch still recognizes it. Release 0.4 ignores both, and
+writes records without them.
 """
 
 from __future__ import annotations
@@ -493,7 +490,7 @@ def fired(timers: StreamTimers, event_ids: Collection[bytes]) -> StreamTimers | 
 
 
 def after_deletion(timers: StreamTimers, command: Deletion) -> StreamTimers:
-    """The timers that remain after a deletion of their stream's events."""
+    """The timers that remain after a deletion of their stream's events (rule 125)."""
     if command.cancels_timers and (timers.pending or timers.fired or timers.history):
         causes = timer_causes.without_displaced(timers.causes)
         return without_pending(replace(_retiring_history(timers), fired=(), causes=causes))
