@@ -6,13 +6,14 @@ requests. So a thread closes its connections after a failure, which replaces a s
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any
 
 from django.db import connections, transaction
 
+from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Context
 from allsource.client.read_models.blocking_tables import BlockingTable, send_to_cursor
 from allsource.client.read_models.open_transaction import OpenTransaction
@@ -56,6 +57,14 @@ class DjangoTable(BlockingTable):
         with transaction.atomic(self._using):
             yield connections[self._using]
 
+    @asynccontextmanager
+    async def _sql_open(self) -> AsyncIterator[OpenTransaction]:
+        """Django drops the later `on_commit` callbacks if one raises, and here they are other events'."""
+        async with super()._sql_open() as opened:
+            yield opened
+            callbacks = opened.connection.run_on_commit
+            callbacks[:] = [(ids, partial(_call_and_log, each), *rest) for ids, each, *rest in callbacks]
+
     def _sql_opened(self, opened: OpenTransaction) -> OpenTransaction:
         connection = opened.connection
         return opened._replace(
@@ -65,6 +74,15 @@ class DjangoTable(BlockingTable):
     def _sql_send(self, connection: Any, statement: Statement) -> Outcome:
         with connection.cursor() as cursor:
             return send_to_cursor(cursor, statement)
+
+
+def _call_and_log(callback: Callable[[], object]) -> None:
+    try:
+        callback()
+    except Exception:
+        LOG.get().exception(
+            "the on_commit callback %r of a read model has failed, and is not repeated", callback
+        )
 
 
 def create_positions(connection: Any) -> None:

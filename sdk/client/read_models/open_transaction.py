@@ -37,8 +37,8 @@ def ended_by_handler() -> InvalidRequest:
     """The error of a handler that has ended its transaction, or has tried to."""
     return InvalidRequest(
         "the handler has tried to commit or roll back, or has caught an error that ended the transaction."
-        " `read_model` owns the transaction: return to commit, raise to roll back, and use a savepoint to"
-        " recover from an error",
+        " `read_model` owns the transaction: return to commit, raise an error to roll back, and use a"
+        " savepoint to recover from an error",
         reason="transaction_ended",
     )
 

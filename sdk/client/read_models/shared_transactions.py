@@ -8,6 +8,9 @@ follow the member's own rules.
 Events get a transaction each while sharing one would harm: at a retry or a replay, after an error that no
 single call has raised, and for a while after a conflict. Long transactions of two members can deadlock on
 rows that each event alone would lock in a safe order.
+
+An event that has timed out on a lock is *blocked*. It gets its own transactions, and while there is such an
+event, all transactions wait only briefly, so that it does not hold back the other partitions.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from math import inf
 from typing import Any
 
 from allsource.client.consuming.attempts import PartlyHandled
-from allsource.client.consuming.database_errors import Cause, cause_of, sqlstate_of
+from allsource.client.consuming.database_errors import LOCK_NOT_AVAILABLE, Cause, cause_of, sqlstate_of
 from allsource.client.consuming.options import Context, ReplayContext
 from allsource.client.consuming.positions import EventCalls
 from allsource.client.consuming.retry import RetryAbandoned
@@ -44,6 +47,8 @@ CALLS_MAX = 64
 """Each takes an advisory lock, of which the server has few."""
 APART_FIRST_S, APART_MOST_S = 1.0, 60.0
 """How long events share no transaction after a conflict. It doubles while conflicts recur."""
+BLOCKED_S = 10.0
+"""How long an event counts as blocked. The member repeats it much sooner."""
 _IN_FAILED_TRANSACTION = "25P02"
 
 
@@ -93,6 +98,8 @@ class SharedTransactions:
         self._singles = 0
         """How many of the next transactions have one event."""
         self._conflicts, self._apart_until = 0, -inf
+        self._blocked: dict[tuple[int, int], float] = {}
+        """By the partition and the position of an event, the time until which it is blocked."""
 
     async def handle(self, events: list[Event], context: Context) -> None:
         """The member's handler. Cancelling it rolls back its transaction, and the others wait again."""
@@ -115,7 +122,9 @@ class SharedTransactions:
     async def _work(self) -> None:
         while taken := self._take():
             calls, shares = list(taken), list(taken.values())
-            transaction = Transaction(self._table, shares, self._call_handler)
+            transaction = Transaction(
+                self._table, shares, self._call_handler, waits_briefly=bool(self._blocked)
+            )
             running = self._start(transaction)
             self._current = calls, transaction, running
             try:
@@ -130,7 +139,9 @@ class SharedTransactions:
 
     def _take(self) -> dict[_Call, Share]:
         """The calls of the next transaction."""
-        is_apart = self._singles > 0 or time.monotonic() < self._apart_until
+        now = time.monotonic()
+        self._blocked = {place: until for place, until in self._blocked.items() if now < until}
+        is_apart = self._singles > 0 or now < self._apart_until
         taken: dict[_Call, Share] = {}
         room = 1 if is_apart else EVENTS_MAX
         while self._waiting and room and len(taken) < CALLS_MAX:
@@ -138,11 +149,13 @@ class SharedTransactions:
             if not call.ended.is_set() and self._calls.is_releasing(call.context.partition):
                 call.end(RetryAbandoned())
             if not call.ended.is_set():
-                if taken and call.needs_own_transaction:
+                is_blocked = _place_of(call.events[0]) in self._blocked
+                is_alone = is_blocked or call.needs_own_transaction
+                if taken and is_alone:
                     break
-                events, last = call.events[: min(call.limit, room)], self._last_commit(call)
-                taken[call] = Share(events, call.context, last.place)
-                room = 0 if call.needs_own_transaction else room - len(events)
+                events = call.events[: 1 if is_blocked else min(call.limit, room)]
+                taken[call] = Share(events, call.context, self._last_commit(call).place)
+                room = 0 if is_alone else room - len(events)
             self._waiting.popleft()
         self._singles = max(0, self._singles - 1)
         return taken
@@ -172,7 +185,11 @@ class SharedTransactions:
     def _failed(self, taken: dict[_Call, Share], transaction: Transaction, error: BaseException) -> None:
         """Decide whose failure it is. The calls that do not end wait again."""
         calls, size = list(taken), sum(len(share.events) for share in taken.values())
-        if is_conflict := cause_of(error) is Cause.CONFLICT:
+        is_conflict, at = cause_of(error) is Cause.CONFLICT, 0 if size == 1 else transaction.calling
+        if sqlstate_of(error) == LOCK_NOT_AVAILABLE and at is not None:
+            event = calls[at].events[0 if size == 1 else transaction.counts[at]]
+            self._blocked[_place_of(event)] = time.monotonic() + BLOCKED_S
+        elif is_conflict:
             self._keep_apart()
         if transaction.refused:
             for call in [calls[at] for at in transaction.refused]:
@@ -194,6 +211,10 @@ class SharedTransactions:
         if now >= self._apart_until:
             self._conflicts = self._conflicts + 1 if now < self._apart_until + APART_MOST_S else 1
             self._apart_until = now + backoff_s(self._conflicts, APART_FIRST_S, APART_MOST_S)
+
+
+def _place_of(event: Event) -> tuple[int, int]:
+    return event.partition, event.position
 
 
 def _blame(call: _Call, index: int, error: BaseException) -> None:

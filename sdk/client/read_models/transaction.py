@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from allsource.client.consuming.options import BatchContext, Context, parts_of
 from allsource.client.errors import PartitionLost
-from allsource.client.read_models.open_transaction import OpenTransaction
+from allsource.client.read_models.open_transaction import OpenTransaction, ended_by_handler
 from allsource.client.read_models.row_locks import (
     BOUNDS_WAITS,
     OF_ALL_PARTITIONS,
@@ -34,7 +34,10 @@ INSERT INTO {TABLE} AS known (name, partition, position, generation)
 SELECT $1, CAST(value AS integer), -1, 0 FROM json_array_elements_text(CAST(CAST($2 AS text) AS json))
 WHERE length(coalesce({{bound_waits}}, '')) >= 0
 ON CONFLICT (name, partition) DO UPDATE SET position = known.position
-RETURNING partition, generation, position, {{advisory_lock}}"""
+RETURNING partition, generation, position, current_setting('role'), current_setting('search_path'),
+{{advisory_lock}}"""
+_RESET = "SELECT pg_catalog.set_config('role', $1, true), pg_catalog.set_config('search_path', $2, true)"
+"""A handler may change both for its tenant. `_MOVE` would then fail, or find another table."""
 _MOVE = f"""
 INSERT INTO {TABLE} (name, partition, position, generation)
 SELECT $1, CAST(key AS integer), CAST(value AS bigint), 0
@@ -84,9 +87,13 @@ class Share(NamedTuple):
 class Transaction:
     """Its shares all move rows of one name. After `run`, its attributes tell how far it has got."""
 
-    def __init__(self, table: SqlTable, shares: Sequence[Share], call: CallHandler) -> None:
+    def __init__(
+        self, table: SqlTable, shares: Sequence[Share], call: CallHandler, *, waits_briefly: bool
+    ) -> None:
         self._table, self._shares, self._call = table, shares, call
-        self._row = shares[0].context.row
+        self._row, self._waits_briefly = shares[0].context.row, waits_briefly
+        self._settings: Sequence[str] = ()
+        """The role and the search path before the handler."""
         self.counts = [0] * len(shares)
         """For each share, how many calls of the handler have returned."""
         self.refused: list[int] = []
@@ -100,11 +107,15 @@ class Transaction:
 
     async def run(self) -> None:
         """Raises after a rollback, or if the outcome of the commit is unknown."""
+        has_moved = False
         async with self._table._sql_open() as opened:
             await self._lock(opened)
             async with opened.guarded(is_sqlite=self._table._sql_is_sqlite):
                 await self._call_handler(opened)
             await self._move(opened)
+            has_moved = True
+        if not has_moved:  # the library has swallowed the exception, as psycopg does with its `Rollback`
+            raise ended_by_handler()
 
     async def _lock(self, opened: OpenTransaction) -> None:
         table, context = self._table, self._shares[0].context
@@ -114,10 +125,11 @@ class Transaction:
             rows = await _rows_of(opened, _READ, self._row)
         else:
             lock = _LOCK.format(
-                bound_waits=YIELDS_TO_CLAIMS if table._sql_claims else BOUNDS_WAITS,
+                bound_waits=YIELDS_TO_CLAIMS if table._sql_claims or self._waits_briefly else BOUNDS_WAITS,
                 advisory_lock=OF_ALL_PARTITIONS if isinstance(context, BatchContext) else OF_PARTITION,
             )
-            rows = await _rows_of(opened, lock, self._row, json.dumps(partitions))
+            locked = (await opened.send((lock, self._row, json.dumps(partitions)))).rows
+            rows, self._settings = _by_partition(locked), locked[0][3:5]
         has_last_commits = self._row == context.group and all(
             each.last_commit is None or each.last_commit[0] in rows for each in self._shares
         )
@@ -146,6 +158,7 @@ class Transaction:
             for event in share.events[:count]
         }
         if not self._table._sql_is_sqlite:
+            await opened.send((_RESET, *self._settings))
             await opened.send((_MOVE, self._row, json.dumps(ends)))
             return
         for partition, position in ends.items():
@@ -153,4 +166,8 @@ class Transaction:
 
 
 async def _rows_of(opened: OpenTransaction, *statement: object) -> _Rows:
-    return {row[0]: (row[1], row[2]) for row in (await opened.send(statement)).rows}
+    return _by_partition((await opened.send(statement)).rows)
+
+
+def _by_partition(rows: Sequence[Sequence[int]]) -> _Rows:
+    return {row[0]: (row[1], row[2]) for row in rows}

@@ -6,8 +6,10 @@ from collections import Counter
 from contextlib import asynccontextmanager, closing
 
 import asyncpg
+import psycopg
 import pytest
 import sqlalchemy
+from django.db.transaction import on_commit
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import registry
 
@@ -133,6 +135,68 @@ async def test_a_handler_cannot_end_the_transaction(view, clients):
     assert view.applied == [0, 1, 3, 5, 7, 9]
     for event in parked:
         assert "commit or roll back" in event.error or "forbidden" in event.error
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("view", ["psycopg"], indirect=True)
+async def test_a_rollback_that_the_library_swallows_loses_no_event(view, clients):
+    def roll_back(number, connection):
+        if number == 2:
+            raise psycopg.Rollback
+
+    await clients[0].append("s", [NewEvent.json("T", number) for number in range(3)])
+    async with running(view.read_model(*clients, roll_back, poison="park")):
+        await until_parked(clients[0], 3)
+    assert view.applied == [0, 1]
+
+
+@on_asyncpg
+@pytest.mark.parametrize("setting", ["search_path = tenant, public", "ROLE pg_read_all_data"])
+async def test_a_handlers_role_and_search_path_do_not_apply_to_the_positions(view, clients, setting):
+    async def enter_tenant(event, connection):
+        await connection.execute(f"SET LOCAL {setting}")
+
+    view.query("DROP SCHEMA IF EXISTS tenant CASCADE; CREATE SCHEMA tenant")
+    view.query("CREATE TABLE tenant.allsource_marks (LIKE allsource_marks INCLUDING ALL)")
+    await append(clients, range(4), "s")
+    async with running(clients[0].read_model("g", table=view.table, poison="stop")(enter_tenant)):
+        await caught_up(clients)
+    assert view.query("SELECT * FROM tenant.allsource_marks") == []
+
+
+@pytest.mark.parametrize("view", ["django-sqlite"], indirect=True)
+async def test_a_failing_on_commit_callback_drops_no_other(view, clients, caplog):
+    def defer(number, connection):
+        on_commit(lambda: called.append(6 // number), using="view")
+
+    called = []
+    await clients[0].append("s", [NewEvent.json("T", number) for number in range(3)])
+    async with running(view.read_model(*clients, defer)):
+        await caught_up(clients)
+    assert (called, "ZeroDivisionError" in caplog.text) == ([6, 3], True)
+
+
+@on_asyncpg
+async def test_an_event_that_waits_for_a_lock_leaves_the_transactions_to_others(view, clients, monkeypatch):
+    monkeypatch.setattr(shared_transactions, "BLOCKED_S", DEADLINE_S)
+    monkeypatch.setattr(transaction, "CALLS_S", DEADLINE_S)
+
+    async def lock(number, connection):
+        timeouts.append((number, await connection.fetchval("SHOW lock_timeout")))
+        await connection.execute("SELECT pg_advisory_xact_lock($1)", number)
+
+    timeouts = []
+    blocked, free = (next(f"s-{n}" for n in range(99) if partition_of(f"s-{n}", 2) == p) for p in range(2))
+    async with running(view.read_model(*clients, lock)):
+        with closing(view.admin()) as other:
+            other.execute("SELECT pg_advisory_lock(0)")
+            await append(clients, [0], blocked)
+            await until(lambda: len(timeouts) >= 2)
+            appended = await clients[0].append(free, [NewEvent.json("T", number) for number in range(1, 4)])
+            await clients[0].group("g").wait_for(appended, timeout_s=DEADLINE_S)
+        await caught_up(clients)
+    assert {timeout for _, timeout in timeouts[1:]} == {"100ms"}
+    assert (view.applied, max(transactions_in(view)) > 1) == ([0, 1, 2, 3], True)
 
 
 @on_asyncpg
