@@ -39,15 +39,15 @@ class UsersDocument(NamedTuple):
         return UsersDocument(f"{lines[:at]}{entry}\n{lines[at:]}", (*self.users, user))
 
     def without(self, user: User) -> UsersDocument:
-        """Remove a user. Comments above it stay. The last one leaves an empty list, because a node does not
-        reload a file without content."""
+        """Remove a user. Comments above it stay. A blank file gets a comment, because a node would not
+        reload it, and 0.8 cannot add a user to an empty list."""
         number = self.users.index(user)
         left = self.users[:number] + self.users[number + 1 :]
         if number >= len(spans := _spans(self.text)):
             return UsersDocument(self.text, left)
         start = self.text.rfind("\n", 0, spans[number].start) + 1
-        rest = self.text[_end_of_line(self.text, spans[number].end) + 1 :]
-        return UsersDocument(self.text[:start] + ("" if left else "[]\n") + rest, left)
+        text = self.text[:start] + self.text[_end_of_line(self.text, spans[number].end) + 1 :]
+        return UsersDocument(text if text.strip() else "# No users.\n", left)
 
     def with_tokens(self, user: User, digests: tuple[str, ...]) -> UsersDocument:
         """Replace a user's tokens."""
@@ -60,7 +60,7 @@ class UsersDocument(NamedTuple):
         )
 
 
-_EMPTY_LIST = re.compile(r"^\[\]\r?$\n?", re.MULTILINE)
+_EMPTY_LIST = re.compile(r"^ *\[ *\][ \t]*(?:\r?$\n?|(?=#))", re.MULTILINE)
 _CLOSING = re.compile(r"^(?:\.\.\.|---)\s*\Z", re.MULTILINE)
 """A document marker after the last user."""
 _ENDS = (yaml.BlockEndToken, yaml.DocumentStartToken, yaml.DocumentEndToken, yaml.StreamEndToken)

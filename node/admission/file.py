@@ -35,7 +35,7 @@ from allsource.config.document import (
     read_item,
     read_text,
 )
-from allsource.config.text_file import has_typographic_quotes, padding_of
+from allsource.config.text_file import has_typographic_quotes, padding_of, trimmed
 from allsource.config.values import Boolean, Name
 from allsource.node.admission.grants import NAMES_OF, ROLES, Grant, Role
 from allsource.node.admission.users import LIMIT_KINDS, User, UserLimits, Users
@@ -53,26 +53,17 @@ _USER_KEYS = ("name", "tokens", "certificate", "grants", "limits")
 _GRANT_KEYS = ("roles", "streams", "tags", "groups")
 
 
-def read_users(path: Path, *, needs_list: bool = False) -> Users:
-    """Read the users file. Raises `ConfigFault` with every error found. With `needs_list`, a file without
-    content is an error too: a failed copy leaves such a file."""
+def read_users(path: Path, *, needs_content: bool = False) -> Users:
+    """Read the users file. Raises `ConfigFault` with every error found. With `needs_content`, a blank file
+    is an error too: a failed copy leaves such a file. A comment is content."""
     faults: list[Fault] = []
     text = read_text(path, faults, ENCODED_MAX)
     users = users_in(text, faults) if text is not None else Users()
-    if (
-        needs_list
-        and text is not None
-        and not (faults or users)
-        and _is_blank(read_item(text, [], "users"))
-    ):
-        faults.append(Fault(0, "", "has no content; to remove all users, write []"))
+    if needs_content and text is not None and not trimmed(text):
+        faults.append(Fault(0, "", "has no content; to remove all users, write [] or a comment"))
     if faults:
         raise ConfigFault(path, faults)
     return users
-
-
-def _is_blank(top: Item | None) -> bool:
-    return isinstance(top, Text) and top.text is None
 
 
 def users_in(text: str, faults: list[Fault]) -> Users:
@@ -94,7 +85,7 @@ def _users_in(text: str, faults: list[Fault]) -> Users:
         return Users()
     reader = _UsersReader(faults)
     top = read_item(text, faults, "users")
-    if _is_blank(top):
+    if isinstance(top, Text) and top.text is None:
         return Users()
     if top is not None and expanded_size(top) > _EXPANDED_MAX:
         faults.append(

@@ -125,3 +125,13 @@ def test_unsupported_formatting_is_detected(text: str) -> None:
     more = document(text).with_user(User("b"))
     faults: list[Fault] = []
     assert tuple(users_in(more.text, faults)) != more.users or faults
+
+
+@pytest.mark.parametrize("empty", ["[]", "[]\r\n", "# ours\n[]  # nobody yet\n", " [ ] \n"])
+def test_a_user_replaces_an_empty_list_and_leaves_only_comments(empty: str) -> None:
+    faults: list[Fault] = []
+    (user,) = users_in("- name: a\n", faults)
+    added = UsersDocument(empty, ()).with_user(user)
+    assert (list(users_in(added.text, faults)), faults) == ([user], [])
+    assert added.text.count("#") == empty.count("#")
+    assert {line[0] for line in added.without(user).text.splitlines()} == {"#"}

@@ -181,15 +181,16 @@ async def test_a_read_of_a_named_pipe_does_not_delay_the_exit(watcher: UsersWatc
         os.close(writers[0])
 
 
-@pytest.mark.parametrize("text", ["", "\n", "# The users of the shop\n"])
-async def test_a_file_without_content_is_ignored_but_an_empty_list_is_not(
-    watcher: UsersWatcher, file: Path, text: str
+@pytest.mark.parametrize("text", ["", " \n", "\ufeff\n", "\0" * 8])
+@pytest.mark.parametrize("nobody", ["[]\n", "# - name: orders\n"])
+async def test_a_blank_file_is_ignored_but_an_empty_list_or_a_comment_is_not(
+    watcher: UsersWatcher, file: Path, text: str, nobody: str
 ) -> None:
     await asyncio.to_thread(file.write_text, text)
     watcher.reload_now()
     await until(lambda: watcher.has_failed_reload)
     assert names(watcher) == ["orders"]
-    await asyncio.to_thread(file.write_text, f"{text}[]\n")
+    await asyncio.to_thread(file.write_text, nobody)
     watcher.reload_now()
     await until(lambda: not watcher.has_failed_reload)
     assert names(watcher) == []
