@@ -17,7 +17,7 @@ import msgspec
 
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.reassignment import Reassignment
-from allsource.cluster.consensus.stopping import BEHIND_MAX, can_elect, stop_waits_for
+from allsource.cluster.consensus.stopping import can_elect, stop_waits_for
 from allsource.cluster.consumer_groups.coordinator import GroupMetrics
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
@@ -71,6 +71,9 @@ _UNJOINED_PEER_STATE = SUSPECT
 _STORED_BYTES_US = 1_000_000
 """How long the store's size is cached. Querying it is a third of the cost of describing the cluster."""
 
+
+BEHIND_MAX = 1_000
+"""The most entries, over all partitions, that a starting node lacks once it is ready."""
 
 STATUS_CACHE_US = 10_000
 """How long a description of the cluster is cached, unless something changes."""
@@ -391,7 +394,7 @@ class NodeStatus:
         if member is None or member.replica.stuck is not None:
             return []
         core = member.core
-        lags = member.activity.lags([core.leader_of(p) for p in range(self._map().control + 1)])
+        lags = member.activity.overdue([core.leader_of(p) for p in range(self._map().control + 1)])
         return stop_waits_for(core, lags, member.replica.now())
 
     def _own_faults(self, member: ServingNode) -> list[str]:

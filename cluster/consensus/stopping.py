@@ -25,17 +25,14 @@ from allsource.cluster.membership.replica_names import node_of, replica_name
 from allsource.storage.model.entry import Configuration
 from allsource.storage.model.printable import pluralize
 
-BEHIND_MAX = 1_000
-"""The most entries, over all partitions, that a node lacks once it has caught up. A busy follower always
-lacks some."""
-
 _CAUGHT_UP = "is up and has caught up"
 _HAS_SPACE = "can store appends again"
 
 
 def stop_waits_for(core: MultiRaft, lags: Sequence[Mapping[str, int]], now: int) -> list[str]:
     """The reasons to keep this node running for now, one sentence each. `lags`: by partition and node, the
-    committed entries that a replica lacks, where that is known."""
+    entries that a replica lacks although they were committed about a suspicion timeout earlier, where that
+    is known. A busy follower always lacks newer ones, and a count says nothing about their size."""
     peers = _Peers(core, lags, now)
     needs = Counter(
         condition for group in core.groups.values() for condition in set(peers.awaited_by(group))
@@ -66,23 +63,19 @@ class _Peers:
 
     def __init__(self, core: MultiRaft, lags: Sequence[Mapping[str, int]], now: int) -> None:
         self._core = core
-        self._lags = lags
-        behind = Counter[str]()
-        for lag in lags:
-            behind.update(lag)
         self._beats: dict[str, Heartbeat] = {
             peer: beat
             for peer, beat in core.newest_beats.items()
-            if core.hears(peer, now) and not beat.leaving and behind[peer] <= BEHIND_MAX
+            if core.hears(peer, now) and not beat.leaving
         }
-        """The heartbeats of the peers that stay, and have caught up."""
+        """The heartbeats of the peers that stay."""
         self._replicas = {
             (line.partition, replica_name(peer, line.replica_generation))
             for peer, beat in self._beats.items()
             for line in beat.groups
-            if line.partition < len(lags) and peer in lags[line.partition]
+            if line.partition < len(lags) and lags[line.partition].get(peer) == 0
         }
-        """Their replicas. A replaced node's new replica is not the voter of the same node (rule 39)."""
+        """Their replicas that have caught up. A replaced node's new replica is not its voter (rule 39)."""
 
     def awaited_by(self, group: Group) -> Iterator[str]:
         """What must happen before a partition can spare this node; nothing if it can."""

@@ -71,7 +71,7 @@ class ActivityRecorder:
         self._failures = LogBackoff(steady_us)
         self._interval_us = max(INTERVAL_US, INTERVAL_BEATS_MIN * core.config.heartbeat_us)
         self._traffic = TrafficHistory(WINDOW_US, WINDOW_US // self._interval_us + 1)
-        self._lag = ReplicaLag()
+        self._lag = ReplicaLag(core.config.suspicion_us)
         self.stalls = StallWatch(now)
         self._failovers = FailoverWatch(
             core.registry,
@@ -206,6 +206,10 @@ class ActivityRecorder:
     def lags(self, leaders: Sequence[str | None]) -> list[dict[str, int]]:
         """By partition, how many entries each replica lacks, if these nodes lead (`lag`)."""
         return self._lag.of(leaders, self._replica.core.detector.is_up)
+
+    def overdue(self, leaders: Sequence[str | None]) -> list[dict[str, int]]:
+        """Like `lags`, without the entries of the last suspicion timeout."""
+        return self._lag.overdue(leaders)
 
     def continues(self, cursor: str) -> bool:
         """Whether `report` would return only what is new since this cursor."""

@@ -237,6 +237,26 @@ async def test_a_node_is_ready_once_it_has_caught_up(monkeypatch: pytest.MonkeyP
         assert view.is_ready, "it may fall behind later, and serves all the same"
 
 
+async def test_a_peer_that_keeps_lacking_one_entry_has_not_caught_up(monkeypatch) -> None:
+    """An entry can have any size. Everything but the entries reaches the peer."""
+    async with Cluster(3, partitions=1) as cluster:
+        await cluster.settled()
+        leader = cluster.members["n1"].core.leader_of(0)
+        behind, view = next(node for node in cluster.views if node != leader), cluster.views[leader]
+        await until(lambda: not view.stop_waits_for())
+        send = Link.send_messages
+
+        def without_entries(link, to, sent) -> None:
+            send(link, to, [each for each in sent if to != behind or not getattr(each, "entries", None)])
+
+        with monkeypatch.context() as patch:
+            patch.setattr(Link, "send_messages", without_entries)
+            await cluster.ask(leader, append((streams_in(0, 1)[0], events())), timeout_ms=60_000)
+            reason = f"1 partition needs this node for a quorum until {behind} is up and has caught up"
+            await until(lambda: view.stop_waits_for() == [reason])
+        await until(lambda: not view.stop_waits_for())
+
+
 async def test_a_leaving_node_is_not_ready() -> None:
     """It rejects every request, so it should receive no more traffic."""
     async with Cluster(1) as cluster:

@@ -22,12 +22,12 @@ NOTICED = 3 * SUSPICION
 
 
 def is_stoppable(node: SimNode) -> bool:
-    core, lag = node.core, ReplicaLag()
+    core, lag = node.core, ReplicaLag(SUSPICION)
     lag.record_heartbeat(node.name, node.driver.replica.sent_groups, 0)
     for peer, beat in core.newest_beats.items():
         lag.record_heartbeat(peer, beat.groups, 0)
     leaders = [core.leader_of(partition) for partition in range(node.plan.partitions)]
-    return not stop_waits_for(core, lag.of(leaders, core.detector.is_up), node.clock())
+    return not stop_waits_for(core, lag.overdue(leaders), node.clock())
 
 
 def commits_everywhere(cluster: Cluster, at: str = "") -> bool:
@@ -110,8 +110,7 @@ def test_a_node_stops_only_if_the_other_two_can_commit(fault: Fault) -> None:
     assert stops_when_it_may(cluster, n1) == (fault in HARMLESS)
 
 
-def test_a_node_waits_for_a_peer_that_catches_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("allsource.cluster.consensus.stopping.BEHIND_MAX", 2)
+def test_a_node_waits_for_a_peer_that_catches_up() -> None:
     cluster = Cluster(3, real_node=True)
     n1, _, n3 = cluster.nodes.values()
     cluster.network.cut("n1", "n3", (DATA,))  # n2 and n3 still reach each other

@@ -44,3 +44,21 @@ def test_partitions_without_a_leader_or_out_of_range_have_no_lag() -> None:
     lag = ReplicaLag()
     lag.record_heartbeat("b", [GroupStatus(0, 1, "", 1, 1), GroupStatus(1 << 40, 1, "a", 1, 1)], 0)
     assert lag.of([None], lambda node: True) == [{}]
+
+
+@pytest.mark.parametrize(("delay", "is_overdue"), [(0, False), (300, False), (600, True)])
+@pytest.mark.parametrize("rate", [1, 10_000])
+def test_time_makes_entries_overdue_and_not_their_number(rate: int, delay: int, is_overdue: bool) -> None:
+    lag = ReplicaLag(grace_us=500)
+    for at in range(1000, 4000, 10):
+        beat(lag, "a", at, rate * at)
+        beat(lag, "b", at, rate * (at - delay))
+        assert at < 1500 or (lag.overdue(["a"])[0]["b"] > 0) == is_overdue
+
+
+def test_an_old_heartbeat_of_the_leader_hides_no_overdue_entries() -> None:
+    lag = ReplicaLag(grace_us=500)
+    beat(lag, "a", 0, 7)
+    beat(lag, "a", 60_000, 263)
+    beat(lag, "b", 60_001, 7)
+    assert lag.overdue(["a"]) == [{"a": 0, "b": 256}]
