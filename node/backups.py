@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -119,17 +120,18 @@ class Backups:
         wait = member.scavenger.last_backup.wait() if member and self._storage.has_deletions else None
         if member is None or wait is None:
             return WaitingDeletions(counts, [], is_complete=True)
-        hosted = [partition for partition in range(len(counts)) if member.replica.hosts(partition)]
+        walks = deque((p, self._waiting_in(member, p, wait)) for p in range(len(counts)))
         found: list[tuple[int, int, int, Deletion]] = []
-        is_complete = True
-        for partition in hosted:
-            for step, records in enumerate(self._waiting_in(member, partition, wait), 1):
+        examined = 0
+        while walks and examined < EXAMINED_MAX:
+            partition, walk = walks.popleft()
+            if (step := next(walk, None)) is not None:
+                count, records = step
                 found += [(at.timestamp_us, partition, at.first_version, each) for at, each in records]
                 counts[partition] += len(records)
+                examined += count
+                walks.append((partition, walk))
                 await asyncio.sleep(0)
-                if step * _RECORDS_AT_ONCE * len(hosted) >= EXAMINED_MAX:
-                    is_complete = False
-                    break
         wait_us = member.scavenger.last_backup.wait_us
         listed = [
             WaitingDeletion(
@@ -137,33 +139,43 @@ class Backups:
             )
             for at_us, p, number, each in sorted(found)[-LISTED_MAX:]
         ]
-        return WaitingDeletions(counts, listed, is_complete)
+        return WaitingDeletions(counts, listed, is_complete=not walks)
 
     def _waiting_in(
         self, member: ServingNode, partition: int, wait: BackupWait
-    ) -> Iterator[list[tuple[StreamSlice, Deletion]]]:
-        """A partition's waiting deletions, newest first and in short steps."""
-        storage, version = self._storage, NUMBER_MAX
+    ) -> Iterator[tuple[int, list[tuple[StreamSlice, Deletion]]]]:
+        """A partition's waiting deletions in short steps, each with the number of records examined.
+
+        The steps alternate between the newest records and those at which the scavenger stands. It stops at
+        the oldest one that waits, so no number of retention's records can hide that one.
+        """
+        storage, low, high, forward = self._storage, 1, NUMBER_MAX, False
         stream = deletions_stream(partition, storage.partition_count)
-        while version and member.replica.hosts(partition):
-            cleared, commit = (
-                progress_of(storage, partition).cleared,
-                member.replica.commit_index(partition),
-            )
+        while low <= high and member.replica.hosts(partition):
+            low = max(low, progress_of(storage, partition).cleared + 1)
+            commit = member.replica.commit_index(partition)
             try:
                 pieces = [
                     piece
                     for piece in storage.slices(
-                        partition, stream, version, forward=False, slices_max=_RECORDS_AT_ONCE
+                        partition,
+                        stream,
+                        low if forward else high,
+                        forward=forward,
+                        slices_max=_RECORDS_AT_ONCE,
                     )
-                    if piece.first_version > cleared and piece.timestamp_us >= wait.period_us.start
+                    if low <= piece.first_version <= high
+                    and (forward or piece.timestamp_us >= wait.period_us.start)
                 ]
                 records = list(self._held(partition, [p for p in pieces if p.index <= commit], wait))
             except Corrupt as error:
                 member.driver.quarantine(partition, error)
                 return
-            yield records
-            version = pieces[-1].first_version - 1 if len(pieces) == _RECORDS_AT_ONCE else 0
+            yield len(pieces), records
+            if len(pieces) < _RECORDS_AT_ONCE:
+                return
+            last = pieces[-1].first_version
+            low, high, forward = (last + 1, high, False) if forward else (low, last - 1, True)
 
     def _held(
         self, partition: int, pieces: Sequence[StreamSlice], wait: BackupWait

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
-import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import click
 
-from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.backup.archive import Archive, Findings, Pruning, Remains, describe_archived
 from allsource.cli.backup.copying import take_backup
 from allsource.cli.backup.manifest import BACKUPS, Manifest, deleted_since
 from allsource.cli.backup.stores import Archival, Archived, Retained
-from allsource.cli.backup.waiting import Waiting, waiting_deletions
+from allsource.cli.backup.waiting import Waiting, newest_backup_age, waiting_deletions
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
 from allsource.cli.numbers import duration
@@ -35,7 +32,7 @@ from allsource.storage.model.printable import pluralize, printable
 from allsource.storage.model.times import as_microseconds, rfc3339
 
 _destination = click.argument("destination", metavar="DEST")
-_AGE_METRIC = re.compile(rb"^allsource_backup_age_seconds(?:\{.*\})? ([0-9][0-9.e+-]*)$", re.MULTILINE)
+
 """Does not match NaN, which means that the node knows of no backup."""
 _TO_REMOVE_IT = (
     "To remove it, run `allsource scavenge --wait`, take a backup with --full, and prune the others"
@@ -120,8 +117,9 @@ def status(target: Target, as_json: bool) -> int:
     say("the nodes know of no backup" if age_s is None else f"the newest backup is {duration(age_s)} old")
     for node, reason in failures.items():
         note(f"{node} may know of a newer backup: {reason}")
-    if waiting.total:
-        say(f"the nodes keep the events of {waiting.describe()} for the next backup")
+    if number := waiting.describe():
+        say(f"the nodes keep the events of {number} for the next backup")
+    if waiting.deletions:
         rows = [
             [printable(each["stream"]), each["operation"], each["deleted_at"], each["until"]]
             for each in waiting.deletions
@@ -137,27 +135,11 @@ def status(target: Target, as_json: bool) -> int:
 async def _status(target: Target) -> tuple[float | None, dict[str, str], Waiting]:
     async with target.connect() as client:
         cluster = ClusterStatus.read(await client.cluster())
-    return *await _newest_backup_age(target, cluster), await waiting_deletions(target, cluster)
-
-
-async def _newest_backup_age(target: Target, cluster: ClusterStatus) -> tuple[float | None, dict[str, str]]:
-    """The lowest age that a node reports, since one of 0.8 can have missed a backup, and by node why it
-    reports none. Raises `ClickException` if every node fails."""
-    ages: list[float] = []
-    errors: dict[str, AdminError] = {}
-
-    async def ask(node: str, address: str) -> None:
-        try:
-            ages.extend(map(float, _AGE_METRIC.findall(await admin.request("GET", address, "/metrics"))))
-        except AdminError as error:
-            errors[node] = error
-
-    async with AdminClient(target.web, target.timeout_s, cluster.founding_id) as admin:
-        await asyncio.gather(*(ask(node.id, node.http_address) for node in cluster.nodes))
-    if len(errors) == len(cluster.nodes):
-        reasons = "; ".join(f"{node}: {error.message}" for node, error in errors.items())
+    age_s, failures = await newest_backup_age(target, cluster)
+    if len(failures) == len(cluster.nodes):
+        reasons = "; ".join(f"{node}: {reason}" for node, reason in failures.items())
         raise click.ClickException(f"no node reports the age of its newest backup ({reasons})")
-    return min(ages, default=None), {node: error.message for node, error in sorted(errors.items())}
+    return age_s, failures, await waiting_deletions(target, cluster)
 
 
 @backup.command("list")

@@ -1,8 +1,9 @@
-"""Asks the nodes which deletions wait for the next backup."""
+"""Asks the nodes how old the newest backup is, and which deletions wait for the next."""
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from http import HTTPStatus
 from typing import Any, NamedTuple
@@ -13,21 +14,47 @@ from allsource.cli.targets import Target
 from allsource.cluster.membership.liveness import DOWN
 from allsource.storage.model.printable import pluralize
 
+_AGE_METRIC = re.compile(rb"^allsource_backup_age_seconds(?:\{.*\})? ([0-9][0-9.e+-]*)$", re.MULTILINE)
+
 
 class Waiting(NamedTuple):
     """The deletions whose events some node keeps for the next backup."""
 
     total: int
     deletions: list[dict[str, Any]]
-    """The newest of them, oldest first."""
+    """The newest of those that were found, oldest first."""
     is_complete: bool
     """Whether `total` counts all."""
     failures: dict[str, str]
     """By node, why it has not said which deletions it keeps."""
 
     def describe(self) -> str:
-        """Their number in words."""
+        """Their number in words; empty if it is certain that there are none."""
+        if not self.total:
+            return "" if self.is_complete else "an unknown number of deletions"
         return f"{'' if self.is_complete else 'at least '}{pluralize(self.total, 'deletion')}"
+
+
+async def newest_backup_age(target: Target, cluster: ClusterStatus) -> tuple[float | None, dict[str, str]]:
+    """The lowest age that a node reports, since one of 0.8 can have missed a backup, and by node why it
+    reports none."""
+    ages: list[float] = []
+    failures: dict[str, str] = {}
+
+    async def ask(node: str, address: str) -> None:
+        try:
+            ages.extend(map(float, _AGE_METRIC.findall(await admin.request("GET", address, "/metrics"))))
+        except AdminError as error:
+            failures[node] = error.message
+
+    async with AdminClient(target.web, target.timeout_s, cluster.founding_id) as admin:
+        await asyncio.gather(*(ask(node.id, node.http_address) for node in cluster.nodes))
+    return min(ages, default=None), dict(sorted(failures.items()))
+
+
+async def _takes_no_backups(target: Target, cluster: ClusterStatus) -> bool:
+    age_s, failures = await newest_backup_age(target, cluster)
+    return age_s is None and len(failures) < len(cluster.nodes)
 
 
 async def waiting_deletions(target: Target, cluster: ClusterStatus) -> Waiting:
@@ -50,6 +77,8 @@ async def waiting_deletions(target: Target, cluster: ClusterStatus) -> Waiting:
         for each in report["deletions"]:
             key = each["deleted_at"], each["partition"], each["number"]
             listed[key] = max(each, listed.get(key, each), key=lambda one: one["until"])
-    is_complete = not failures and all(report["is_complete"] for report in reports)
+    is_complete = all(report["is_complete"] for report in reports) and (
+        not failures or await _takes_no_backups(target, cluster)
+    )
     deletions = [listed[key] for key in sorted(listed)]
     return Waiting(counts.total(), deletions, is_complete, dict(sorted(failures.items())))

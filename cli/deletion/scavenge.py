@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from allsource.cli.admin import AdminClient, AdminError
-from allsource.cli.backup.waiting import waiting_deletions
+from allsource.cli.backup.waiting import Waiting, waiting_deletions
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
 from allsource.cli.options import (
@@ -92,7 +92,14 @@ def _on_nodes(target: Target, *, wait: bool, dry_run: bool, as_json: bool) -> in
     ok = not has_problems and not (wait and checkpoints)
     if as_json:
         reports = [{**node.report, "node": node.id, "problems": node.problems} for node in nodes]
-        echo_json({"ok": ok, "nodes": reports, "final_deletions": final})
+        echo_json(
+            {
+                "ok": ok,
+                "nodes": reports,
+                "final_deletions": final.total,
+                "final_deletions_complete": final.is_complete,
+            }
+        )
         return int(not ok)
     columns = ("node", "state", "pending deletions", "entries rewritten", "MiB removed")
     echo_table("", columns, [node.row(waited=wait) for node in nodes])
@@ -177,29 +184,29 @@ class _Node:
         self.problems = self.problems or self.report["problems"]
 
 
-async def _run(target: Target, *, starts: bool, waits: bool) -> tuple[list[_Node], int]:
-    """Returns the nodes, and the number of deletions that waited for a backup."""
+async def _run(target: Target, *, starts: bool, waits: bool) -> tuple[list[_Node], Waiting]:
+    """Returns the nodes, and the deletions that waited for a backup."""
     async with target.connect() as client:
         described = await client.cluster()
         status = ClusterStatus.read(described)
         if not described.get("has_deletions"):
             note("note: after a scavenge, the cluster cannot be rolled back to release 0.2")
         waiting = await waiting_deletions(target, status)
-        if waiting.total:
+        if number := waiting.describe():
             note(
-                f"warning: {'this' if starts else 'a'} scavenge makes {waiting.describe()} final, which no"
+                f"warning: {'this' if starts else 'a'} scavenge makes {number} final, which no"
                 " backup has yet. A restore cannot bring back their events since the last backup"
             )
         for _ in range(ATTEMPTS):
             nodes = await _scavenge(target, status, starts=starts, waits=waits)
             if not waits or any(node.problems for node in nodes):
-                return nodes, waiting.total
+                return nodes, waiting
             before, status = status, ClusterStatus.read(await client.cluster())
             if status.map_version == before.map_version:
-                return nodes, waiting.total
+                return nodes, waiting
     for node in nodes:
         node.problems = ["the members or replicas of the cluster kept changing"]
-    return nodes, waiting.total
+    return nodes, waiting
 
 
 async def _scavenge(target: Target, status: ClusterStatus, *, starts: bool, waits: bool) -> list[_Node]:

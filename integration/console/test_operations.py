@@ -156,6 +156,19 @@ def test_the_button_scavenges_every_node(page: Page, cluster: Nodes) -> None:
         assert report["finished"] == report["requested"] > 0
 
 
+@pytest.mark.parametrize("status", [200, 503])
+def test_the_button_asks_if_the_waiting_deletions_are_unknown(
+    page: Page, cluster: Nodes, status: int, allowed_errors: list[str]
+) -> None:
+    allowed_errors.append("503")
+    page.goto(cluster.url("/operations?tab=scavenging"))
+    body = {"counts": [0, 0], "deletions": [], "is_complete": False, "error": "unavailable", "message": ""}
+    page.route("**/v1/backup/deletions", lambda route: route.fulfill(status=status, json=body))
+    page.route("**/metrics", lambda route: route.fulfill(body="allsource_backup_age_seconds 60.0\n"))
+    page.get_by_role("button", name="Scavenge now").click()
+    expect(page.get_by_role("dialog")).to_contain_text("an unknown number of deletions")
+
+
 def test_backups_show_the_newest_that_any_node_knows(page: Page, cluster: Nodes) -> None:
     page.goto(cluster.url("/operations?tab=backups"))
     expect(page.get_by_text("No backup yet")).to_be_visible()

@@ -16,12 +16,14 @@ import pytest
 import structlog
 
 from allsource import Timer
+from allsource.cli.app import run
 from allsource.client import BINARY, NewEvent
 from allsource.cluster.protocol.requests import AppendResult
 from allsource.config.load import load_settings
 from allsource.node.requests.internal import call
 from allsource.storage.model.appends.append import deletion_request
 from allsource.storage.model.deletion.deletions import deletion, expiry
+from allsource.storage.model.errors import Unavailable
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.times import read_time, rfc3339
 from tests.examples import fenced, page
@@ -45,6 +47,8 @@ async def site(tmp_path, capsys, monkeypatch):
     monkeypatch.delenv("ALLSOURCE_SECRET", raising=False)
     monkeypatch.setenv("ALLSOURCE_CONFIG", str(site.old))
     monkeypatch.chdir(tmp_path)
+    for module in ("backup.command", "deletion.scavenge"):
+        monkeypatch.setattr(f"allsource.cli.{module}.run_loop", asyncio.run)  # a thread has no signals
     async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as site.client:
         yield site
 
@@ -222,3 +226,49 @@ async def test_the_commands_count_the_deletions_that_wait_for_a_backup(site, mon
     assert (await shown("scavenge", "--dry-run"))["final_deletions"] == 2
     assert (await shown("scavenge", "--wait"))["final_deletions"] == 2
     assert (await shown("backup", "status"))["waiting"]["total"] == 0
+
+
+async def printed(capsys, *words):
+    """What a command prints, also as warnings."""
+    capsys.readouterr()
+    assert await asyncio.to_thread(run, list(map(str, words))) == 0
+    return "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(("examined_max", "is_complete"), [(4, False), (12, True)])
+async def test_the_records_of_retention_hide_no_waiting_deletion(
+    site, monkeypatch, examined_max, is_complete
+):
+    monkeypatch.setattr("allsource.node.backups._RECORDS_AT_ONCE", 2)
+    monkeypatch.setattr("allsource.node.backups.EXAMINED_MAX", examined_max)
+    await fill_around_backup(site)
+    await site.client.append("order-1", [NewEvent.json("Paid", n) for n in range(6)])
+    await site.client.truncate("order-1", before=2)
+    for before in range(3, 12):
+        await submitted(site, deletion_request(expiry("order-1", before), new_event_id(), PARTITIONS))
+    await site.client.delete("order-1")
+    status = await asyncio.to_thread(site.command, "backup", "status", "--timeout", 60)
+    waiting = status[1]["waiting"]
+    assert [each["operation"] for each in waiting["deletions"]] == ["truncate", "delete"]
+    assert (waiting["total"], waiting["is_complete"]) == (2, is_complete)
+
+
+async def test_the_commands_warn_of_an_incomplete_count_if_the_cluster_takes_backups(
+    site, monkeypatch, capsys
+):
+    async def unavailable(_):
+        raise Unavailable("not now")
+
+    async def warnings():
+        commands = ("backup", "status"), ("scavenge", "--dry-run")
+        return ["unknown number" in await printed(capsys, *each, "--timeout", 60) for each in commands]
+
+    with monkeypatch.context() as patch:
+        patch.setattr("allsource.node.backups.Backups.waiting", unavailable)
+        assert await warnings() == [False, False]
+        await delete_by_mistake(site)
+        assert await warnings() == [True, True]
+    monkeypatch.setattr("allsource.node.backups.EXAMINED_MAX", 0)
+    assert await warnings() == [True, True]
+    report = (await asyncio.to_thread(site.command, "scavenge", "--dry-run", "--timeout", 60))[1]
+    assert (report["final_deletions"], report["final_deletions_complete"]) == (0, False)

@@ -5,6 +5,7 @@ import { h } from "../../lib/dom.js";
 import { ago, bytes, count, plural } from "../../lib/format.js";
 import { poll } from "../../lib/poll.js";
 import { badge, button, card, confirmTyped, loading, nodeLabel, notice, table, toast, update } from "../../lib/ui.js";
+import { backupTimeOf } from "./backups.js";
 import { askMembers, failureBadge } from "./members.js";
 
 const POLL_MS = 2000;
@@ -44,14 +45,20 @@ export function renderScavenging(root, params, signal) {
   poll(refresh, POLL_MS, signal);
 }
 
-/** The number of deletions that wait for a backup, in words; empty if there are none. Each is on several replicas. */
+/** The number of deletions that wait for a backup, in words; empty if there are certainly none. Each is on several replicas. */
 async function waitingDeletions(signal) {
   const answers = await askMembers((node) => get("/v1/backup/deletions", null, { node, signal }));
   const reports = answers.flatMap(({ value }) => value ?? []);
   const counts = reports[0]?.counts.map((_, partition) => Math.max(...reports.map((one) => one.counts[partition])));
   const total = (counts ?? []).reduce((sum, one) => sum + one, 0);
-  const isComplete = answers.every(({ value, error }) => !error && (value?.is_complete ?? true));
-  return total ? `${isComplete ? "" : "at least "}${plural(total, "deletion")}` : "";
+  const isComplete = reports.every((one) => one.is_complete) && (!answers.some(({ error }) => error) || await takesNoBackups(signal));
+  if (!total) return isComplete ? "" : "an unknown number of deletions";
+  return `${isComplete ? "" : "at least "}${plural(total, "deletion")}`;
+}
+
+async function takesNoBackups(signal) {
+  const answers = (await askMembers((node) => backupTimeOf(node, signal))).filter((answer) => "value" in answer);
+  return answers.length > 0 && answers.every(({ value }) => value === null);
 }
 
 function row(answer) {
