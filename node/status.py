@@ -269,16 +269,17 @@ class NodeStatus:
 
     def _node(self, node: MapMember) -> NodeView:
         node_id, member, at = node.id, self._member(), self.locate(node)
-        is_full = self._is_stuck(node_id)
+        is_stuck, outage = self._is_stuck(node_id), self._has_outage(node_id)
         return NodeView(
             id=node_id,
             state=self._state(node_id),
-            silent_s=0 if member is None or is_full else member.core.detector.silent_us(node_id) // 10**6,
+            silent_s=0 if member is None or is_stuck else member.core.detector.silent_us(node_id) // 10**6,
             membership=node.state.value,
             zone=node.zone,
             machine=node.machine,
-            yields=self._readiness(node_id) is Readiness.YIELDS or is_full,
-            full=is_full,
+            yields=self._readiness(node_id) is Readiness.YIELDS or is_stuck,
+            full=is_stuck and not outage,
+            outage=outage,
             pausing=self._readiness(node_id) is Readiness.PAUSES,
             cordoned=node_id in self._map().cordoned,
             damaged=tuple(member.core.damaged.get(node_id, ())) if member is not None else (),
@@ -299,6 +300,12 @@ class NodeStatus:
             return False
         is_own = node_id == self._node_id
         return member.replica.stuck is not None if is_own else node_id in member.core.stuck_peers
+
+    def _has_outage(self, node_id: str) -> bool:
+        if (member := self._member()) is None:
+            return False
+        beat = member.core.newest_beats.get(node_id)
+        return member.core.outage if node_id == self._node_id else beat is not None and beat.outage
 
     def _state(self, node_id: str) -> str:
         """A stuck peer is down for consensus, but an operator need not start it."""

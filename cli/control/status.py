@@ -148,12 +148,17 @@ def node_rows(status: ClusterStatus) -> list[list[str]]:
     ]
 
 
+def why_it_yields(node: NodeView) -> str:
+    """What keeps a node that yields from storing appends."""
+    return "database outage" if node.outage else "disk full" if node.full else "disk nearly full"
+
+
 def _state(node: NodeView) -> str:
     words = [node.state]
     if node.membership != "member":
         words.append(node.membership)
     if node.yields:
-        words.append("disk full" if node.full else "disk nearly full")
+        words.append(why_it_yields(node))
     if node.pausing:
         words.append("pauses repeatedly")
     if node.cordoned:

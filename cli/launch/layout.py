@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from allsource.cli.control.status import ClusterStatus, owner_map
+from allsource.cli.control.status import ClusterStatus, owner_map, why_it_yields
 from allsource.cli.launch.overview import ChildState, NodeSample, Overview, up
 from allsource.cli.numbers import duration, show_rate, size
 from allsource.cluster.membership.liveness import UP
@@ -171,8 +171,8 @@ def _state(overview: Overview, node: NodeSample) -> StyledText:  # noqa: C901
         about = [status for status in _node_statuses(overview) if status.id == node.id]
         if any(report.damaged for report in about):
             return StyledText(f"{word}, damaged", DOUBT)
-        if any(report.yields for report in about):
-            return StyledText(f"{word}, disk nearly full", DOUBT)
+        if reasons := [why_it_yields(report) for report in about if report.yields]:
+            return StyledText(f"{word}, {reasons[0]}", DOUBT)
         if (membership := overview.membership(node.id)) != "member":
             return StyledText(f"{word}, {membership or 'asks to join'}", DOUBT)
         return StyledText(word, GOOD if node.is_ready else DOUBT)

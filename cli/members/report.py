@@ -179,7 +179,9 @@ def problems(now: ChangeProgress) -> list[str]:
         *(f"{node.id} is down" for node in nodes if node.state == DOWN and node.id not in now.awaited),
         *(f"{node.id} is damaged: {describe_partitions(node.damaged)}" for node in nodes if node.damaged),
         *(
-            f"{node.id} has a {'full' if node.full else 'nearly full'} disk"
+            f"{node.id} has a database outage"
+            if node.outage
+            else f"{node.id} has a {'full' if node.full else 'nearly full'} disk"
             for node in nodes
             if node.id in now.nearly_full
         ),
@@ -191,13 +193,10 @@ def _outages(now: ChangeProgress) -> list[str]:
     """The problems that keep partitions from accepting writes."""
     ownerless, full = now.newest.ownerless(), set(now.nearly_full)
     rejecting = [part.partition for part in now.newest.partitions if full.issuperset(part.replicas)]
+    lacks = "can store appends" if any(node.outage for node in now.newest.nodes) else "has free space"
     return [
         *([f"no owner, so no writes: {describe_partitions(ownerless)}"] if ownerless else []),
-        *(
-            [f"no replica has free space, so no writes: {describe_partitions(rejecting)}"]
-            if rejecting
-            else []
-        ),
+        *([f"no replica {lacks}, so no writes: {describe_partitions(rejecting)}"] if rejecting else []),
     ]
 
 

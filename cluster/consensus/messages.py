@@ -215,10 +215,12 @@ class Heartbeat(NativeStruct):
     cannot_store: bool = False
     """The sender yields, and cannot be relied on to store entries either."""
     stuck: bool = False
-    """The sender's disk is too full for its log. This only explains its silence: the heartbeat has no
-    groups, and is no sign of life for consensus (rule 25)."""
+    """The sender cannot write its log, because of a full disk or an `outage`. This only explains its
+    silence: the heartbeat has no groups, and is no sign of life for consensus (rule 25)."""
     backup_us: Natural = 0
     """The time of the cluster's newest backup by the sender's clock, or 0. The shell fills this in."""
+    outage: bool = False
+    """The sender yields because it has lost its database server, and not for lack of space."""
 
     @property
     def readiness(self) -> Readiness:

@@ -126,6 +126,8 @@ class MultiRaft(Environment):
         self._is_full = False
         self.cannot_store = False
         """See `Heartbeat.cannot_store`. The node sets it."""
+        self.outage = False
+        """See `Heartbeat.outage`. The node sets it."""
         self._random = random.Random(seed)
         self._now = now
         self._deadline = now
@@ -157,7 +159,7 @@ class MultiRaft(Environment):
         """Each peer's newest heartbeat."""
         self._beats_heard_at: dict[str, int] = {}
         self.stuck_peers: dict[str, int] = {}
-        """The peers whose disks are too full for their logs, and when each last said so."""
+        """The peers that cannot write their logs, and when each last said so."""
         self._notice_due = NEVER
         self._notice_for: dict[int, None] = {}
         self._beat_now = False
@@ -907,6 +909,7 @@ class MultiRaft(Environment):
                 pausing=readiness is Readiness.PAUSES,
                 unreached=unreached,
                 cannot_store=self.cannot_store,
+                outage=self.outage,
             )
         return beats
 
@@ -929,7 +932,9 @@ class MultiRaft(Environment):
         nothing, because it would take them for signs of life."""
         self._beat_sequence += 1
         return {
-            peer: Heartbeat(self._beat_sequence, [], yields=True, unreached=(), stuck=True)
+            peer: Heartbeat(
+                self._beat_sequence, [], yields=True, unreached=(), stuck=True, outage=self.outage
+            )
             for peer, beat in self.newest_beats.items()
             if beat.unreached is not None
         }

@@ -50,6 +50,9 @@ class NodeView(Status, frozen=True, kw_only=True):
     full: Annotated[
         bool, Meta(description="The member's disk is too full for its log, so it is part of no quorum.")
     ] = False
+    outage: Annotated[
+        bool, Meta(description="The member yields because it has lost its database server.")
+    ] = False
     pausing: Annotated[bool, Meta(description="The member gives up leadership: it pauses repeatedly.")] = (
         False
     )

@@ -12,7 +12,7 @@ This module keeps two guarantees about the disk:
   ends the process (rule 16).
 * A node whose disk stalls does not look alive (rule 25). Heartbeats are withheld while a sync has been
   running for longer than the suspicion timeout, or while the disk is too full for the log, so other nodes
-  take over its leaderships.
+  take over its leaderships. If the sync waits for a lost database server, the peers are told so.
 
 A node whose disk is too full is *stuck*, and retries the write four times a second. Any reply would depend
 on a write, so it drops messages, like a lossy network, and stops the core's clock, like a paused process.
@@ -294,7 +294,13 @@ class Replica:
     def _send_beats(self, beats: Mapping[str, Heartbeat]) -> int:
         """Send the heartbeats, unless the disk is stalled. Returns how many were sent."""
         if self._syncs is not None and self._syncs.running_for(self._clock()) > self._suspicion_us:
+            if self.core.outage:
+                self._stamp_and_send(self.core.stuck_beats())
             return 0
+        self._stamp_and_send(beats)
+        return len(beats)
+
+    def _stamp_and_send(self, beats: Mapping[str, Heartbeat]) -> None:
         wall_us = self._wall_us()
         for peer, beat in beats.items():
             beat.wall_us = wall_us
@@ -303,7 +309,6 @@ class Replica:
             beat.backup_us = self.backup_us
             self.sent_groups = beat.groups
             self._links.send_beat(peer, beat)
-        return len(beats)
 
     def _write(self, ready: Ready) -> bool:
         """Store the writes, leaving out partitions that turn out to be corrupt. False if the disk is

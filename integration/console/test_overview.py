@@ -312,3 +312,5 @@ def test_the_overview_repeats_which_nodes_must_not_be_stopped(modules):
         "One more failure can stop writes.",
         ["The disk is full on n3"],
     ]
+    status["nodes"][2] |= {"full": False, "outage": True}
+    assert modules.evaluate(judge, status)[1] == ["Database outage on n3"]

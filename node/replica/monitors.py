@@ -26,7 +26,7 @@ leadership from flapping as files come and go."""
 STEP_REPORTED_US = 3_600_000_000
 """How long a step of the clock is reported, unless it is undone."""
 
-_FULL = "full"
+_STUCK = "stuck"
 """The state of a peer that is stuck. It is down for consensus, but new connections would not help it."""
 
 _UNITS = (("days", 86_400), ("hours", 3_600), ("minutes", 60))
@@ -60,15 +60,16 @@ class PeerWatch:
         for node in core.registry.all_nodes():
             if node.id == core.node_id:
                 continue
-            state = _FULL if node.id in self._stuck else core.detector.state(node.id)
+            state = _STUCK if node.id in self._stuck else core.detector.state(node.id)
             before = self._states.get(node.id)
             if state != before:
                 self._states[node.id] = state
                 self._changed(node.id, before, state)
 
     def _changed(self, peer: str, before: str | None, state: str) -> None:
-        if state == _FULL:
-            self._log.warning("peer has a full disk, and stores nothing", peer=peer)
+        if state == _STUCK:
+            cause = "has lost its database" if self._core.newest_beats[peer].outage else "has a full disk"
+            self._log.warning(f"peer {cause}, and stores nothing", peer=peer)
             return
         if state == DOWN:
             self._renew(peer)
@@ -99,8 +100,6 @@ class DiskWatch:
         self._log = log
         self.full_at = 0
         """When the disk was last found nearly full, or the server unavailable."""
-        self._outage = False
-        """Whether the server, not the disk, caused this node to yield."""
 
     def poll(self) -> None:
         """Check the free space, and yield or resume leadership."""
@@ -111,7 +110,7 @@ class DiskWatch:
             return
         yields = readiness is Readiness.YIELDS
         if refusal is not None and refusal.error is DiskFull:
-            self.full_at = now
+            self.full_at, self._core.outage = now, False
             if not yields:
                 self._yield_leadership(True)
                 self._log.warning(
@@ -119,20 +118,19 @@ class DiskWatch:
                     reason=refusal.reason,
                 )
         elif refusal is not None and refusal.error is Unavailable:
-            self.full_at = now
+            self.full_at, self._core.outage = now, True
             if not yields:
-                self._outage = True
                 self._yield_leadership(True)
                 self._log.error(
                     "the PostgreSQL server is unavailable; this node is not ready", reason=refusal.reason
                 )
         elif yields and now - self.full_at >= _RESUME_AFTER_US:
             self._yield_leadership(False)
-            if self._outage:
+            if self._core.outage:
                 self._log.info("the PostgreSQL server is available again; resuming leadership")
             else:
                 self._log.info("the disk has free space again; resuming leadership")
-            self._outage = False
+            self._core.outage = False
 
 
 def _cannot_store(refusal: Refusal | None) -> bool:

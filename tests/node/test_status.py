@@ -22,7 +22,7 @@ from allsource.storage.interface import Refusal
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.appends.priority import Priority
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import Corrupt, DiskFull
+from allsource.storage.model.errors import Corrupt, DiskFull, Unavailable
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import PartitionState
 from allsource.storage.model.partition import partition_of
@@ -357,6 +357,25 @@ async def test_a_node_with_a_full_disk_is_shown_as_full_and_keeps_its_peers_runn
             assert stop_lines(status) == [f"DO NOT STOP {node}: {reason}" for node in ("n1", "n2")]
         await until(lambda: not cluster.views["n1"].stop_waits_for())
         assert not cluster.views["n1"].describe()["nodes"][2]["full"]
+
+
+async def test_a_node_without_its_database_says_so_and_is_not_dialled_again(monkeypatch) -> None:
+    async with Cluster(3) as cluster:
+        n1, n3 = cluster.members["n1"], cluster.members["n3"]
+        await until(lambda: not cluster.views["n1"].stop_waits_for())
+        with monkeypatch.context() as patch:
+            patch.setattr(cluster.storages["n3"], "pressure", lambda: Refusal(Unavailable, "no server"))
+            await until(lambda: cluster.views["n1"].describe()["nodes"][2]["yields"])
+            renewed = len(cluster.renewed)
+            stalled = SimpleNamespace(running_for=lambda now: now, request=lambda number: None)
+            patch.setattr(n3.replica, "_syncs", stalled)
+            await until(lambda: n1.core.detector.state("n3") == "down")
+            assert ("n1", "n3") not in cluster.renewed[renewed:]
+            for view in cluster.views.values():
+                assert node_rows(ClusterStatus.read(view.describe()))[2][1] == "up, database outage"
+            assert not cluster.views["n1"].describe()["nodes"][2]["full"]
+            assert ["n3 can store" in why for why in cluster.views["n1"].stop_waits_for()] == [True]
+        await until(lambda: n1.core.detector.is_up("n3") and not n1.core.stuck_peers)
 
 
 @pytest.mark.parametrize(

@@ -39,6 +39,7 @@ class World:
         self.sync_fails: Exception | None = None
         self.sync_runs_for = 0
         self.ticks = 0
+        self.outage = False
         self.pauses = Pauses(SUSPICION_US, 0, self.now)
         world: Any = self
         states = {p: PartitionState(p, HardState(1, "", 7)) for p in (0, 1)}

@@ -38,6 +38,8 @@ BEAT = Heartbeat(1, [])
 class Core:
     """A fake core that returns the `Ready` values that a test supplies."""
 
+    outage = False
+
     def __init__(self) -> None:
         self.orders: list[Ready] = []
         self.done: list[Any] = []

@@ -75,7 +75,7 @@ export function lagOf(node, partitions) {
 /** @returns {Warning[]} Worst first. */
 export function warningsOf(cluster, partitions, checks) {
   const rules = [
-    leaderless, fullDisks, absentNodes, damagedReplicas, reported, laggingNodes, clocks, security, suspension,
+    leaderless, databaseOutages, fullDisks, absentNodes, damagedReplicas, reported, laggingNodes, clocks, security, suspension,
     holds, overdueTimers, consumerGroups, backups, moves, lastResort,
   ];
   return rules
@@ -172,8 +172,18 @@ function lastResort(cluster, partitions) {
   };
 }
 
+function databaseOutages(cluster, partitions) {
+  const ids = cluster.nodes.filter((node) => node.outage && node.state !== "down").map((node) => node.id);
+  if (!ids.length) return [];
+  return {
+    level: partitions.some((one) => isFull(one, cluster)) ? "bad" : "warn",
+    title: `Database outage on ${listed(ids)}`,
+    steps: [{ text: "Check the PostgreSQL server and the network to it. A node reconnects by itself." }],
+  };
+}
+
 function fullDisks(cluster, partitions) {
-  const full = cluster.nodes.filter((node) => node.yields && node.state !== "down");
+  const full = cluster.nodes.filter((node) => node.yields && !node.outage && node.state !== "down");
   if (!full.length) return [];
   const rejecting = partitions.filter((one) => isFull(one, cluster));
   const effect = rejecting.length
