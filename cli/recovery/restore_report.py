@@ -87,7 +87,7 @@ class RestoreReport:
         if found := source.found:
             yield printable(f"{found.deletion.describe(found.stream)}; the restore ends just before that")
         for removed in source.missing:
-            yield printable(f"missing in {removed.stream}: {_versions(removed)}")
+            yield printable(f"missing in {removed.stream}: {_versions(removed, undelete=undelete)}")
         yield (
             f"restored {pluralize(len(self._done), 'partition')} with {pluralize(self._events, 'position')}"
             " (events, including deleted ones and system records) into"
@@ -129,9 +129,9 @@ def _deletion_json(found: FoundDeletion) -> dict[str, str]:
     return {"stream": found.stream, "operation": found.deletion.operation, "deleted_at": deleted_at}
 
 
-def _versions(missing: Missing) -> str:
+def _versions(missing: Missing, *, undelete: bool) -> str:
     spans = [(missing.deleted, "")] if missing.deleted else []
-    spans += [(span, " (erased)") for span in missing.erased]
+    spans += [(span, " (scavenged)" if undelete else " (erased)") for span in missing.erased]
     listed = [f"{low}{how}" if low == high else f"{low}-{high}{how}" for (low, high), how in spans]
     is_one = len(spans) == 1 and spans[0][0][0] == spans[0][0][1]
     return f"version{'' if is_one else 's'} {', '.join(listed)}"

@@ -253,6 +253,14 @@ async def test_the_records_of_retention_hide_no_waiting_deletion(
     assert (waiting["total"], waiting["is_complete"]) == (2, is_complete)
 
 
+async def test_a_restore_does_not_call_scavenged_versions_erased(site, capsys):
+    await delete_by_mistake(site)
+    site.scavenge()
+    await site.backup()
+    said = await printed(capsys, "restore", site.dest, "--into", site.new, "--before-deletion", "order-1")
+    assert "order-1: versions 3-6 (scavenged)" in said
+
+
 async def test_the_commands_warn_of_an_incomplete_count_if_the_cluster_takes_backups(
     site, monkeypatch, capsys
 ):
