@@ -1,8 +1,8 @@
 """The background task that fires the timers of a repository while it is open.
 
 A backend supplies the streams that are due. Their firings are ordinary appends (`timed_append`), so
-a timer fires once even if several processes on one database try. A firing that waits, as for a lock, holds
-back only the timers of its partition.
+a timer fires once even if several processes on one database try. A firing that waits or fails holds back
+only the timers of its partition.
 """
 
 from __future__ import annotations
@@ -51,6 +51,8 @@ class TimerFiring:
         self._changed = asyncio.Event()
         self._unfinished: dict[asyncio.Task[object], int] = {}
         """The firings whose outcome no round has seen, with their partitions."""
+        self._postponed: dict[int, float] = {}
+        """By partition, until when a failure has postponed its timers."""
 
     def open(self, *, is_needed: bool) -> None:
         """Allow the task, and start it if the store may have timers."""
@@ -105,40 +107,47 @@ class TimerFiring:
                     await self._changed.wait()
 
     async def _round(self, now_us: int) -> int:
-        """Fire what is due. Returns when to look again. A failure is raised last, so that it does not hold
-        up other streams."""
-        next_us, failure = NEVER, self._take_failure()
+        """Fire what is due. Returns when to look again."""
+        next_us, has_fired = NEVER, False
+        self._collect_outcomes()
         async with aclosing(self._due(now_us)) as pages:
             async for page in pages:
-                await self._fire(page.due, now_us)
-                failure = self._take_failure() or failure
+                has_fired |= await self._fire(page.due, now_us)
+                self._collect_outcomes()
                 next_us = min(next_us, now_us if page.due else page.next_us)
                 await asyncio.sleep(0)
-        if failure is not None:
-            raise failure
-        # The timers of a late firing are still due, and must not cause one round after another.
-        return max(next_us, now_us + int(LATE_S * 1e6)) if self._unfinished else next_us
+        if has_fired or not (self._unfinished or self._postponed):
+            return next_us
+        # The timers that are held back are still due, and must not cause one round after another.
+        return max(next_us, now_us + int(min(LATE_S, AFTER_FAILURE_S) * 1e6))
 
-    async def _fire(self, streams: Iterable[DueStream], now_us: int) -> None:
-        late = set(self._unfinished.values())
+    async def _fire(self, streams: Iterable[DueStream], now_us: int) -> bool:
+        """Returns whether it has begun any firing."""
+        held_back = {*self._unfinished.values(), *self._postponed}
         firings = {
             asyncio.ensure_future(self._append(stream.firing(now_us, _LIMITS))): partition
             for stream in streams
-            if (partition := partition_of(stream.timers.stream)) not in late
+            if (partition := partition_of(stream.timers.stream)) not in held_back
         }
         self._unfinished.update(firings)
         pending = set(firings)
         while pending:  # as long as any of them makes progress
             done, pending = await asyncio.wait(pending, timeout=LATE_S)
             if not done:
-                return
+                break
+        return bool(firings)
 
-    def _take_failure(self) -> BaseException | None:
-        """Forget the firings that have ended, and return one of their errors."""
-        failure = None
+    def _collect_outcomes(self) -> None:
+        """Forget the firings that have ended, and postpone the partitions of those that have failed."""
+        now, failures = monotonic(), []
+        self._postponed = {partition: until for partition, until in self._postponed.items() if now < until}
         for firing in [each for each in self._unfinished if each.done()]:
-            del self._unfinished[firing]
-            # These two errors mean that the timers have changed since they were read.
-            if not isinstance(error := firing.exception(), NotFound | EventIdConflict):
-                failure = error or failure
-        return failure
+            partition, error = self._unfinished.pop(firing), firing.exception()
+            if error is None or isinstance(error, NotFound | EventIdConflict):
+                continue  # the two errors mean that the timers have changed since they were read
+            if not isinstance(error, AllsourceError):
+                raise error
+            self._postponed[partition] = now + AFTER_FAILURE_S
+            failures.append(error)
+        if failures:
+            _log.warning("some timers are postponed for %g s: %s", AFTER_FAILURE_S, failures[0])

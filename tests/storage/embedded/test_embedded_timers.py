@@ -17,7 +17,7 @@ from allsource.storage.repository import InMemoryEventStreamRepository
 from tests.storage.repository_backend import Clock
 from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names, timer
 from tests.storage.timer_log_contract import records_in
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.long
 
@@ -80,6 +80,23 @@ async def test_a_corrupt_partition_does_not_hold_up_the_timers_of_others(monkeyp
             assert await names(events, damaged) == ["t"]
         assert len(await after_firing(events, damaged)) == 1
     assert "a damaged index" in caplog.text
+
+
+async def test_a_failed_firing_postpones_only_its_own_partition(monkeypatch, caplog):
+    monkeypatch.setattr("allsource.storage.embedded.firing.AFTER_FAILURE_S", 3600)
+    async with open_repository("memory://") as events:
+        append = events._firing._append
+
+        async def fail_at_a(request):
+            if request.parts[0].stream == "a":
+                raise Corrupt("a damaged index")
+            return await append(request)
+
+        monkeypatch.setattr(events._firing, "_append", fail_at_a)
+        await events.append("a", [], timers=[timer("t", timedelta(0))])
+        await until(lambda: "a damaged index" in caplog.text)
+        await events.append("b", [], timers=[timer("t", timedelta(0))])
+        assert len(await after_firing(events, "b")) == 1
 
 
 async def test_superseded_timer_records_are_removed_in_the_background(monkeypatch):
