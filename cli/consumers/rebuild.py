@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import sys
 import traceback
-from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack, ExitStack
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack, ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -18,7 +18,7 @@ from allsource.cli.consumers.skips import read_skips, skip_lines
 from allsource.cli.loop import run_loop
 from allsource.cli.options import NOTHING_CHANGED, confirm, dry_run_option, yes_option
 from allsource.cli.output import note, say, to_type
-from allsource.client import AllsourceError, Client, Consumer, EventsDeleted
+from allsource.client import AllsourceError, Client, Consumer, EventsDeleted, GroupState, HandlerFailed
 from allsource.client.blocking import BlockingConsumer
 from allsource.client.client import without_maintenance
 from allsource.client.read_models.rebuild import check_nothing_deleted, checked_table, store_progress
@@ -28,7 +28,7 @@ from allsource.storage.model.printable import printable
 from allsource.storage.model.stream_names.group_filter import GroupFilter
 from allsource.worker.targets import Job, imported, load, start
 
-_POLL_S = 0.2
+_POLL_S, _STUCK_POLL_S = 0.2, 2.0
 _T = TypeVar("_T")
 
 
@@ -170,19 +170,39 @@ async def _run_until_caught_up(consumer: Any, name: str, wanted: GroupFilter) ->
 
     running, waiting = asyncio.create_task(_call(consumer.run)), asyncio.create_task(caught_up())
 
+    stuck = asyncio.create_task(_until_a_worker_waits(partial(_call, group.state)))
+
     async def either() -> None:
-        await asyncio.wait([running, waiting], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([running, waiting, stuck], return_when=asyncio.FIRST_COMPLETED)
 
     try:
         await with_progress(either(), partial(_call, group.state))
     finally:
-        is_finished = waiting.done()
+        is_finished, is_stuck = waiting.done(), stuck.done()
         waiting.cancel()
+        stuck.cancel()
         consumer.stop()
         await running
+    if is_stuck and not is_finished:
+        raise HandlerFailed(
+            f"a worker waits at an event, and the rebuild continues after it: {stuck.result()}"
+        )
     if not is_finished:
         raise click.ClickException(f"the consumer was stopped before group {name} had caught up")
     waiting.result()
+
+
+async def _until_a_worker_waits(read_state: Callable[[], Awaitable[GroupState]]) -> str:
+    """Return the error of an event at which another member waits with `poison="wait"`. A failure without a
+    retry may be from before the rebuild, or its worker has left the partition to this command."""
+    while True:
+        await asyncio.sleep(_STUCK_POLL_S)
+        with suppress(AllsourceError):  # the wait itself reports an error that lasts
+            state = await read_state()
+            retried = {(each.partition, each.position) for each in state.retries}
+            for failure in state.failures:
+                if failure.position and (failure.partition, failure.position) in retried:
+                    return failure.error
 
 
 async def _call(method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:

@@ -6,6 +6,7 @@ import json
 import sqlite3
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -13,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from allsource.cli.app import run
-from allsource.cli.consumers import group_waits
-from allsource.client import NewEvent
-from allsource.client.consuming import consumer
+from allsource.cli.consumers import group_waits, rebuild
+from allsource.client import Backoff, NewEvent, SqliteTable
+from allsource.client.consuming import consumer, retry_reports
 from allsource.cluster.consumer_groups import coordinator
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page, replaced
@@ -173,6 +174,29 @@ def test_a_rebuild_waits_for_the_events_of_a_new_filter(allsource, monkeypatch, 
 def test_the_command_fails_at_an_event_at_which_workers_would_wait(node, allsource):
     pay(node, 0)
     assert "ZeroDivisionError" in allsource("rebuild shop:read_model --clear shop:clear --yes", 1)
+
+
+def test_the_command_fails_if_a_running_worker_waits(node, allsource, monkeypatch):
+    monkeypatch.setattr(rebuild, "_STUCK_POLL_S", 0.05)
+    monkeypatch.setattr(retry_reports, "QUIET_S", 0.02)
+    has_stopped = threading.Event()
+    pay(node, 0)
+    with (
+        closing(sqlite3.connect("seen.db", timeout=60, check_same_thread=False)) as db,
+        node.blocking_client(timeout_s=60) as client,
+        ThreadPoolExecutor(1) as threads,
+    ):
+        declare = client.read_model("seen", table=SqliteTable(db), retry=Backoff(1))
+        worker = declare(lambda event, connection: 1 / event.json()["amount"])
+        running, stop = threads.submit(worker.run), worker.stop
+        try:
+            # The command's own member gets no partition.
+            monkeypatch.setattr(type(worker), "run", lambda _: has_stopped.wait(60))
+            monkeypatch.setattr(type(worker), "stop", lambda _: has_stopped.set())
+            assert "a worker waits" in allsource("rebuild shop:read_model --clear shop:clear --yes", 1)
+        finally:
+            stop()
+        running.result()
 
 
 def test_deleted_events_need_a_flag(node, allsource):
