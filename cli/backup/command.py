@@ -32,8 +32,6 @@ from allsource.storage.model.printable import pluralize, printable
 from allsource.storage.model.times import as_microseconds, rfc3339
 
 _destination = click.argument("destination", metavar="DEST")
-
-"""Does not match NaN, which means that the node knows of no backup."""
 _TO_REMOVE_IT = (
     "To remove it, run `allsource scavenge --wait`, take a backup with --full, and prune the others"
 )

@@ -15,6 +15,7 @@ from allsource.cluster.membership.liveness import DOWN
 from allsource.storage.model.printable import pluralize
 
 _AGE_METRIC = re.compile(rb"^allsource_backup_age_seconds(?:\{.*\})? ([0-9][0-9.e+-]*)$", re.MULTILINE)
+"""Does not match NaN, which means that the node knows of no backup."""
 
 
 class Waiting(NamedTuple):

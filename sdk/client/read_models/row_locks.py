@@ -39,7 +39,9 @@ OF_PARTITION, OF_ALL_PARTITIONS = _LOCK.format("partition"), _LOCK.format("-1")
 _BOUND = "CASE current_setting('lock_timeout') WHEN '0' THEN set_config('lock_timeout', '{}', true) END"
 BOUNDS_WAITS, YIELDS_TO_CLAIMS = _BOUND.format("3s"), _BOUND.format("100ms")
 """For a RETURNING clause. The application's own timeout stays."""
-WAITS_BRIEFLY = "set_config('lock_timeout', '100ms', true) IS NOT NULL"
+BRIEF_WAITS = "set_config('lock_timeout', '100ms', true)"
+"""Replaces the application's own timeout."""
+WAITS_BRIEFLY = f"{BRIEF_WAITS} IS NOT NULL"
 """For a WHERE clause."""
 
 _HOLDERS = """

@@ -18,6 +18,7 @@ from allsource.client.errors import PartitionLost
 from allsource.client.read_models.open_transaction import OpenTransaction, ended_by_handler
 from allsource.client.read_models.row_locks import (
     BOUNDS_WAITS,
+    BRIEF_WAITS,
     OF_ALL_PARTITIONS,
     OF_PARTITION,
     YIELDS_TO_CLAIMS,
@@ -124,8 +125,9 @@ class Transaction:
             await opened.send((_SQLITE_LOCK, self._row, partitions[0]))
             rows = await _rows_of(opened, _READ, self._row)
         else:
+            bound = YIELDS_TO_CLAIMS if table._sql_claims else BOUNDS_WAITS
             lock = _LOCK.format(
-                bound_waits=YIELDS_TO_CLAIMS if table._sql_claims or self._waits_briefly else BOUNDS_WAITS,
+                bound_waits=BRIEF_WAITS if self._waits_briefly else bound,
                 advisory_lock=OF_ALL_PARTITIONS if isinstance(context, BatchContext) else OF_PARTITION,
             )
             locked = (await opened.send((lock, self._row, json.dumps(partitions)))).rows

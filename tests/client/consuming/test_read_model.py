@@ -177,7 +177,10 @@ async def test_a_failing_on_commit_callback_drops_no_other(view, clients, caplog
 
 
 @on_asyncpg
-async def test_an_event_that_waits_for_a_lock_leaves_the_transactions_to_others(view, clients, monkeypatch):
+@pytest.mark.parametrize("own_timeout", ["0", "500ms"])
+async def test_an_event_that_waits_for_a_lock_leaves_the_transactions_to_others(
+    view, clients, server, monkeypatch, own_timeout
+):
     monkeypatch.setattr(shared_transactions, "BLOCKED_S", DEADLINE_S)
     monkeypatch.setattr(transaction, "CALLS_S", DEADLINE_S)
 
@@ -187,7 +190,10 @@ async def test_an_event_that_waits_for_a_lock_leaves_the_transactions_to_others(
 
     timeouts = []
     blocked, free = (next(f"s-{n}" for n in range(99) if partition_of(f"s-{n}", 2) == p) for p in range(2))
-    async with running(view.read_model(*clients, lock)):
+    async with (
+        asyncpg.create_pool(server.dsn, min_size=1, server_settings={"lock_timeout": own_timeout}) as pool,
+        running(view.read_model(*clients, lock, table=PostgresTable(pool))),
+    ):
         with closing(view.admin()) as other:
             other.execute("SELECT pg_advisory_lock(0)")
             await append(clients, [0], blocked)
