@@ -294,9 +294,10 @@ async def set_timer(world: World, stream: str, hours: float) -> None:
     event = new_event(world, TYPES[0], world.random.randbytes(16))
     timer = Pending(world.now_us() + int(hours * HOUR_S * 1e6), event.data, labels_for(event.id))
     new = Timer(timers.NAME, as_datetime(timer.due_us), event, timer.labels)
-    for is_retry in (False, True):
-        result = await world.client.append(stream, [], timers=[new])
-        require(result.duplicate == is_retry, f"setting the timer of {stream} returns {result}")
+    first, again = [await world.client.append(stream, [], timers=[new]) for _ in range(2)]
+    # A call that the client has resent after a change of leader is never called a duplicate.
+    is_retry = again.duplicate or again.index == first.index != 0
+    require(is_retry and not first.duplicate, f"setting the timer of {stream} returns {first}, {again}")
     model.timers[stream] = timer
     model.ended.pop(stream, None)
 
