@@ -14,11 +14,11 @@ from typing import Any
 
 from allsource.node.cut import CutParticipant
 from allsource.node.http.backups import LogPage, WaitingDeletion, WaitingDeletions
-from allsource.node.replica.last_backup import note_backup
+from allsource.node.replica.last_backup import note_backup, stored_backup_us
 from allsource.node.replica.member import ServingNode
 from allsource.storage.interface import Storage
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.cleanup.backup_wait import LAST_BACKUP, BackupWait
+from allsource.storage.model.cleanup.backup_wait import LAST_BACKUP, UNDATED, BackupWait
 from allsource.storage.model.cleanup.scavenge import pending_barrier, progress_of, rewritten_as_of
 from allsource.storage.model.clock import AHEAD_MAX_US
 from allsource.storage.model.deletion.deletions import Deletion, record_in, record_of
@@ -191,15 +191,17 @@ class Backups:
 
     async def completed(self, age_s: float) -> None:
         """Remember a complete backup of the cluster as it was `age_s` ago."""
-        now_us = self._wall_us()
-        note_backup(self._storage, max(1, now_us - int(age_s * 1e6)), now_us)
+        if (member := self._member()) is not None:
+            member.scavenger.last_backup.record_backup(age_s)
+        elif not stored_backup_us(self._storage):  # the peers will tell the time
+            note_backup(self._storage, UNDATED, self._wall_us())
         await asyncio.to_thread(self._storage.sync_meta)
 
 
 def backup_age_s(storage: Storage, now_s: float) -> float:
-    """The age of the newest backup that this node knows of; NaN if there is none, or if a clock that was
-    ahead has dated it."""
+    """The age of the newest backup that this node knows of; NaN if there is none, if it is undated, or
+    if a clock that was ahead has dated it."""
     stored = storage.get_meta(LAST_BACKUP)
-    if stored is None or int(stored) > now_s * 1e6 + AHEAD_MAX_US:
+    if stored is None or not UNDATED < int(stored) <= now_s * 1e6 + AHEAD_MAX_US:
         return math.nan
     return max(0.0, now_s - int(stored) / 1e6)

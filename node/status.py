@@ -476,7 +476,7 @@ class NodeStatus:
         yield "clock_offset_seconds", clocks.offset_s
         yield "clock_step_seconds", clocks.step_s
         yield "clock_timestamps_ahead_seconds", clocks.timestamps_ahead_s
-        yield "backup_age_seconds", backup_age_s(self._storage, time.time())
+        yield "backup_age_seconds", self._backup_age_s()
         yield "security_transitional", bool(transition_of(settings))
         for calls in self.insecure_callers.metrics():
             yield "insecure_calls", calls["total"], calls["kind"]
@@ -544,6 +544,11 @@ class NodeStatus:
         member = self._member()
         stuck = member is not None and member.replica.stuck is not None
         return stuck or self._storage.pressure() is not None
+
+    def _backup_age_s(self) -> float:
+        member = self._member()
+        now_s = time.time() if member is None else member.scavenger.last_backup.timestamp_us() / 1e6
+        return backup_age_s(self._storage, now_s)
 
     def storage_properties(self) -> Mapping[str, int]:
         """The storage backend's own metrics, and those of the scrub and the scavenger."""

@@ -218,7 +218,7 @@ class Heartbeat(NativeStruct):
     """The sender cannot write its log, because of a full disk or an `outage`. This only explains its
     silence: the heartbeat has no groups, and is no sign of life for consensus (rule 25)."""
     backup_us: Natural = 0
-    """The time of the cluster's newest backup by the sender's clock, or 0. The shell fills this in."""
+    """The time of the cluster's newest backup (rule 118), or 0. The shell fills this in."""
     outage: bool = False
     """The sender yields because it has lost its database server, and not for lack of space."""
 

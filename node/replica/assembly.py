@@ -160,6 +160,12 @@ class _Base(NamedTuple):
             return clocks.wall()
         return self.cluster_clock.earliest(clocks.wall(), clocks.steady())
 
+    def backup_time_us(self) -> int:
+        """Like `earliest_us`, but a machine with most nodes can serve a backup alone, and so date it."""
+        machines = self.reconciler.machines
+        here = list(machines.values()).count(machines.get(self.context.node_id, ""))
+        return self.earliest_us() or (self.context.clocks.wall() if 2 * here > len(machines) else 0)
+
 
 def build_member(context: ReplicaContext) -> ServingNode:
     """Build a `ServingNode`. The caller must start it."""
@@ -190,7 +196,13 @@ def build_member(context: ReplicaContext) -> ServingNode:
     retention, timers, activity = _build_retention(base), _build_timers(base), _build_activity(base)
     stored_errors = _build_stored_errors(base)
     last_backup = LastBackup(
-        storage, driver.replica, settings, wall_us=clocks.wall, timestamp_us=base.timestamp_us, log=log
+        storage,
+        driver.replica,
+        settings,
+        wall_us=clocks.wall,
+        timestamp_us=base.timestamp_us,
+        passed_us=base.backup_time_us,
+        log=log,
     )
     polls = (
         disk.poll,

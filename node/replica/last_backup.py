@@ -17,6 +17,7 @@ from allsource.config.schema import Settings
 from allsource.storage.interface import Storage
 from allsource.storage.model.cleanup.backup_wait import (
     LAST_BACKUP,
+    UNDATED,
     BackupWait,
     is_filling,
     newest_backup,
@@ -29,7 +30,7 @@ _FILE_SIZES = ("rocksdb_sst_bytes", "rocksdb_blob_bytes")
 
 
 def stored_backup_us(storage: Storage) -> int:
-    """The time of the newest backup that this node knows of, by its own clock; 0 if there is none."""
+    """The time of the newest backup that this node knows of; 0 if there is none."""
     return int(storage.get_meta(LAST_BACKUP) or 0)
 
 
@@ -41,8 +42,10 @@ def note_backup(storage: Storage, at_us: int, now_us: int) -> None:
 
 
 class LastBackup:
-    """Exchanges the time of the newest backup with the peers. The node's clock (`wall_us`) dates backups,
-    and the cluster's clock (`timestamp_us`) deletions."""
+    """Exchanges the time of the newest backup with the peers. The cluster's clock (`timestamp_us`) dates
+    deletions. `passed_us` dates backups: a time that has passed even if one clock is wrong, or 0 if the
+    node knows none. Release 0.8 dated them by the node's clock (`wall_us`), so a stored time counts as
+    older while that clock is ahead."""
 
     def __init__(
         self,
@@ -52,13 +55,15 @@ class LastBackup:
         *,
         wall_us: Callable[[], int],
         timestamp_us: Callable[[], int],
+        passed_us: Callable[[], int],
         log: FilteringBoundLogger,
     ) -> None:
         self._storage = storage
         self._replica = replica
         self._free_bytes_min = settings.limits.disk_free_bytes_min
         self._wall_us = wall_us
-        self._timestamp_us = timestamp_us
+        self.timestamp_us = timestamp_us
+        self._passed_us = passed_us
         self._log = log
         self._lacked_space = False
         self.wait_us = settings.scavenge.backup_wait_ms * 1000
@@ -69,10 +74,14 @@ class LastBackup:
         with suppress(AllsourceError):  # the driver and the scrub report a failure of storage
             self._replica.backup_us = stored_backup_us(self._storage)
 
+    def record_backup(self, age_s: float) -> None:
+        """Stage a backup of the cluster as it was `age_s` ago. Without a credible time it ends no wait."""
+        note_backup(self._storage, max(UNDATED, self._passed_us() - int(age_s * 1e6)), self.timestamp_us())
+
     def record_heartbeat(self, beat: Heartbeat) -> None:
         """Learn from a peer's heartbeat. No sync is needed, because the peers repeat it after a crash."""
         if beat.backup_us and beat.backup_us != self._replica.backup_us:
-            now_us = self._wall_us()
+            now_us = self.timestamp_us()
             with suppress(AllsourceError):
                 note_backup(self._storage, reported_backup(beat.backup_us, beat.wall_us, now_us), now_us)
 
@@ -81,8 +90,9 @@ class LastBackup:
         backup_us = stored_backup_us(self._storage)
         if not self.wait_us or not backup_us or self._lacks_space():
             return None
-        now_us = self._timestamp_us()
-        return BackupWait(waiting_period(backup_us - self._wall_us() + now_us, now_us, self.wait_us))
+        now_us = self.timestamp_us()
+        backup_us = reported_backup(backup_us, self._wall_us(), now_us)
+        return BackupWait(waiting_period(backup_us, now_us, self.wait_us))
 
     def _lacks_space(self) -> bool:
         refusal, properties = self._storage.pressure(), self._storage.properties()

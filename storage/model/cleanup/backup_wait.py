@@ -9,6 +9,8 @@ from allsource.storage.model.stream_names.snapshots import is_snapshot_stream
 
 LAST_BACKUP = "last-backup"
 """A key of `Storage.put_meta`: the instant of the newest complete backup, in microseconds since 1970."""
+UNDATED = 1
+"""The time of a backup that only shows that the cluster takes backups."""
 _FREE_SPACE_FACTOR = 4
 
 
@@ -32,9 +34,10 @@ def newest_backup(known_us: int, reported_us: int, now_us: int) -> int:
 
 
 def reported_backup(backup_us: int, sent_us: int, now_us: int) -> int:
-    """The time of a backup that a peer has reported at `sent_us`, both by its clock. Neither a clock that
-    is ahead nor a late message makes the backup newer, which would end the wait of later deletions."""
-    return max(1, backup_us - max(0, sent_us - now_us))
+    """The time of a backup that a node has reported at `sent_us` by its clock, which may also have dated
+    the backup. Neither a clock that is ahead nor a late message makes the backup newer, which would end the
+    wait of later deletions."""
+    return max(UNDATED, backup_us - max(0, sent_us - now_us))
 
 
 def waiting_period(backup_us: int, now_us: int, wait_us: int) -> range:

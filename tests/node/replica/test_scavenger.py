@@ -112,8 +112,11 @@ async def test_every_replica_removes_deleted_data_without_being_asked():
         assert (await write(cluster, ReadStream(OTHER))).current_version == 1
 
 
-async def report_backup(cluster, age_s=0):
-    await Backups(cluster.storages["n1"], lambda: None, lambda: time.time_ns() // 1000).completed(age_s)
+async def report_backup(cluster, age_s=0, node="n1"):
+    def wall_us():
+        return time.time_ns() // 1000 + cluster.ahead_us.get(node, 0)
+
+    await Backups(cluster.storages[node], lambda: cluster.members.get(node), wall_us).completed(age_s)
 
 
 @pytest.mark.parametrize("end", ["backup", "time", "request", "filling disk", "full disk"])
@@ -161,8 +164,41 @@ async def test_only_the_truncations_of_retention_do_not_wait(monkeypatch):
         assert secrets(cluster) == 3 + 1
 
 
+async def hear_each_other(cluster):
+    members = cluster.members.values()
+    await until(lambda: all(len(each.core.newest_beats) == len(members) - 1 for each in members))
+
+
+@pytest.mark.parametrize("state", ["running", "alone", "starting"])
+async def test_a_clock_that_was_ahead_during_a_backup_ends_no_wait(monkeypatch, state):
+    async with nodes(3) as cluster:
+        await hear_each_other(cluster)
+        await report_backup(cluster, age_s=7200)
+        await append(cluster, 2)
+        await until(lambda: all(map(stored_backup_us, cluster.storages.values())))
+        deleted_us = time.time_ns() // 1000
+        await delete(cluster)
+        await until(lambda: all(each.has_deletions for each in cluster.storages.values()))
+        if state != "running":
+            for node in ("n1", "n2", "n3"):
+                cluster.kill(node)
+        cluster.ahead_us["n3"] = HOUR_US
+        if state == "alone":
+            cluster.start("n3")
+        await report_backup(cluster, age_s=3600, node="n3")
+        cluster.ahead_us["n3"] = 0
+        for node in sorted({"n1", "n2", "n3"} - cluster.members.keys()):
+            cluster.start(node)
+        await cluster.settled()
+        await until(lambda: len(set(map(stored_backup_us, cluster.storages.values()))) == 1)
+        await rounds(cluster, monkeypatch)
+        assert stored_backup_us(cluster.storages["n1"]) < deleted_us
+        assert [secrets(cluster, node) for node in ("n1", "n2", "n3")] == [2, 2, 2]
+
+
 async def test_a_node_that_missed_the_backup_learns_of_it(monkeypatch):
     async with nodes(3) as cluster:
+        await hear_each_other(cluster)
         cluster.kill("n3")
         await report_backup(cluster, age_s=60)
         await until(lambda: stored_backup_us(cluster.storages["n2"]))
