@@ -321,7 +321,9 @@ class MultiRaft(Environment):
         self._now = now
         if beat.stuck:
             self.stuck_peers[sender] = now
-            self._beats_heard_at.pop(sender, None)
+            if sender in self._beats_heard_at:  # it is no longer heard, and its silence has begun
+                silent_since = now - self.config.suspicion_us
+                self._beats_heard_at[sender] = min(self._beats_heard_at[sender], silent_since)
             self.registry.set_node_readiness(sender, Readiness.YIELDS)
         else:
             self.stuck_peers.pop(sender, None)
@@ -386,6 +388,8 @@ class MultiRaft(Environment):
             return
         self._now = now
         self.detector.refused(peer, now)
+        if self.detector.state(peer) == DOWN:
+            self._beats_heard_at.pop(peer, None)
         self.stuck_peers.pop(peer, None)
         self._judge(now)
 
@@ -962,6 +966,10 @@ class MultiRaft(Environment):
         heard_at = self._beats_heard_at.get(peer)
         is_recent = heard_at is not None and now - heard_at < self.config.suspicion_us
         return is_recent and self.detector.is_up(peer)
+
+    def may_be_pausing(self, peer: str, since: int) -> bool:
+        """Whether the peer was heard after `since`, and has neither left nor refused a connection."""
+        return self._beats_heard_at.get(peer, since) > since and not self.newest_beats[peer].leaving
 
     def leader_of(self, partition: int) -> str | None:
         """The partition's leader according to this node's replica or, if it has none, the peers'

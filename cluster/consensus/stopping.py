@@ -6,7 +6,8 @@ node whose disk is full or stalled still completes one. A cordoned or pausing pe
 it stores entries, and leads where no other replica can (rule 48).
 
 A partition is a reason to wait only if waiting can help it. So it is none if it needs every voter anyway,
-or has lost its quorum already.
+or has lost its quorum already. A voter that was stopped is lost at once, and a silent one only after
+`LOST_AFTER_US`: a pause of a second must not release a node that its peers need.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ from allsource.cluster.membership.registry import Readiness
 from allsource.cluster.membership.replica_names import node_of, replica_name
 from allsource.storage.model.entry import Configuration
 from allsource.storage.model.printable import pluralize
+
+LOST_AFTER_US = 30_000_000
 
 _CAUGHT_UP = "is up and has caught up"
 _HAS_SPACE = "can store appends again"
@@ -63,6 +66,7 @@ class _Peers:
 
     def __init__(self, core: MultiRaft, lags: Sequence[Mapping[str, int]], now: int) -> None:
         self._core = core
+        self._now = now
         self._beats: dict[str, Heartbeat] = {
             peer: beat
             for peer, beat in core.newest_beats.items()
@@ -81,7 +85,7 @@ class _Peers:
         """What must happen before a partition can spare this node; nothing if it can."""
         core, partition, voters = self._core, group.partition, group.log.configuration
         others = {name for name in voters.members() if node_of(name) != core.node_id}
-        if not has_majority(voters, others) or not (group.leader or can_elect(core, partition)):
+        if not has_majority(voters, others) or not (group.leader or self._may_elect(partition, voters)):
             return
         current = {name for name in others if (partition, name) in self._replicas}
         accepts_appends = not all(map(self._yields, _intact(core, partition, voters)))
@@ -94,6 +98,17 @@ class _Peers:
             yield f"{node_of(name)} {_HAS_SPACE if is_full else _CAUGHT_UP}"
         for one, other in self._cuts(storing):
             yield f"{node_of(one)} and {node_of(other)} reach each other"
+
+    def _may_elect(self, partition: int, voters: Configuration) -> bool:
+        """Like `can_elect`, but with the voters whose silence may be a pause."""
+        core = self._core
+        pausing = {
+            name
+            for name in voters.members()
+            if core.may_be_pausing(node_of(name), self._now - LOST_AFTER_US)
+            and partition not in core.damaged.get(node_of(name), ())
+        }
+        return has_majority(voters, _intact(core, partition, voters) | pausing)
 
     def _has_quorum(self, voters: Configuration, replicas: set[str], leaders: set[str]) -> bool:
         """Whether some of the `replicas` are a quorum without a cut, and include one of the `leaders`."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from random import Random
 
 import pytest
@@ -28,6 +28,12 @@ def is_stoppable(node: SimNode) -> bool:
         lag.record_heartbeat(peer, beat.groups, 0)
     leaders = [core.leader_of(partition) for partition in range(node.plan.partitions)]
     return not stop_waits_for(core, lag.overdue(leaders), node.clock())
+
+
+def answers_of(cluster: Cluster, node: SimNode, seconds: int) -> Iterator[bool]:
+    for _ in range(10 * seconds):
+        cluster.pass_time(SECOND // 10)
+        yield is_stoppable(node)
 
 
 def commits_everywhere(cluster: Cluster, at: str = "") -> bool:
@@ -120,6 +126,28 @@ def test_a_node_waits_for_a_peer_that_catches_up() -> None:
     assert not is_stoppable(n1)
     cluster.network.heal()
     assert stops_when_it_may(cluster, n1)
+
+
+@pytest.mark.parametrize("fault", [paused, full, stalled])
+def test_a_quorum_is_lost_only_after_a_long_silence(fault: Fault) -> None:
+    cluster = Cluster(3, real_node=True)
+    n1, n2, n3 = cluster.nodes.values()
+    n3.crash()
+    assert commits_everywhere(cluster, "n1")
+    fault(cluster, n2, n1)
+    cluster.append(0, "n1")
+    cluster.pass_time(NOTICED)
+    assert not any(answers_of(cluster, n1, 25))
+    assert any(answers_of(cluster, n1, 10))
+
+
+@pytest.mark.parametrize("end", [SimNode.crash, SimNode.leave])
+def test_no_node_waits_for_a_quorum_that_was_stopped(end: Callable[[SimNode], None]) -> None:
+    cluster = Cluster(3, real_node=True)
+    n1, n2, n3 = cluster.nodes.values()
+    end(n3)
+    end(n2)
+    assert any(answers_of(cluster, n1, 5))
 
 
 @pytest.mark.parametrize("runs", [6, pytest.param(300, marks=pytest.mark.slow)])
