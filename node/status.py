@@ -540,7 +540,7 @@ class NodeStatus:
 
     @property
     def refuses_appends(self) -> bool:
-        """Whether storage rejects appends, because the disk is nearly full or storage cannot keep up."""
+        """Whether storage rejects appends, because it is nearly full, too slow or unavailable."""
         member = self._member()
         stuck = member is not None and member.replica.stuck is not None
         return stuck or self._storage.pressure() is not None

@@ -24,6 +24,20 @@ tests:
         eval_time: 7h
         exp_samples: []
 
+  - name: a database outage is not blamed on the disk alone
+    interval: 1m
+    input_series:
+      - series: 'allsource_storage_pressure{job="allsource", instance="n3"}'
+        values: 1+0x5
+    alert_rule_test:
+      - alertname: AllsourceStoragePressure
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {job: allsource, instance: n3, severity: critical}
+            exp_annotations:
+              summary: "n3 rejects appends: its disk is nearly full or too slow, or its PostgreSQL server is unavailable."
+              description: "Run allsource status. See A full disk in docs/operating/troubleshooting.md, or docs/operating/postgresql-outages.md."
+
   - name: a healthy node raises no alert
     interval: 1m
     input_series:

@@ -134,8 +134,8 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "The disk of {{ $labels.instance }} is nearly full or too slow."
-          description: "See A full disk in docs/operating/troubleshooting.md."
+          summary: "{{ $labels.instance }} rejects appends: its disk is nearly full or too slow, or its PostgreSQL server is unavailable."
+          description: "Run allsource status. See A full disk in docs/operating/troubleshooting.md, or docs/operating/postgresql-outages.md."
       - alert: AllsourceDiskFillingUp
         # `and` ends the forecast for a node that no longer reports.
         expr: >-

@@ -254,8 +254,9 @@ METRICS: Mapping[str, Gauge | Counter | Latency] = {
         ("kind",),
     ),
     "storage_pressure": Gauge(
-        "1 while this node would reject appends because its disk is too slow or nearly full. If it is "
-        "nearly full, other nodes take over its leaderships."
+        "1 while this node would reject appends because its disk is too slow or nearly full, or its "
+        "PostgreSQL server is unavailable. Unless the disk is only slow, other nodes take over its "
+        "leaderships."
     ),
 }
 """Every node exports these, in this order."""
