@@ -233,7 +233,6 @@ class PartitionWorker:
         """Record soon that the member stops. However its process ends then, that is not a crash."""
         self._is_stopping = True
         self.progress.changed.set()
-        self._is_save_due.set()
 
     def endings(self) -> list[tuple[int, MarksIn]]:
         """The partition and the mark that end an unfinished attempt. Any thread may ask."""
