@@ -198,7 +198,9 @@ async def test_a_subscriber_that_never_reads_is_disconnected(
         client.connect(("127.0.0.1", node.settings.nodes[0].http_port))
         client.sendall(f"GET /v1/subscribe HTTP/1.1\r\nHost: localhost\r\n{upgrade}\r\n".encode())
         await until(lambda: listener.streaming == 1)
-        follower = next(one for one in listener.connections if isinstance(one, HttpConnection) and one._end)
+        follower = next(
+            one for one in listener.connections if isinstance(one, HttpConnection) and one._stop_streaming
+        )
         assert follower.transport is not None
         follower.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
         await append(http, "s", "x" * 500_000)
