@@ -47,11 +47,11 @@ LATER = (
         f"VERSION_MAX = {VERSION_MAX}",
         f"VERSION_MAX = {VERSION_MAX + 1}",
     ),
-    ("cluster/protocol/message_codec.py", "False, False, 0))", 'False, False, 0, "unknown"))'),
+    ("cluster/protocol/message_codec.py", "False, 0, False))", 'False, 0, False, "unknown"))'),
     (
         "cluster/consensus/messages.py",
-        "backup_us: Natural = 0",
-        'backup_us: Natural = 0\n    mood: str = "good"',
+        "outage: bool = False",
+        'outage: bool = False\n    mood: str = "good"',
     ),
     ("node/http/about.py", '"version": 1', '"version": 2'),
 )
