@@ -128,8 +128,11 @@ async def test_a_handler_cannot_end_the_transaction(view, clients):
             return connection.commit() if number == 6 else connection.rollback()
         return None
 
-    await append(clients, range(10))
+    await append(clients, range(7))
     async with running(view.read_model(*clients, end, poison="park")):
+        # A commit after a ROLLBACK AND CHAIN is outside the contract, so the two share no transaction.
+        await until_parked(clients[0], 1, 1, 1)
+        await append(clients, range(7, 10))
         parked = await until_parked(clients[0], 1, 1, 1, 1)
         await until_state(clients[0], lambda state: not state.lag)
     assert view.applied == [0, 1, 3, 5, 7, 9]
