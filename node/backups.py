@@ -18,7 +18,7 @@ from allsource.node.replica.last_backup import note_backup, stored_backup_us
 from allsource.node.replica.member import ServingNode
 from allsource.storage.interface import Storage
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.cleanup.backup_wait import LAST_BACKUP, UNDATED, BackupWait
+from allsource.storage.model.cleanup.backup_wait import UNDATED, BackupWait
 from allsource.storage.model.cleanup.scavenge import pending_barrier, progress_of, rewritten_as_of
 from allsource.storage.model.clock import AHEAD_MAX_US
 from allsource.storage.model.deletion.deletions import Deletion, record_in, record_of
@@ -201,7 +201,7 @@ class Backups:
 def backup_age_s(storage: Storage, now_s: float) -> float:
     """The age of the newest backup that this node knows of; NaN if there is none, if it is undated, or
     if a clock that was ahead has dated it."""
-    stored = storage.get_meta(LAST_BACKUP)
-    if stored is None or not UNDATED < int(stored) <= now_s * 1e6 + AHEAD_MAX_US:
+    backup_us = stored_backup_us(storage)
+    if not UNDATED < backup_us <= now_s * 1e6 + AHEAD_MAX_US:
         return math.nan
-    return max(0.0, now_s - int(stored) / 1e6)
+    return max(0.0, now_s - backup_us / 1e6)
