@@ -30,7 +30,7 @@ from allsource.storage.model.cleanup.retention_plan import (
     may_need_more,
     slowest_follower,
 )
-from allsource.storage.model.deletion.deletions import DeletionState, truncation
+from allsource.storage.model.deletion.deletions import DeletionState, expiry
 from allsource.storage.model.deletion.retention import Policies, RetentionPolicy, policy_for
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import new_event_id
@@ -229,7 +229,7 @@ class Scavenging:
         self, partition: int, stream: str, before: int, planned: Sequence[GroupPosition] | None
     ) -> int:
         """Returns how many events it deleted. `planned` is None if the policy ignores the groups."""
-        request = deletion_request(truncation(stream, before), new_event_id(), PARTITION_COUNT)
+        request = deletion_request(expiry(stream, before), new_event_id(), PARTITION_COUNT)
         checked = check_append(request, Limits())
         appending = Appending(partition, request, checked, self._clock_us, checks_links=False)
 

@@ -16,6 +16,7 @@ import pytest
 
 from allsource.storage.appending.outputs import batch_handler
 from allsource.storage.model.answers import Removals, StreamAppend, removals_of
+from allsource.storage.model.deletion.deletions import record_of
 from allsource.storage.model.deletion.retention import RetentionPolicy
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -28,7 +29,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import BINARY, Event, NewEvent
-from allsource.storage.model.partition import partition_of
+from allsource.storage.model.partition import PARTITION_COUNT, deletions_stream, partition_of
 from allsource.storage.model.reads.notices import Notice
 from allsource.storage.model.stream_names.snapshots import stream_of_snapshots
 from allsource.storage.repository import EventStreamRepository
@@ -677,6 +678,9 @@ class DeletionContract:
                 "metrics-2": [],
                 "order-1": [1, 2, 3, 4, 5],
             }
+            records = deletions_stream(partition_of("log-1"), PARTITION_COUNT)
+            record = (await events.read_stream(records))[-1]
+            assert record_of(record.data, record.metadata)[1].by_retention
 
     # -- persistence, and everything together
 

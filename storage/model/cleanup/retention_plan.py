@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.cleanup.retention_sizes import PrefixSize, RetentionLog
-from allsource.storage.model.deletion.deletions import Deletion, state_at, truncation
+from allsource.storage.model.deletion.deletions import Deletion, expiry, state_at
 from allsource.storage.model.deletion.retention import Policies, StoredPolicies, policy_for
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.log import MarkAt, StreamHead, StreamSlice
@@ -99,7 +99,7 @@ class Expired(NamedTuple):
     @property
     def command(self) -> Deletion | None:
         """The truncation, or None if a group holds back all the events."""
-        return truncation(self.stream, self.before) if self.events else None
+        return expiry(self.stream, self.before) if self.events else None
 
     @property
     def effect(self) -> Effect:

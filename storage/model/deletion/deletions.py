@@ -103,7 +103,7 @@ class Deletion(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     timer_labels: Labels = ()
     """Also cancel the stream's timers that have all these labels."""
     by_retention: bool = False
-    """For `truncate`: a node's retention has sent it, and no user (rule 109)."""
+    """For `truncate`: retention has sent it, and no user (rule 109)."""
 
     @property
     def cancels_timers(self) -> bool:
@@ -153,7 +153,7 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
     is_barrier: bool = False
     """Whether the record is a `timer_barrier`."""
     expired_from: int = 0
-    """In a record of a node's retention, the version from which retention alone has deleted the events.
+    """In a record of retention, the version from which retention alone has deleted the events.
     0 in any other record. Release 0.8 ignores the field, and never writes it."""
 
     @property
@@ -294,7 +294,7 @@ def truncation(stream: str, before: object, expected_version: Expectation = "any
 
 
 def expiry(stream: str, before: int) -> Deletion:
-    """The truncation that a node's retention sends. It does not wait for a backup (rule 117)."""
+    """The truncation that retention sends. It does not wait for a backup (rule 117)."""
     return Deletion("truncate", _deletable(stream), before=before, by_retention=True)
 
 
