@@ -52,7 +52,8 @@ _SECTIONS = {
         "tail": ("transfer.exporter.tail:tail", "Print the latest events, or follow new ones."),
         "groups": ("consumers.groups:groups", "Inspect and control consumer groups."),
     },
-    "Run consumers and relays": {
+    "Run beside an application": {
+        "serve": ("serve.command:serve", "Serve the HTTP API and the console of a database."),
         "worker": ("consumers.worker:worker", "Run an application's consumers."),
         "rebuild": ("consumers.rebuild:rebuild", "Empty a read model, and build it again."),
         "relay": ("consumers.outbox:relay", "Move the rows of an outbox into the store."),

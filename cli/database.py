@@ -18,6 +18,7 @@ _SCHEMAS = """
     WHERE relname = 'allsource_migrations' ORDER BY nspname
 """
 _SCHEMAS_SHOWN = 5
+_HOW_TO_CREATE = "An application's client creates the store, and so do `allsource append` and `import`"
 
 
 def store_at(url: str) -> Store:
@@ -25,7 +26,7 @@ def store_at(url: str) -> Store:
     return Store(url, maintains=False, only_reads=only_reads())
 
 
-async def require_store(url: str) -> None:
+async def require_store(url: str, advice: str = _HOW_TO_CREATE) -> None:
     """Raise `NotFound` if opening the store would create it."""
     target = store_at(url).target
     connection, _ = await dial(target, {}, writable=target.wants_primary, statement_cache_size=0)
@@ -44,7 +45,7 @@ async def require_store(url: str) -> None:
         others = f" Schemas with a store: {', '.join(schemas[:_SCHEMAS_SHOWN])}." if schemas else ""
         raise NotFound(
             f"{target.description} has no event store; check the database's name and ?schema=NAME.{others}"
-            " An application's client creates the store, and so do `allsource append` and `import`"
+            f" {advice}"
         )
 
 

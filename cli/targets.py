@@ -34,6 +34,7 @@ from allsource.config.text_file import NotText, read_text_file, trimmed
 from allsource.config.values import written_address
 
 SECRET_VARIABLE = "ALLSOURCE_SECRET"
+NODE_VARIABLE = "ALLSOURCE_NODE"
 
 _WITH_UNIT = re.compile(r"([0-9]*\.?[0-9]+) ?(ms|s|secs?|seconds?|m|mins?|minutes?|h|hours?)")
 _SECONDS = {"s": 1, "m": 60, "h": 3600}
@@ -170,6 +171,12 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         return command(target=target, **options)
 
     return with_target
+
+
+def nodes_in_environment() -> tuple[str, ...]:
+    """The values of `--node` that the variable gives: one database, or addresses separated by commas."""
+    text = trimmed(os.environ.get(NODE_VARIABLE, ""))
+    return (text,) if database_of(text) else tuple(text.replace(",", " ").split())
 
 
 def _may_create_store() -> bool:

@@ -11,7 +11,6 @@ import asyncio
 import os
 import random
 import resource
-import socket
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -34,7 +33,7 @@ from allsource.cluster.protocol.user_proof import NoUsers
 from allsource.cluster.transport.certificates import CertificateFiles, NodeCertificates
 from allsource.cluster.transport.peers import PeerLinks
 from allsource.cluster.transport.server import OUTGOING_BYTES_MAX, Server, worked_us
-from allsource.config.listening import http_listen_address, listen_address, transition_of
+from allsource.config.listening import http_listen_address, listen_address
 from allsource.config.schema import Limits, Settings
 from allsource.config.values import file_of, written_address
 from allsource.node.admission.accounts import Accounts
@@ -50,24 +49,19 @@ from allsource.node.bootstrap.origins import Origins
 from allsource.node.bootstrap.partial_founding import PartialFounding
 from allsource.node.checkpoints import Checkpoints, ScavengeControl
 from allsource.node.compiled import loading
-from allsource.node.console.site import ConsoleSite, schemes_of
-from allsource.node.http.app import Access, Administration, Health, make_app
+from allsource.node.http.app import Administration, Health, make_app
 from allsource.node.http.bodies import COMPACT_RETRIES, MSGPACK_VALUES
-from allsource.node.http.callers import Callers
 from allsource.node.http.error_log import ClientErrorLog
-from allsource.node.http.guards import Hosts
 from allsource.node.http.listener import ListenerLimits
-from allsource.node.http.proxies import Proxies
 from allsource.node.http.server import HttpServer
+from allsource.node.http_access import access_of, insecure_callers, log_new_certificates, report_reloads
 from allsource.node.native.handler import NativeHandler, end_revoked, refusal_of
 from allsource.node.observe.audit import Audit
 from allsource.node.observe.certificate_watch import CertificateWatch
 from allsource.node.observe.connection_limits import ConnectionLimits
-from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import render
-from allsource.node.observe.reloads import CERTIFICATES, USERS
 from allsource.node.participation import Participation
 from allsource.node.peer_requests import PeerRequests
 from allsource.node.reconcile.joining import Joining
@@ -80,7 +74,7 @@ from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.pages import Pages
 from allsource.node.status import NodeStatus, own_profile, shared
 from allsource.storage.interface import Storage
-from allsource.storage.model.errors import AllsourceError, ForeignDirectory, StorageFault
+from allsource.storage.model.errors import ForeignDirectory, StorageFault
 from allsource.storage.open import open_storage
 
 _CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -256,7 +250,7 @@ class Parts:
         )
 
     def _build_status(self) -> NodeStatus:
-        bootstrap, error_log = self.bootstrap, ClientErrorLog(self._log)
+        bootstrap = self.bootstrap
         view = NodeStatus(
             self._settings,
             self._me.id,
@@ -271,19 +265,9 @@ class Parts:
         view.connection_limits = self._connection_limits
         if (certificates := self.certificates) is not None:
             view.certificates = CertificateWatch(self._me.id, lambda: certificates.now.expiries)
-            view.reloads.has_failed[CERTIFICATES] = certificates.has_failed_reload
-        if (users := self.users) is not None:
-            view.reloads.has_failed[USERS] = lambda: users.has_failed_reload
-            users.on_failure = lambda reason: self._log.error(
-                "the users file cannot be reloaded; keeping the old users", reason=reason
-            )
+        report_reloads(view.reloads, self.users, certificates, self._log)
         view.warning_sources += (view.certificates.warnings, view.connection_limits.warnings)
-        view.insecure_callers = InsecureCallers(
-            clock_us,
-            lambda kind, origin: error_log.client(
-                f"accepted a call that a stricter mode would reject ({kind})", peer=origin
-            ),
-        )
+        view.insecure_callers = insecure_callers(clock_us, self._log)
         return view
 
     def _build_member(self, clocks: Clocks) -> ServingNode:
@@ -393,18 +377,7 @@ class Parts:
         checkpoints = Checkpoints(
             self.storage, node_id, self._me.data_dir, self._member, settings.limits.checkpoints_max
         )
-        # The host names under which a browser may reach this node.
-        hosts = Hosts(
-            [
-                *(node.host for node in settings.nodes),
-                socket.gethostname(),
-                http_listen_address(settings, self._me)[0],
-                *settings.http.allowed_hosts,
-            ],
-            only_for_browsers=settings.http.programs_use_any_host,
-        )
         secrets = (settings.secret, settings.previous_secret)
-        client_secrets = (settings.client_secret, settings.previous_client_secret)
         app = make_app(
             participation,
             limits=settings.limits,
@@ -423,28 +396,17 @@ class Parts:
                 batched=self._instruments.http_batched,
                 activity=lambda: member.activity if (member := self._member()) else None,
             ),
-            access=Access(
-                hosts=hosts,
-                origins=settings.http.allowed_origins,
-                proxies=Proxies(settings.http.trusted_proxies),
-                callers=None
-                if self.users is None
-                else Callers(
-                    self.users,
-                    client_secrets,
-                    secrets,
-                    self._audit,
-                    admission.accounts,
-                    allows_anonymous=settings.auth.is_optional,
-                ),
-                audit=self._audit,
-                admission=admission,
+            access=access_of(
+                settings,
+                self.users,
+                admission,
+                self._audit,
+                participation.view.insecure_callers,
+                hosts=[*(node.host for node in settings.nodes), http_listen_address(settings, self._me)[0]],
                 founding_id=participation.view.founding_id,
-                insecure=participation.view.insecure_callers if transition_of(settings) else None,
-                counts_plain=settings.tls.is_optional,
-                console=ConsoleSite(self._http_addresses, schemes_of(settings.tls))
-                if settings.http.console
-                else None,
+                client_secrets=(settings.client_secret, settings.previous_client_secret),
+                secrets=secrets,
+                members=self._http_addresses,
             ),
             administration=Administration(
                 checkpoints=checkpoints,
@@ -541,16 +503,11 @@ def _certificates(settings: Settings, node_id: str, log: FilteringBoundLogger) -
     tls = settings.tls
     if not tls.is_on:
         return None
-
-    def changed(error: AllsourceError | None) -> None:
-        if error is None:
-            log.info("loaded new certificates; new connections use them")
-        else:
-            log.error("the changed certificates are invalid; keeping the old ones", reason=error.message)
-
     files = CertificateFiles(*tls.files(node_id))
     return NodeCertificates(
-        files, CertificateSubject(settings.cluster_name, "node", node_id), on_change=changed
+        files,
+        CertificateSubject(settings.cluster_name, "node", node_id),
+        on_change=partial(log_new_certificates, log),
     )
 
 

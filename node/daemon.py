@@ -120,7 +120,7 @@ def run_node(
         except LookupError as error:
             return _refuse(node_id, str(error), EXIT_SETTINGS)
         _shorten_switch_interval()
-        _raise_descriptors()
+        raise_descriptors()
         for sentence in warnings:
             log.warning(sentence)
         marker = SyncMarker(settings, node_id, log, waits=waits_for_disk_check)
@@ -137,7 +137,7 @@ async def _run(  # noqa: C901
     settings: Settings, node_id: str, log: FilteringBoundLogger, join: Sequence[str], obsolete: str
 ) -> int:
     """Start the node, wait for a reason to stop, and shut it down."""
-    signals, why_left, why_refused = _Signals(asyncio.get_running_loop()), "", ""
+    signals, why_left, why_refused = Signals(asyncio.get_running_loop()), "", ""
 
     def left(reason: str) -> None:
         nonlocal why_left
@@ -180,7 +180,7 @@ async def _run(  # noqa: C901
         return _refuse(node_id, error.message, EXIT_UNAVAILABLE)
     if node.parts.users is not None or node.parts.certificates is not None:
         signals.on_hangup(node.reload)
-    _tune_memory()
+    tune_memory()
     notify_ready()
     with ending_on_lost_files(node.parts.storage, log):
         await signals.stop.wait()
@@ -352,7 +352,7 @@ def _shorten_switch_interval() -> None:
         Path("/proc/self/timerslack_ns").write_text(str(TIMER_SLACK_NS))
 
 
-def _raise_descriptors() -> None:
+def raise_descriptors() -> None:
     """Raise the soft limit on open files, within the hard limit (`cluster.budgets.descriptors`)."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(OSError, ValueError):  # the connection limits then follow from the current value
@@ -370,7 +370,7 @@ this threshold up to 32 MiB, and a few large bodies then leave holes in the heap
 _M_MMAP_THRESHOLD = -3
 
 
-def _tune_memory() -> None:
+def tune_memory() -> None:
     """Freeze the objects created at startup, and collect garbage less often. Requests create thousands of
     objects, hardly any in cycles, and each full collection would pause the node for milliseconds. A higher
     threshold lets the cycles of closed connections and members add up to a pause of 100 ms."""
@@ -462,7 +462,7 @@ def _exit_at_signal() -> Iterator[None]:
             signal.siginterrupt(number, False)  # as the event loop had set it
 
 
-class _Signals:
+class Signals:
     """Stop signals. The first starts a graceful shutdown, and a second cuts it short."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Collection, Iterable
+from collections.abc import AsyncGenerator, Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar, cast
 
@@ -27,6 +27,7 @@ from allsource.cluster.protocol.requests import (
     StreamsPage,
     of_types,
 )
+from allsource.node.observe.prometheus import Sample
 from allsource.node.requests.internal import SubmitSystem, call
 from allsource.storage.groups.group_control import GroupControl, GroupState
 from allsource.storage.groups.group_records import newest_type
@@ -53,11 +54,24 @@ class GroupFigures(NamedTuple):
     parked: int
     oldest_unhandled_age_s: float | None
     retry_age_s: float
+    members: int
 
     @classmethod
     def of(cls, state: GroupState) -> GroupFigures:
         retry_age_s = max(0.0, time.time() - state.retries[0].since.timestamp()) if state.retries else 0.0
-        return cls(state.lag, state.parked, state.oldest_unhandled_age_s, retry_age_s)
+        return cls(state.lag, state.parked, state.oldest_unhandled_age_s, retry_age_s, len(state.members))
+
+    def samples(self, group: str) -> Iterator[Sample]:
+        """The metrics, except for the lag and the members, which a coordinator also has from heartbeats."""
+        yield "group_parked_events", self.parked, group
+        yield "group_retry_age_seconds", self.retry_age_s, group
+        if self.oldest_unhandled_age_s is not None:
+            yield "group_oldest_unhandled_age_seconds", self.oldest_unhandled_age_s, group
+
+
+def pause_after(round_s: float) -> float:
+    """The pause after a round of measuring that took this long."""
+    return max(REFRESH_S, min(PAUSE_MAX_S, _PAUSE_FACTOR * round_s))
 
 
 class GroupStates:
@@ -95,7 +109,7 @@ class GroupStates:
                     with suppress(AllsourceError):
                         await self._measure(reads, name)
         now = time.monotonic()
-        self._refresh_at = now + max(REFRESH_S, min(PAUSE_MAX_S, _PAUSE_FACTOR * (now - began)))
+        self._refresh_at = now + pause_after(now - began)
 
     async def _measure(self, reads: _Reads, name: str) -> None:
         if group_exists(await newest_type(reads, name)):

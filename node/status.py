@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, TypeVar
 
@@ -61,6 +61,7 @@ from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.retention.service import Retention
 from allsource.storage import kernels
 from allsource.storage.interface import Remote, Storage
+from allsource.storage.model.cleanup.retention_plan import Hold
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.printable import pluralize
 
@@ -533,10 +534,7 @@ class NodeStatus:
             yield "group_members", members, name
             yield "group_events_behind", lag, name
         for name, figures in sorted(self._group_figures().items()):
-            yield "group_parked_events", figures.parked, name
-            yield "group_retry_age_seconds", figures.retry_age_s, name
-            if figures.oldest_unhandled_age_s is not None:
-                yield "group_oldest_unhandled_age_seconds", figures.oldest_unhandled_age_s, name
+            yield from figures.samples(name)
 
     @property
     def refuses_appends(self) -> bool:
@@ -633,8 +631,13 @@ def _partition_samples(group: Group, commit: int) -> Iterator[Sample]:
 
 def _retention_samples(retention: Retention) -> Iterator[Sample]:
     yield "retention_deleted_events", retention.deleted_events
-    for group in sorted({hold.group for hold in retention.holds}):
-        holds = [hold for hold in retention.holds if hold.group == group]
+    yield from hold_samples(retention.holds)
+
+
+def hold_samples(every_hold: Sequence[Hold]) -> Iterator[Sample]:
+    """The metrics of the expired events that consumer groups hold back."""
+    for group in sorted({hold.group for hold in every_hold}):
+        holds = [hold for hold in every_hold if hold.group == group]
         yield "retention_held_events", sum(hold.events for hold in holds), group
         yield "retention_held_by_parked_events", sum(hold.by_parked for hold in holds), group
 

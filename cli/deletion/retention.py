@@ -282,7 +282,7 @@ async def _preview_in_database(url: str, policies: Policies, under: tuple[str, .
     sums: dict[str, Effect] = {}
     for expired in await expired_under(url, policies):
         if expired.stream.startswith(under):
-            sums[expired.prefix] = sums.get(expired.prefix, Effect(expired.prefix)).plus(expired.effect)
+            expired.add_to(sums)
     return {
         "effects": [effect._asdict() for effect in sums.values()],
         "is_upper_bound": any(each.size and each.max_count for each in policies if each.prefix in sums),

@@ -1,4 +1,4 @@
-"""Collects what `allsource status` shows of a PostgreSQL database."""
+"""Collects what `allsource status` and `serve` show of a PostgreSQL database."""
 
 from __future__ import annotations
 
@@ -9,34 +9,52 @@ from typing import Any
 
 from allsource.cli.database import store_at
 from allsource.database.store import Store
-from allsource.storage.model.cleanup.retention_plan import Holds
+from allsource.storage.model.cleanup.retention_plan import Hold, Holds
 from allsource.storage.postgres import timers
 from allsource.storage.postgres.moving import read_move
 from allsource.storage.postgres.scavenging import preview
 
-_SERVER = "SELECT split_part(current_setting('server_version'), ' ', 1), pg_total_relation_size('events')"
+_SERVER = """
+    SELECT split_part(current_setting('server_version'), ' ', 1), pg_total_relation_size('events'),
+           sum(pg_total_relation_size(oid))::bigint
+    FROM pg_class
+    WHERE relkind = 'r'
+      AND relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = 'events'::regclass)
+"""
 
 
 async def database_view(url: str, counting_s: float) -> dict[str, Any]:
-    """The fields beside those of `Client.cluster`. `retention_holds` is None if counting takes too long."""
+    """`store_view` with `retention_holds`, which is None if counting takes too long."""
     async with store_at(url) as store:
-        ((version, size),) = await store.fetch(_SERVER)
-        view = {
-            "server_version": version,
-            "events_bytes": size,
-            "refuses_writes": await _why_no_writes(store),
-            "timers_late_ms": await timers.late_ms(store.fetch),
-            "retention_holds": None,
-        }
-        stored, holds = await store.stored_policies(), Holds()
-        if stored.suspended:
-            view["suspended_policies"] = [policy.as_json() for policy in stored.policies]
+        view = {**await store_view(store), "retention_holds": None}
         with suppress(TimeoutError):
             async with asyncio.timeout(counting_s):
-                for expired in await preview(store.fetch, stored.in_effect, time_ns() // 1000):
-                    holds.add(expired)
-            view["retention_holds"] = [hold._asdict() for hold in holds.listed()]
+                view["retention_holds"] = [hold._asdict() for hold in await retention_holds(store)]
         return view
+
+
+async def store_view(store: Store) -> dict[str, Any]:
+    """The part of the status whose cost does not grow with the store."""
+    ((version, events_bytes, stored_bytes),) = await store.fetch(_SERVER)
+    view = {
+        **await store.identity(),
+        "server_version": version,
+        "events_bytes": events_bytes,
+        "stored_bytes": stored_bytes,
+        "refuses_writes": await _why_no_writes(store),
+        "timers_late_ms": await timers.late_ms(store.fetch),
+    }
+    if (stored := await store.stored_policies()).suspended:
+        view["suspended_policies"] = [policy.as_json() for policy in stored.policies]
+    return view
+
+
+async def retention_holds(store: Store) -> list[Hold]:
+    """The expired events that consumer groups hold back. It reads every stream under a policy."""
+    stored, holds = await store.stored_policies(), Holds()
+    for expired in await preview(store.fetch, stored.in_effect, time_ns() // 1000):
+        holds.add(expired)
+    return holds.listed()
 
 
 async def _why_no_writes(store: Store) -> str:

@@ -20,6 +20,7 @@ from allsource.cli.output import display_path
 from allsource.cli.users.edit import UsersDocument
 from allsource.config.document import ConfigFault, Fault, read_text
 from allsource.config.load import load_unfinished
+from allsource.config.server import NAME, ServerSettings, is_server_file, load_server_settings
 from allsource.config.values import file_of
 from allsource.node.admission.file import ENCODED_MAX, users_in
 from allsource.node.admission.users import User
@@ -87,12 +88,13 @@ class UsersFiles(NamedTuple):
 
 def users_files_of(file: Path) -> UsersFiles:
     """The users files that a config file names, or should name (see `unwritten`)."""
-    settings = load_unfinished(file)
+    settings = load_server_settings(file) if is_server_file(file) else load_unfinished(file)
     path, unwritten = settings.auth.users_file, ""
     if not path:
         unwritten = f"users/{settings.cluster_name}.yaml"
         path = str(Path(os.path.abspath(file)).parent / unwritten)
-    paths = dict.fromkeys(file_of(path, node.id) for node in settings.all_nodes)
+    ids = [NAME] if isinstance(settings, ServerSettings) else [node.id for node in settings.all_nodes]
+    paths = dict.fromkeys(file_of(path, each) for each in ids)
     return UsersFiles(file, settings.cluster_name, tuple(paths), unwritten)
 
 

@@ -70,8 +70,8 @@ class Contexts(NamedTuple):
     """Of the node's chain and the CAs. `NodeCertificates` adds them after it has verified the chain."""
 
 
-def read_contexts(files: CertificateFiles) -> Contexts:
-    """Read the files. Raises `BadCertificates` with advice."""
+def read_contexts(files: CertificateFiles, advice: str = _MORE) -> Contexts:
+    """Read the files. Raises `BadCertificates`, whose message ends with the `advice`."""
     try:
         with ExitStack() as stack:
             plain = {path: stack.enter_context(for_openssl(path)) for path in dict.fromkeys(files) if path}
@@ -87,7 +87,7 @@ def read_contexts(files: CertificateFiles) -> Contexts:
                 clients,
             )
     except (OSError, ValueError) as error:
-        raise BadCertificates(f"{_describe_error(error)}{_MORE}") from error
+        raise BadCertificates(f"{_describe_error(error)}{advice}") from error
 
 
 class NodeCertificates:
@@ -183,6 +183,21 @@ class NodeCertificates:
             self._on_change(None)
 
 
+class ServerCertificates(NodeCertificates):
+    """The contexts of a server without peers. Any CA can have issued its certificate, which need not name a
+    node. The files have that certificate as their `peer_ca`."""
+
+    def _read(self) -> Contexts:
+        contexts = read_contexts(self._files, f"; check {self._files.cert} and the other files of `tls`")
+        browser = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        browser.check_hostname, browser.verify_mode = False, ssl.CERT_NONE  # it only reads the certificate
+        try:
+            own = _handshake(contexts.http, browser)[1].getpeercert(binary_form=True)
+        except ssl.SSLError as error:
+            raise BadCertificates(f"{self._files.cert}: {why_no_tls(error)}") from error
+        return contexts._replace(expiries=expiries_of([own] if own else [], (), contexts.clients))
+
+
 def _shown(connection: ssl.SSLObject, contexts: Contexts, cluster_name: str) -> ProvenIdentities:
     certificate: Any = connection.getpeercert()
     if not certificate:
@@ -274,12 +289,18 @@ def greet(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject:
 
     Raises `ssl.SSLError`; an `SSLCertVerificationError` says why one side rejected the other.
     """
+    return _handshake(server, client)[0]
+
+
+def _handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[ssl.SSLObject, ssl.SSLObject]:
+    """Returns the server's side and the client's."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     accepting = server.wrap_bio(to_server, to_client, server_side=True)
-    talking = [client.wrap_bio(to_client, to_server), accepting]
+    dialling = client.wrap_bio(to_client, to_server)
+    talking = [dialling, accepting]
     while talking:
         talking = [side for side in talking if not _step_handshake(side)]
-    return accepting
+    return accepting, dialling
 
 
 def _step_handshake(side: ssl.SSLObject) -> bool:

@@ -43,6 +43,7 @@ Routes::
     retention            reading and replacing the retention policies
     scavenge             starting and following a scavenge
     backups              log records for `allsource backup`
+    database             the status of one database, and the routes that it lacks
     groups/              the state and control of consumer groups
     subscriptions/       Server-Sent Events and WebSocket
     cloudevents/         CloudEvents in and out

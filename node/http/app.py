@@ -27,6 +27,12 @@ from allsource.node.http.checkpoints import CheckpointRoutes
 from allsource.node.http.clock import add_clock_header
 from allsource.node.http.cluster import ActivityRoutes, MembershipRoutes, OldNodeCheck
 from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.database import (
+    DatabaseRoutes,
+    Describe,
+    routes_that_need_nodes,
+    with_database_errors,
+)
 from allsource.node.http.error_log import ClientErrorLog, default_error_log
 from allsource.node.http.errors import error_response, http_error, internal_error
 from allsource.node.http.groups.routes import GroupRoutes
@@ -53,7 +59,7 @@ from allsource.node.http.queries import check_query, read_query_body
 from allsource.node.http.reads import ReadRoutes
 from allsource.node.http.repeats import Repeats
 from allsource.node.http.responses import JSON_TYPE, PAGE_TYPES, VALUE_TYPES
-from allsource.node.http.retention import RetentionRoutes
+from allsource.node.http.retention import RetentionPreview, RetentionRoutes
 from allsource.node.http.scavenge import ScavengeRoutes
 from allsource.node.http.server import DRAIN
 from allsource.node.http.subscriptions.feed import FeedService
@@ -65,7 +71,6 @@ from allsource.node.observe.audit import Audit, default_audit
 from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.node.peer_requests import PeerRequests
 from allsource.node.reconcile.controller import Controller
-from allsource.node.retention.service import Retention
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import PARTITION_COUNT
 
@@ -141,7 +146,7 @@ class Administration(NamedTuple):
     checkpoints: Checkpoints | None = None
     backups: BackupSource | None = None
     scavenging: ScavengeControl | None = None
-    retention: Callable[[], Retention | None] = lambda: None
+    retention: Callable[[], RetentionPreview | None] = lambda: None
     """Previews changes of the retention policies."""
     secrets: Sequence[str] = ()
     """The cluster secrets, one of which signs each change of the membership."""
@@ -173,9 +178,10 @@ def make_app(
     partitions: int = PARTITION_COUNT,
     node_id: str = "node",
     peers: PeerRequests | None = None,
+    database: Describe | None = None,
 ) -> web.Application:
     """Build the application. `node_id` starts the names of the group members that it runs. Its `peers` run
-    the other members, and help to preview retention policies."""
+    the other members, and help to preview retention policies. With `database`, there is no node."""
     access, administration = access or Access(), administration or Administration()
     callers, audit = access.callers, access.audit
     admission = access.admission or Admission(audit=audit)
@@ -203,8 +209,8 @@ def make_app(
         subscriptions,
         GroupRoutes(*shared),
         workers,
-        RetentionRoutes(*shared, audit, administration.retention, peers),
-        ActivityRoutes(health.activity),
+        RetentionRoutes(*shared, audit, administration.retention, peers, is_database=bool(database)),
+        DatabaseRoutes(database, limits) if database else ActivityRoutes(health.activity),
         *administration.routes(partitions, audit),
         NodeRoutes(
             callers,
@@ -214,10 +220,13 @@ def make_app(
             health.metrics_render,
         ),
     ]
-    handlers = {handler: operation for some in routes for handler, operation in handlers_of(some).items()}
-    api = ApiRoutes(
-        handlers.values(), limits, partitions, access.proxies, requires_auth=callers is not None
-    )
+    by_route = {pair[1].route: pair for some in routes for pair in handlers_of(some).items()}
+    handlers = dict(by_route.values())  # of two handlers for one route, the later one counts
+    operations = list(handlers.values())
+    if database:
+        app.add_routes(routes_that_need_nodes())
+        operations = list(map(with_database_errors, operations))
+    api = ApiRoutes(operations, limits, partitions, access.proxies, requires_auth=callers is not None)
     app.add_routes(chain.from_iterable(starmap(routes_of, (handlers | handlers_of(api)).items())))
     app.router.add_get("/v1/", api.index)
     return app

@@ -66,6 +66,24 @@ class BatchLost(Rejected):
     code = "batch_lost"
 
 
+class NeedsNodes(Rejected):
+    """The request needs the nodes of a cluster, and the server has one database."""
+
+    code = "needs_nodes"
+
+
+class ReadOnly(Rejected):
+    """The server runs with `--read-only`."""
+
+    code = "read_only"
+
+
+class StoreMoved(Rejected):
+    """`allsource move` takes the database's store to the cluster that the message names."""
+
+    code = "store_moved"
+
+
 STATUS_OF = {
     Unauthorized: 401,
     AccessDenied: 403,
@@ -98,6 +116,9 @@ STATUS_OF = {
     TimestampAhead: 409,
     CheckpointExists: 409,
     CheckpointsUnsupported: 501,
+    NeedsNodes: 501,
+    ReadOnly: 403,
+    StoreMoved: 409,
     NotOwner: 503,
     WaitTimeout: 503,
     Unavailable: 503,

@@ -164,10 +164,12 @@ class Operation:
 
 def handlers_of(routes: object) -> dict[Handler, Operation]:
     """An object's handlers with their operations, in the order of their definition."""
-    methods = vars(type(routes)).items()
-    return {
-        getattr(routes, name): method.operation for name, method in methods if hasattr(method, "operation")
-    }
+    return {getattr(routes, name): operation for name, operation in operations_of(type(routes)).items()}
+
+
+def operations_of(routes: type) -> dict[str, Operation]:
+    """The operations of a class, by the names of their handlers."""
+    return {name: method.operation for name, method in vars(routes).items() if hasattr(method, "operation")}
 
 
 def routes_of(handler: Handler, operation: Operation) -> list[web.RouteDef]:

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import Annotated, Any, NotRequired, TypedDict
+from typing import Annotated, Any, NotRequired, Protocol, TypedDict
 
 import msgspec
 from aiohttp import web
@@ -31,7 +31,7 @@ from allsource.node.observe.audit import Audit
 from allsource.node.peer_requests import PeerRequests
 from allsource.node.requests.internal import within
 from allsource.node.retention.policies import affected_prefixes, authorize, change_policies, read_policies
-from allsource.node.retention.service import Effect, Retention
+from allsource.node.retention.service import Effect
 from allsource.storage.model.appends.append import AppendPart, AppendRequest
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletion.retention import (
@@ -45,6 +45,7 @@ from allsource.storage.model.deletion.retention import (
     scope_warnings,
 )
 from allsource.storage.model.errors import (
+    AllsourceError,
     EventIdConflict,
     InvalidRequest,
     NoOwner,
@@ -138,13 +139,23 @@ _CHANGE_PARAMETERS = (
 )
 
 
+class RetentionPreview(Protocol):
+    """What a dry run needs from the store. `node.retention.service.Retention` describes the methods."""
+
+    @property
+    def refusal(self) -> Callable[[], AllsourceError | None]: ...
+
+    async def preview(self, policies: Policies, under: tuple[str, ...]) -> dict[int, list[Effect]]: ...
+
+
 @dataclass
 class RetentionRoutes(ServiceRoutes):
     """The handlers. `retention` returns None until this node has joined."""
 
     audit: Audit
-    retention: Callable[[], Retention | None]
+    retention: Callable[[], RetentionPreview | None]
     peers: PeerRequests | None
+    is_database: bool = False
     previewing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @Operation(
@@ -250,7 +261,10 @@ class RetentionRoutes(ServiceRoutes):
         async with self.previewing:
             by_partition = await node.preview(new.policies, under)
         is_partial = len(by_partition) < self.partitions
-        has_size = any(policy.size and policy.prefix.startswith(under) for policy in new.policies)
+        sized = [policy for policy in new.policies if policy.size and policy.prefix.startswith(under)]
+        has_size = bool(sized)
+        # A database's preview measures the size without applying the count first.
+        overestimates = self.is_database and any(policy.max_count for policy in sized)
         more: dict[str, Any] = {}
         if is_local:
             more["by_partition"] = [
@@ -267,7 +281,7 @@ class RetentionRoutes(ServiceRoutes):
         return {
             "effects": [effect._asdict() for effect in sums.values()],
             "partitions_examined": len(by_partition),
-            "is_upper_bound": is_partial and has_size and not is_local,
+            "is_upper_bound": overestimates or (is_partial and has_size and not is_local),
             "warnings": scope_warnings(new.policies, prefixes),
             **more,
         }

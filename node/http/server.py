@@ -79,8 +79,9 @@ class HttpServer:
         """Bytes held for pending requests and unread responses."""
         return self._http_listener.budget.total if self._http_listener is not None else 0
 
-    async def start(self) -> None:
-        """Start listening. Raises `AllsourceError` with advice if the address cannot be bound."""
+    async def start(self, advice: str = "") -> None:
+        """Start listening. Raises `AllsourceError` if the address cannot be bound, with this `advice` or
+        with that for a node."""
         await self._runner.setup()
         loop, server = asyncio.get_running_loop(), self._runner.server
         assert server is not None
@@ -100,7 +101,7 @@ class HttpServer:
             await self._listener.start(self._host, self._port)
         except OSError as error:
             await self.stop()
-            advice = (
+            advice = advice or (
                 "check `http_listen` of the node"
                 if isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL
                 else "stop what uses the port, or give the node another http_port"

@@ -89,7 +89,9 @@ _REASONS = tuple(
 
 _PARTITION, _FOLLOWER, _GROUP = ("partition",), ("partition", "follower"), ("group",)
 
-METRICS: Mapping[str, Gauge | Counter | Latency] = {
+Table = Mapping[str, Gauge | Counter | Latency]
+
+METRICS: Table = {
     "build_info": Gauge("The versions of allsource and Python.", ("version", "python")),
     "node_info": Gauge("Labels that identify this node.", ("cluster", "node", "storage", "durability")),
     "ready": Gauge("1 while the node is ready (/health/ready)."),
@@ -311,7 +313,7 @@ _EDGES_NS = [edge for power in range(15, 33) for edge in (1 << power, 3 << (powe
 
 
 def render(
-    metrics: LockFreeMetrics, state: Iterable[Sample], storage: Mapping[str, int]
+    metrics: LockFreeMetrics, state: Iterable[Sample], storage: Mapping[str, int], table: Table = METRICS
 ) -> tuple[bytes, str]:
     """The response body and its content type. `storage` has the storage's own metrics by name. Such a name
     may carry one label in Prometheus notation: `sst_bytes{family="events"}`."""
@@ -323,7 +325,9 @@ def render(
     registry = CollectorRegistry(auto_describe=False)
     ProcessCollector(registry=registry)
     GCCollector(registry=registry)
-    registry.register(_Families([*_node_families(snapshot, [*own, *state]), *_storage_families(storage)]))
+    registry.register(
+        _Families([*_node_families(snapshot, [*own, *state], table), *_storage_families(storage)])
+    )
     return generate_latest(registry), CONTENT_TYPE_LATEST
 
 
@@ -337,9 +341,11 @@ class _Families(Collector):
         return self._families
 
 
-def _node_families(snapshot: MetricsSnapshot, samples: Iterable[Sample]) -> Iterator[Metric]:
+def _node_families(
+    snapshot: MetricsSnapshot, samples: Iterable[Sample], declared: Table
+) -> Iterator[Metric]:
     """The metrics of the table, and any others that were recorded under a name of their own."""
-    table = dict(METRICS)
+    table = dict(declared)
     for name in snapshot.histograms:
         table.setdefault(name, Latency(f"The node's latency histogram {name}."))
     labelled = {name for name, label in snapshot.counters if label}

@@ -294,9 +294,7 @@ class Retention:
         async with aclosing(self._plan(run, self._timestamp_us, hosted, exact=True)) as plan:
             async for expired in plan:
                 if expired.stream.startswith(under):
-                    effect = expired.effect
-                    sums = effects[expired.partition]
-                    sums[expired.prefix] = sums.get(expired.prefix, Effect(expired.prefix)).plus(effect)
+                    expired.add_to(effects[expired.partition])
         return {partition: list(sums.values()) for partition, sums in effects.items()}
 
     def _is_due(self, now: int) -> bool:

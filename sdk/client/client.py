@@ -208,9 +208,9 @@ class Client(ClientWrites):
             self._cluster.founding_id = ""
 
     async def _open_database(self) -> None:
-        self._dispatcher = dispatcher = import_module(_DATABASE).DatabaseDispatcher(
-            self._inflight, self._clock, self._database, self._database_use
-        )
+        database = import_module(_DATABASE)
+        store = database.store_for(self._database, self._database_use)
+        self._dispatcher = dispatcher = database.DatabaseDispatcher(self._inflight, self._clock, store)
         await dispatcher.open(self._timeout_s)
 
     async def _open_cluster(self) -> None:

@@ -44,15 +44,20 @@ def check_address(url: str) -> None:
         raise InvalidRequest(error.message) from None
 
 
+def store_for(url: str, use: DatabaseUse) -> Store:
+    """The store of a client."""
+    store = (RepeatableReadStore if use == "export" else Store)(
+        url, maintains=use == "application", only_reads=use in ("reading", "follow", "export")
+    )
+    store.expects_events = use in ("application", "follow")
+    return store
+
+
 class DatabaseDispatcher(CallTracker):
     """A dispatcher that sends every call to one service. The service enforces the deadlines."""
 
-    def __init__(self, inflight: InflightLimit, clock: HybridClock, url: str, use: DatabaseUse) -> None:
+    def __init__(self, inflight: InflightLimit, clock: HybridClock, store: Store) -> None:
         super().__init__(inflight, clock)
-        store = (RepeatableReadStore if use == "export" else Store)(
-            url, maintains=use == "application", only_reads=use in ("reading", "follow", "export")
-        )
-        store.expects_events = use in ("application", "follow")
         self.partitions = store.partition_count
         self._service = Service(store)
         self._thread = None if current_owner() else LoopThread()
@@ -68,20 +73,21 @@ class DatabaseDispatcher(CallTracker):
         if self._thread is not None:
             self._thread.start()
             self._thread.at_end(partial(self._to_client, self._fail_unsettled))
-        await self._run(self._service.open(timeout_s))
+        await self.run(self._service.open(timeout_s))
 
     async def wait_closed(self) -> None:
         if self._service.is_closed:
             return
         try:
-            await self._run(self._close_service())
+            await self.run(self._close_service())
         finally:
             if self._thread is not None:
                 self._thread.stop()
             if not self._loop.is_closed():
                 self._fail_unsettled()
 
-    def _run(self, work: Coroutine[Any, Any, _T]) -> Coroutine[Any, Any, _T]:
+    def run(self, work: Coroutine[Any, Any, _T]) -> Coroutine[Any, Any, _T]:
+        """Run work in the service's loop."""
         return work if self._thread is None else self._thread.wait_async(work)
 
     # -- in the client's loop

@@ -96,7 +96,10 @@ class LongPolls:
         """Wait for the page of a read that saw the partition up to `position`. Returns True instead if the
         read must run its own statement, and False if nothing has happened by the time `until`. Raises
         `Rejected` if the store has moved to a cluster."""
-        waiter = _Waiter(read, self._store.source_of(read).partition, position, self._store.history, until)
+        if (partition := self._store.source_of(read).partition) == len(self._ends):
+            # Only nodes append to the control partition.
+            return await asyncio.sleep(until - asyncio.get_running_loop().time(), False)
+        waiter = _Waiter(read, partition, position, self._store.history, until)
         self._waiters[waiter] = None
         if position < self._ends[waiter.partition]:
             self._is_due.set()

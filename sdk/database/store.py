@@ -25,7 +25,12 @@ from allsource.cluster.protocol.requests import (
     StreamsPage,
 )
 from allsource.database import suspended
-from allsource.storage.model.appends.append import check_append, may_change_timers, policy_request
+from allsource.storage.model.appends.append import (
+    AppendLimits,
+    check_append,
+    may_change_timers,
+    policy_request,
+)
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.deletion.retention import SUSPENDED, StoredPolicies
 from allsource.storage.model.errors import (
@@ -104,9 +109,18 @@ class Store(PostgresEventStreamRepository):
     _frozen_s = 10
     _pool_class: type[Pool] = _ClientPool
 
-    def __init__(self, url: str, *, maintains: bool = True, only_reads: bool = False) -> None:
+    def __init__(
+        self,
+        url: str,
+        *,
+        maintains: bool = True,
+        only_reads: bool = False,
+        limits: AppendLimits | None = None,
+    ) -> None:
         self._only_reads = only_reads
         super().__init__(url, pool_size=POOL_SIZE)
+        self._request_limits = limits or self._limits
+        """Timers do not depend on them, because another process may have set those."""
         self.pool_size = int(self.target.parameters.get("pool_size", POOL_SIZE))
         self.on_appended: Callable[[int], None] = lambda _: None
         """Called with the number of events, whenever this process has stored some."""
@@ -252,7 +266,7 @@ class Store(PostgresEventStreamRepository):
 
     async def appended(self, request: AppendRequest, partition: int) -> AppendResult:
         """Validate an append as a node does, and store it."""
-        checked = check_append(request, self._limits)
+        checked = check_append(request, self._request_limits)
         if any(part.stream.startswith(DELETIONS) or part.stream == POLICY_STREAM for part in request.parts):
             return await self._append_own(request)
         return await self._append_and_notify(partition, request, checked)
@@ -293,7 +307,7 @@ class Store(PostgresEventStreamRepository):
             return None
         if self._pool.histories.is_replica or not (self._has_label_tables and can_share(request)):
             return None
-        return SmallAppend(partition, request, check_append(request, self._limits), after_us)
+        return SmallAppend(partition, request, check_append(request, self._request_limits), after_us)
 
     async def append_all(self, appends: list[SmallAppend], *, waits: bool) -> list[Verdict]:
         """See `store_all`. If the server refuses the statement, or it meets a lock, each append needs a
@@ -349,10 +363,18 @@ class Store(PostgresEventStreamRepository):
         )
         if may_have_moved:
             await self.check_not_moved()
+        return ClusterView(self._identity_of(replica_id))
+
+    async def identity(self) -> dict[str, Any]:
+        """The fields of `describe`, also of a store that has moved."""
+        ((replica_id,),) = await self.fetch("SELECT replica_id FROM store")
+        return self._identity_of(replica_id)
+
+    def _identity_of(self, replica_id: str) -> dict[str, Any]:
         identity = f"postgresql-{replica_id}"
         partitions = [{"partition": number} for number in range(self.partition_count)]
         view = {"cluster_id": identity, "founding_id": identity, "nodes": [], "partitions": partitions}
-        return ClusterView({**view, "database": self.target.description})
+        return {**view, "database": self.target.description}
 
     async def describe_timers(self, _: DescribeCluster) -> ClusterView:
         """See `DescribeTimers`."""

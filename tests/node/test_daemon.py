@@ -34,7 +34,7 @@ from allsource.node.daemon import (
     EXIT_OK,
     EXIT_SETTINGS,
     SWITCH_INTERVAL_S,
-    _Signals,
+    Signals,
     run_node,
     start_node,
 )
@@ -470,7 +470,7 @@ def test_sighup_reloads_the_certificates(tmp_path: Path) -> None:
 
 async def test_sighup_does_not_stop_a_node_started_with_nohup() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    _Signals(asyncio.get_running_loop())
+    Signals(asyncio.get_running_loop())
     assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
 
 

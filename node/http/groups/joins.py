@@ -11,6 +11,7 @@ import os
 from hashlib import blake2b
 
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster
+from allsource.config import server
 from allsource.node.http.identity import Identity
 from allsource.node.http.receipts import ReceiptSlot, receipt_key
 from allsource.node.requests.internal import SubmitSystem, call
@@ -56,6 +57,6 @@ class JoinReceipt:
         node, which then tells the worker that the member is gone."""
         nonce = f"{receipt.detail:012x}"
         view = await call(self._slot.submit, DescribeCluster(), ClusterView)
-        nodes: list[str] = [each["id"] for each in view.value["nodes"]]
+        nodes: list[str] = [each["id"] for each in view.value["nodes"]] or [server.NAME]  # a database
         hosts = (node for node in nodes if _nonce(nonce[:_RANDOM_DIGITS], node) == nonce)
         return next(hosts, nodes[0]), nonce

@@ -199,8 +199,8 @@ def _types(operation: Operation) -> Iterator[Any]:
 
 def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[str, Any]:
     """Add this node's limits to the schemas, and the constraints that types cannot express."""
-    for part in Status.__subclasses__():  # their defaults are for reading; this node sends every field
-        schema = schemas[part.__name__]
+    for name in schemas.keys() & {part.__name__ for part in Status.__subclasses__()}:
+        schema = schemas[name]  # its defaults are for reading; this node sends every field
         schema["required"] = sorted(schema["properties"])
         for field in schema["properties"].values():
             field.pop("default", None)

@@ -106,6 +106,10 @@ class Expired(NamedTuple):
         """Its share of the policy's effect."""
         return Effect(self.prefix, int(self.events > 0), self.events, self.held, self.held * self.is_parked)
 
+    def add_to(self, effects: dict[str, Effect]) -> None:
+        """Add its share to the effects, which are by prefix."""
+        effects[self.prefix] = effects.get(self.prefix, Effect(self.prefix)).plus(self.effect)
+
 
 class Hold(NamedTuple):
     """A consumer group keeps `events` expired events of the policy for `prefix` from being deleted. Of

@@ -1,0 +1,87 @@
+"""The command `serve`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from allsource.cli.config_file import CONFIG_VARIABLE, EXISTING_FILE, LOCAL_CONFIG, find_config
+from allsource.cli.database import require_store
+from allsource.cli.loop import run_loop
+from allsource.cli.targets import NODE_VARIABLE, nodes_in_environment
+from allsource.client.arguments import database_of
+from allsource.config.file_permissions import exposures
+from allsource.config.server import ServerSettings, lists_nodes, load_server_settings
+from allsource.config.values import EXAMPLE_SECRET, is_loopback
+from allsource.storage.platform import require_posix
+
+_NOT_ENCRYPTED = "other machines can connect without TLS; set `tls`, unless a proxy encrypts their traffic"
+
+
+@click.command()
+@click.option(
+    "--node",
+    metavar="URL",
+    help=f"The database, postgresql://USER@HOST/DATABASE. By default ${NODE_VARIABLE}.",
+)
+@click.option(
+    "--config",
+    type=EXISTING_FILE,
+    help="A config file with a node's sections auth, tls, http, limits and log; by default"
+    f" ${CONFIG_VARIABLE}, then ./{LOCAL_CONFIG} unless that lists nodes.",
+)
+@click.option(
+    "--host",
+    default="127.0.0.1",
+    show_default=True,
+    help="The address to listen on. Any but a loopback address needs users.",
+)
+@click.option(
+    "--port", type=click.IntRange(0, 65535), default=8101, show_default=True, help="The port to listen on."
+)
+@click.option("--create", is_flag=True, help="Create the store if the schema has none.")
+@click.option("--read-only", is_flag=True, help="Write nothing to the database.")
+def serve(
+    node: str | None, config: Path | None, host: str, port: int, *, create: bool, read_only: bool
+) -> None:
+    """Serve the HTTP API and the console of a database.
+
+    It also serves health probes and metrics, fires timers and runs retention. SIGTERM or Ctrl-C shuts it
+    down gracefully.
+    """
+    require_posix("`allsource serve`")
+    if not (url := database_of(nodes_in_environment() if node is None else (node,))):
+        raise click.UsageError(
+            f"pass the database as --node postgresql://USER@HOST/DATABASE, or in ${NODE_VARIABLE}. The"
+            " nodes of a cluster serve HTTP themselves"
+        )
+    if create and read_only:
+        raise click.UsageError("--read-only writes nothing, so it cannot --create a store")
+    file = config or _default_config()
+    settings = load_server_settings(file)
+    warnings = [*settings.warnings, *(exposures(file) if file else ())]
+    if not is_loopback(host):
+        _require_users(settings, host)
+        if settings.tls.is_optional or not settings.tls.is_on:
+            warnings.append(_NOT_ENCRYPTED)
+    if not create:
+        run_loop(require_store(url, advice="To create a store there, pass --create"))
+    from allsource.cli.serve.server import run_server  # large, and only for POSIX
+
+    run_server(url, settings, host, port, read_only=read_only, warnings=warnings)
+
+
+def _default_config() -> Path | None:
+    file = find_config(example=False)
+    return None if file is None or lists_nodes(file) else file
+
+
+def _require_users(settings: ServerSettings, host: str) -> None:
+    if not settings.auth.users_file or settings.auth.is_optional:
+        raise click.UsageError(
+            f"--host {host} needs users, or anyone who reaches the port could read and delete events. Set"
+            " `auth.users_file` in a config file, without `auth.anonymous`, and run `allsource users add`"
+        )
+    if settings.client_secret.startswith(EXAMPLE_SECRET):
+        raise click.UsageError(f"--host {host} needs a `client_secret` of your own; the example is public")

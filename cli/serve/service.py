@@ -1,0 +1,221 @@
+"""Passes the HTTP application's requests to a database, through the dispatcher that a client uses.
+
+The dispatcher has its own thread, so parsing a large body never prolongs a partition's lock. It trusts its
+caller, so this module first validates each request as a node does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Coroutine
+from functools import partial
+from time import monotonic, time_ns
+from typing import Any, TypeVar
+
+from allsource.client.errors import ClientClosed
+from allsource.client.inflight import InflightLimit
+from allsource.cluster.protocol.requests import (
+    AppendRequest,
+    AppendResult,
+    DescribeCluster,
+    PageRead,
+    ReadStream,
+    Request,
+    Result,
+)
+from allsource.config.schema import Limits
+from allsource.database.dispatch import DatabaseDispatcher
+from allsource.database.store import Store
+from allsource.node.admission.accounts import Accounts
+from allsource.node.http.database import READ_ONLY
+from allsource.node.http.error_log import default_error_log
+from allsource.node.http.errors import NeedsNodes, ReadOnly, StoreMoved
+from allsource.node.observe.instruments import Instruments
+from allsource.node.requests.context import REQUEST_OVERHEAD_BYTES, Reply, RequestSource
+from allsource.node.requests.service import partition_of_read, system_stream_of
+from allsource.storage.model.appends.append import partition_of_append
+from allsource.storage.model.cleanup.retention_plan import Effect
+from allsource.storage.model.clock import HybridClock
+from allsource.storage.model.deletion.retention import Policies
+from allsource.storage.model.errors import (
+    AllsourceError,
+    OutcomeUnknown,
+    Overloaded,
+    QueueFull,
+    ShuttingDown,
+    Unavailable,
+)
+from allsource.storage.model.expected import ANY, NO_STREAM
+from allsource.storage.model.partition import (
+    AUDIT_STREAM,
+    DOT_SEGMENTS,
+    check_own_stream,
+    dot_segment_refused,
+    tag_of,
+)
+from allsource.storage.postgres.scavenging import preview
+
+_T = TypeVar("_T")
+_OPEN_S = 5.0
+
+
+class _ServedStore(Store):
+    async def _prepare(self, connection: Any) -> None:
+        if self._only_reads:  # a command that only reads would still migrate an old schema
+            await connection.execute("SET TRANSACTION READ ONLY")
+        await super()._prepare(connection)
+
+
+class DatabaseService:
+    """What the application needs from a node: a `FeedService`, and a `RetentionPreview`."""
+
+    def __init__(
+        self, url: str, limits: Limits, accounts: Accounts, instruments: Instruments, *, read_only: bool
+    ) -> None:
+        self.read_only = read_only
+        self._store = _ServedStore(url, maintains=not read_only, only_reads=read_only, limits=limits)
+        self._store.expects_events = True
+        self.partitions, self.description = self._store.partition_count, self._store.target.description
+        self._limits, self._accounts, self._instruments = limits, accounts, instruments
+        self._inflight = InflightLimit(limits.queue_capacity, limits.held_bytes_max)
+        self._dispatcher = DatabaseDispatcher(self._inflight, HybridClock(monotonic), self._store)
+        self._long_polls: dict[RequestSource, set[asyncio.Future[Any]]] = defaultdict(set)
+        self._error_log = default_error_log()
+
+    async def open(self) -> None:
+        """Connect, and create or upgrade the schema."""
+        await self._dispatcher.open(_OPEN_S)
+
+    async def close(self) -> None:
+        """End all requests, and disconnect."""
+        self._dispatcher.close()
+        await self._dispatcher.wait_closed()
+
+    async def with_store(self, work: Callable[[Store], Coroutine[Any, Any, _T]]) -> _T:
+        """Run `work` in the store's thread."""
+        return await self._dispatcher.run(work(self._store))
+
+    # -- requests
+
+    def submit(
+        self,
+        request: Request,
+        *,
+        timeout_ms: int,
+        forwarded: bool,
+        reply: Reply,
+        source: RequestSource | None = None,
+        is_system: bool = False,
+        user: str = "",
+    ) -> None:
+        """See `node.requests.internal.Submit`."""
+        try:
+            partition = self._validated_partition(request, user)
+            if isinstance(request, PageRead) and request.waits:
+                future = self._dispatcher.watch(request, partition, timeout_ms / 1000).future
+                if source is not None:
+                    self._track_long_poll(source, future)
+            else:
+                future = self._start(request, partition, timeout_ms / 1000)
+        except AllsourceError as error:
+            self._instruments.refused(error)
+            reply(error)
+        else:
+            future.add_done_callback(lambda _: reply(self._outcome_of(future)))
+
+    def on_drain(self, source: RequestSource) -> None:
+        """End the long polls of a subscriber that has gone."""
+        if source.closing:
+            for future in self._long_polls.get(source, ()):
+                future.cancel()
+
+    def _validated_partition(self, request: Any, user: str) -> int:
+        if isinstance(request, DescribeCluster):
+            return -1
+        if isinstance(request, ReadStream) and request.stream == AUDIT_STREAM:
+            raise NeedsNodes(
+                f"only nodes store {AUDIT_STREAM}; this server writes audit records to its log"
+            )
+        if not isinstance(request, AppendRequest):
+            return partition_of_read(request, self.partitions)
+        if self.read_only:
+            raise ReadOnly(READ_ONLY)
+        partition = partition_of_append(request, self.partitions)
+        if partition == self.partitions:
+            check_own_stream(system_stream_of(request))
+        has_quota = bool(user) and self._accounts.limits_of(user).tag_bytes is not None
+        for stream, expected, _ in request.parts:
+            if has_quota and tag_of(stream):
+                raise NeedsNodes(f"user {user} has the limit `tag_bytes`, which only nodes can enforce")
+            may_create = expected in (ANY, NO_STREAM)
+            if may_create and stream in DOT_SEGMENTS and self._limits.reserved_streams != "allow":
+                raise dot_segment_refused(stream)
+        return partition
+
+    def _start(self, request: Request, partition: int, timeout_s: float) -> asyncio.Future[Any]:
+        parts = request.parts if isinstance(request, AppendRequest) else ()
+        size = sum(len(chunk.data) for part in parts for chunk in part.chunks)
+        if not self._inflight.try_enter(REQUEST_OVERHEAD_BYTES + size):
+            raise (QueueFull if parts else Overloaded)(
+                f"this server has {self._inflight.calls} requests in flight; nothing was done"
+            )
+        future = self._dispatcher.start(request, partition, timeout_s, REQUEST_OVERHEAD_BYTES + size).future
+        future.add_done_callback(partial(self._count, monotonic(), size))
+        return future
+
+    def _track_long_poll(self, source: RequestSource, future: asyncio.Future[Any]) -> None:
+        """A long poll gives up its slot, or idle subscriptions would fill their user's window."""
+
+        def end(_: object) -> None:
+            source.release_slots(-1)
+            self._long_polls[source].remove(future)
+            if not self._long_polls[source]:
+                del self._long_polls[source]
+
+        self._long_polls[source].add(future)
+        future.add_done_callback(end)
+        source.release_slots(1)
+
+    def _outcome_of(self, future: asyncio.Future[Result]) -> Result | AllsourceError:
+        if future.cancelled():
+            return Unavailable("the subscriber has gone")
+        if (error := future.exception()) is None:
+            return future.result()
+        if not isinstance(error, AllsourceError):
+            self._error_log.defect("unexpected error in a request to the database", error)
+            self._instruments.failed()
+            return OutcomeUnknown("an unexpected error, logged by the server; retry with the same ids")
+        if isinstance(error, ClientClosed):
+            error = ShuttingDown("this server is stopping; nothing was changed")
+        elif error.details.get("reason") == "moved":
+            error = StoreMoved(error.message)
+        self._instruments.refused(error)
+        return error
+
+    def _count(self, began: float, size: int, future: asyncio.Future[Result]) -> None:
+        if future.exception() is not None:
+            return
+        result, took_us = future.result(), int((monotonic() - began) * 1e6)
+        if not isinstance(result, AppendResult):
+            self._instruments.read_took(took_us)
+        elif result.duplicate:
+            self._instruments.duplicate()
+        elif result.streams:
+            self._instruments.appended(1, result.last_position + 1 - result.first_position, size)
+            self._instruments.append_waited(took_us)
+
+    # -- dry runs of retention
+
+    def refusal(self) -> None:
+        """A database can always delete."""
+
+    async def preview(self, policies: Policies, under: tuple[str, ...]) -> dict[int, list[Effect]]:
+        """What these policies would delete now from the streams with a prefix in `under`, by partition."""
+        effects: list[dict[str, Effect]] = [{} for _ in range(self.partitions)]
+        for expired in await self.with_store(
+            lambda store: preview(store.fetch, policies, time_ns() // 1000)
+        ):
+            if expired.stream.startswith(under):
+                expired.add_to(effects[expired.partition])
+        return {partition: list(sums.values()) for partition, sums in enumerate(effects)}

@@ -1,0 +1,123 @@
+"""The settings of `allsource serve`: those of a node that concern its HTTP port.
+
+Their file has the syntax of a cluster's, and no `nodes`. A key that only a node applies is an error.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from allsource.config.document import (
+    ConfigFault,
+    Fault,
+    Keys,
+    lookalikes,
+    read_document,
+    read_mapping,
+    read_text,
+)
+from allsource.config.fields import NODES, SECTIONS, fields_of, keys_of
+from allsource.config.load import _EXTENSION, _ConfigReader, _folder_of, _unknown
+from allsource.config.rules import Contradiction, _auth, _sizes
+from allsource.config.schema import AuthSettings, HttpSettings, Limits, LogSettings, Settings, TlsSettings
+from allsource.config.text_file import trimmed
+
+NAME = "serve"
+"""A server's name in its log and in the names of its group members, where a node uses its id."""
+
+_SCALARS = ("cluster_name", "client_secret")
+_SECTIONS = ("auth", "http", "limits", "log", "tls")
+NODES_ONLY = (
+    "limits.checkpoints_max",
+    "limits.disk_free_bytes_min",
+    "limits.frame_bytes_max",
+    "limits.read_bytes_max",
+    "limits.uncommitted_bytes_max",
+    "tls.peer_ca",
+)
+"""The keys of those sections that a server does not have."""
+_ONLY_FOR_NODES = "only a node has this setting, and `allsource serve` does not"
+
+
+@dataclass(frozen=True)
+class ServerSettings:
+    """`Settings` describes the fields."""
+
+    cluster_name: str = "database"
+    """The name that client certificates must have in their URI."""
+    client_secret: str = field(default="", repr=False)
+    """Empty: only users can authenticate."""
+    auth: AuthSettings = field(default_factory=AuthSettings)
+    http: HttpSettings = field(default_factory=HttpSettings)
+    limits: Limits = field(default_factory=Limits)
+    log: LogSettings = field(default_factory=LogSettings)
+    tls: TlsSettings = field(default_factory=TlsSettings)
+    warnings: tuple[str, ...] = ()
+
+
+def lists_nodes(path: Path) -> bool:
+    """Whether this is the config file of a cluster."""
+    return NODES in _keys_in(path)
+
+
+def is_server_file(path: Path) -> bool:
+    """Whether the file has a section of a server, and none of the keys that a cluster requires."""
+    keys = _keys_in(path)
+    return not keys.isdisjoint(_SECTIONS) and keys.isdisjoint((NODES, "secret"))
+
+
+def _keys_in(path: Path) -> set[str]:
+    """The top-level keys; none for an invalid file, and for a pipe, which can be read only once."""
+    top = read_document(path, []) if path.is_file() else None
+    return set() if top is None else set(top.values)
+
+
+def load_server_settings(path: Path | None, env: Mapping[str, str] = os.environ) -> ServerSettings:
+    """Load the settings from the file, if there is one, and from the environment. Raises `ConfigFault`."""
+    reader = _ServerReader(_folder_of(path) if path else Path.cwd(), env, {}, as_client=False)
+    text = read_text(path, reader.faults) if path else "{}"
+    top = None if text is None else read_mapping(text, reader.faults)
+    settings = None if top is None else reader.server_settings(top)
+    if settings is None or reader.faults:
+        raise ConfigFault(path or Path("the environment"), reader.faults + lookalikes(text or ""))
+    return settings
+
+
+class _ServerReader(_ConfigReader):
+    def server_settings(self, top: Keys) -> ServerSettings:
+        """The settings, with placeholders for invalid values."""
+        for key, line in top.lines.items():
+            if key not in (*_SCALARS, *_SECTIONS) and not key.startswith(_EXTENSION):
+                is_known = key in keys_of(Settings)
+                self._fault(line, key, _ONLY_FOR_NODES if is_known else _unknown(key, Settings))
+        scalars = {
+            key: trimmed(self._setting(fields_of(Settings)[key], top, key))
+            for key in _SCALARS
+            if key in top.values or key in self._outside
+        }
+        sections = {
+            key: SECTIONS[key](**self._settings_of(SECTIONS[key], self._section(top, key), key))
+            for key in _SECTIONS
+        }
+        for key in self._lines.keys() & NODES_ONLY:
+            self._fault(self._lines[key], key, _ONLY_FOR_NODES)
+        settings = ServerSettings(**{**sections, **scalars}, warnings=tuple(self._warnings))
+        for keys, message, _ in _contradictions(settings):
+            if self._faulty.union(NODES_ONLY).isdisjoint(keys):
+                self.faults.append(Fault(self._line_of(keys), keys[0], message))
+        return settings
+
+
+def _contradictions(settings: ServerSettings) -> Iterator[Contradiction]:
+    yield from _sizes(settings.limits)
+    yield from _auth(settings.auth)
+    if settings.client_secret and not settings.auth.users_file:
+        message = "missing, so callers would not need the `client_secret`; `allsource users add` creates it"
+        yield Contradiction(("auth.users_file", "client_secret"), message)
+    tls = settings.tls
+    if tls != TlsSettings(peer_ca=tls.peer_ca) and not (tls.cert and tls.key):
+        keys = ("tls.key", "tls.cert") if tls.cert else ("tls.cert", "tls.key")
+        yield Contradiction(keys, "missing; allowed: cert and key together, or neither")
