@@ -81,6 +81,7 @@ nav:
       - Sizing: operating/sizing.md
       - Large machines: operating/large-machines.md
       - Tuning: operating/tuning.md
+      - Serve one database: operating/serve.md
       - Web console: operating/console.md
       - Membership: operating/membership.md
       - After a restore: operating/after-a-restore.md

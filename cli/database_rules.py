@@ -18,7 +18,7 @@ ONLY_READ = frozenset(
 )
 """These commands, and all with `--dry-run`, get read-only sessions."""
 
-_NO_PROCESS = "A database needs no node: pass its address to `Client`"
+_NO_PROCESS = "A database needs no node: pass its address to `Client`, or to `allsource serve`"
 _DUMP = "Back up a database with pg_dump"
 NEED_NODES = {
     "init": _NO_PROCESS,
@@ -28,7 +28,7 @@ NEED_NODES = {
     "cluster": "`allsource status` shows a database, and `allsource move` takes it to a cluster",
     "config": "A database takes its settings in the connection string",
     "certs": "For TLS to a database, add sslmode=verify-full to the connection string",
-    "users": "Control access to a database with CREATE ROLE and GRANT",
+    "users": "Use CREATE ROLE and GRANT, or pass only the --config of `allsource serve`",
     "backup": _DUMP,
     "checkpoint": _DUMP,
     "restore": "Restore a database with pg_restore",

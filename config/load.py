@@ -68,7 +68,7 @@ ENVIRONMENT_PREFIX = "ALLSOURCE__"
 
 _COMPUTED = frozenset(("client_secret", "cluster_id", "replication_factor", "data_dir"))
 """Keys without a fixed default that a file may leave out."""
-_EXTENSION = "x-"
+EXTENSION = "x-"
 """The prefix of top-level keys that only hold anchors, as in Compose files."""
 
 
@@ -85,7 +85,7 @@ def load_settings(
     `as_client` grants that exemption without looking for the cluster's data, because the caller starts no
     node.
     """
-    reader = _ConfigReader(_folder_of(path), env, overrides or {}, as_client=as_client)
+    reader = ConfigReader(folder_of(path), env, overrides or {}, as_client=as_client)
     text = read_text(Path(path), reader.faults)
     top = read_mapping(text, reader.faults) if text is not None else None
     settings = reader.settings(top) if top is not None else None
@@ -102,7 +102,7 @@ def load_unfinished(path: Path) -> Settings:
     return load_settings(path, overrides={"insecure": "true"})
 
 
-def _folder_of(path: Path) -> Path:
+def folder_of(path: Path) -> Path:
     """Where relative paths start. Standard input and a shell's `<(...)` are in no directory."""
     absolute = Path(os.path.abspath(path))
     if is_descriptor(absolute) and not (absolute.parent / "data").exists():
@@ -117,7 +117,7 @@ class _Override(NamedTuple):
     origin: str
 
 
-class _ConfigReader:
+class ConfigReader:
     """Reads one configuration, and collects its errors and the keys that they concern."""
 
     def __init__(
@@ -209,8 +209,8 @@ class _ConfigReader:
         for name, line in keys.lines.items():
             if len(self.faults) >= FAULTS_MAX:
                 break
-            if name not in keys_of(cls) and not (cls is Settings and name.startswith(_EXTENSION)):
-                self._fault(line, _join(prefix, name), _unknown(name, cls))
+            if name not in keys_of(cls) and not (cls is Settings and name.startswith(EXTENSION)):
+                self._fault(line, _join(prefix, name), unknown_key(name, cls))
         return {
             setting.field: self._setting(setting, keys, _join(prefix, setting.key))
             for setting in fields_of(cls).values()
@@ -417,7 +417,7 @@ def _listed(cls: type) -> str:
     return ", ".join(keys_of(cls))
 
 
-def _unknown(name: str, cls: type) -> str:
+def unknown_key(name: str, cls: type) -> str:
     """The message for a key that `cls` does not have: the section it belongs in, or a similar key."""
     homes = [key for key, setting in all_settings() if setting.key == name]
     if homes:

@@ -60,11 +60,11 @@ def contradictions(settings: Settings) -> Iterator[Contradiction]:
     """Every rule that the settings break."""
     yield from _two_keys(settings)
     yield from _times(settings)
-    yield from _sizes(settings.limits)
+    yield from size_contradictions(settings.limits)
     yield from _storage(settings)
     yield from _secrets(settings)
     yield from _tls(settings.tls)
-    yield from _auth(settings.auth)
+    yield from auth_contradictions(settings.auth)
     yield from _check_exposure(settings)
     yield from _replication(settings)
     yield from _nodes(settings)
@@ -96,7 +96,7 @@ def _times(settings: Settings) -> Iterator[Contradiction]:
         )
 
 
-def _sizes(limits: Limits) -> Iterator[Contradiction]:
+def size_contradictions(limits: Limits) -> Iterator[Contradiction]:
     if limits.append_bytes_max <= limits.event_bytes_max:
         yield Contradiction(
             ("limits.append_bytes_max", "limits.event_bytes_max"),
@@ -184,7 +184,7 @@ def _tls(tls: TlsSettings) -> Iterator[Contradiction]:
         )
 
 
-def _auth(auth: AuthSettings) -> Iterator[Contradiction]:
+def auth_contradictions(auth: AuthSettings) -> Iterator[Contradiction]:
     if auth.anonymous and not auth.users_file:
         yield Contradiction(
             ("auth.users_file", "auth.anonymous"),

@@ -20,8 +20,8 @@ from allsource.config.document import (
     read_text,
 )
 from allsource.config.fields import NODES, SECTIONS, fields_of, keys_of
-from allsource.config.load import _EXTENSION, _ConfigReader, _folder_of, _unknown
-from allsource.config.rules import Contradiction, _auth, _sizes
+from allsource.config.load import EXTENSION, ConfigReader, folder_of, unknown_key
+from allsource.config.rules import Contradiction, auth_contradictions, size_contradictions
 from allsource.config.schema import AuthSettings, HttpSettings, Limits, LogSettings, Settings, TlsSettings
 from allsource.config.text_file import trimmed
 
@@ -77,7 +77,7 @@ def _keys_in(path: Path) -> set[str]:
 
 def load_server_settings(path: Path | None, env: Mapping[str, str] = os.environ) -> ServerSettings:
     """Load the settings from the file, if there is one, and from the environment. Raises `ConfigFault`."""
-    reader = _ServerReader(_folder_of(path) if path else Path.cwd(), env, {}, as_client=False)
+    reader = _ServerReader(folder_of(path) if path else Path.cwd(), env, {}, as_client=False)
     text = read_text(path, reader.faults) if path else "{}"
     top = None if text is None else read_mapping(text, reader.faults)
     settings = None if top is None else reader.server_settings(top)
@@ -86,13 +86,13 @@ def load_server_settings(path: Path | None, env: Mapping[str, str] = os.environ)
     return settings
 
 
-class _ServerReader(_ConfigReader):
+class _ServerReader(ConfigReader):
     def server_settings(self, top: Keys) -> ServerSettings:
         """The settings, with placeholders for invalid values."""
         for key, line in top.lines.items():
-            if key not in (*_SCALARS, *_SECTIONS) and not key.startswith(_EXTENSION):
+            if key not in (*_SCALARS, *_SECTIONS) and not key.startswith(EXTENSION):
                 is_known = key in keys_of(Settings)
-                self._fault(line, key, _ONLY_FOR_NODES if is_known else _unknown(key, Settings))
+                self._fault(line, key, _ONLY_FOR_NODES if is_known else unknown_key(key, Settings))
         scalars = {
             key: trimmed(self._setting(fields_of(Settings)[key], top, key))
             for key in _SCALARS
@@ -112,8 +112,8 @@ class _ServerReader(_ConfigReader):
 
 
 def _contradictions(settings: ServerSettings) -> Iterator[Contradiction]:
-    yield from _sizes(settings.limits)
-    yield from _auth(settings.auth)
+    yield from size_contradictions(settings.limits)
+    yield from auth_contradictions(settings.auth)
     if settings.client_secret and not settings.auth.users_file:
         message = "missing, so callers would not need the `client_secret`; `allsource users add` creates it"
         yield Contradiction(("auth.users_file", "client_secret"), message)

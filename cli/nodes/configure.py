@@ -22,6 +22,7 @@ from allsource.config.file_permissions import exposures
 from allsource.config.listening import exposure_of, transition_of
 from allsource.config.load import ConfigFault, Fault, load_settings
 from allsource.config.schema import Settings
+from allsource.config.server import NAME, is_server_file, load_server_settings
 from allsource.config.values import file_of
 from allsource.node.admission.file import read_users
 from allsource.storage.model.printable import printable_lines
@@ -44,6 +45,8 @@ def check(file: Path, as_json: bool) -> int:
     the users file and the certificates that FILE names, if they are on this machine.
     """
     try:
+        if is_server_file(file):
+            return _check_server_file(file, as_json)
         settings = _load(file)
         if faults := _referenced_file_errors(settings):
             raise ConfigFault(file, faults)
@@ -65,6 +68,20 @@ def check(file: Path, as_json: bool) -> int:
         echo_json({"ok": True, "faults": [], "warnings": [*less, *warnings]})
         return 0
     echo(printable_lines(describe(settings).rstrip()))  # the first line states the durability
+    for sentence in warnings:
+        note(f"allsource: warning: {sentence}")
+    return 0
+
+
+def _check_server_file(file: Path, as_json: bool) -> int:
+    settings = load_server_settings(file)
+    if settings.auth.users_file and (users := file_of(settings.auth.users_file, NAME)).exists():
+        read_users(users)
+    warnings = [*settings.warnings, *exposures(file)]
+    if as_json:
+        echo_json({"ok": True, "faults": [], "warnings": warnings})
+        return 0
+    echo("The settings are valid for `allsource serve`, which checks its certificates at its start.")
     for sentence in warnings:
         note(f"allsource: warning: {sentence}")
     return 0

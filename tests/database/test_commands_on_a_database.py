@@ -87,7 +87,7 @@ def seen():
 def clear(connection):
     print("cleared")
 """
-TESTED_APART = {"relay", "outbox", "worker", "rebuild", "export", "import", "move"}
+TESTED_APART = {"serve", "relay", "outbox", "worker", "rebuild", "export", "import", "move"}
 
 
 @pytest.fixture

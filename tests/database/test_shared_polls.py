@@ -8,7 +8,7 @@ import pytest
 
 from allsource.client import Client, NewEvent
 from allsource.client.client import without_maintenance
-from allsource.cluster.protocol.requests import ReadPartition
+from allsource.cluster.protocol.requests import ReadPartition, ReadStream
 from allsource.database import heartbeats, long_polls, pages, tails
 from allsource.database.store import Store
 from allsource.storage.model.partition import partition_of
@@ -30,6 +30,15 @@ def statements(monkeypatch):
     sent, fetch = [], Store.fetch
     monkeypatch.setattr(Store, "fetch", lambda store, *given: sent.append(given[0]) or fetch(store, *given))
     return sent
+
+
+async def test_a_long_poll_for_a_stream_of_nodes_fails_no_other(client):
+    audit = client._dispatcher.watch(ReadStream("$audit", 1, local=True, waits=True), 32, 60).future
+    async with client.subscribe(stream="a") as events:
+        for version in (1, 2, 3):
+            event, _ = await asyncio.gather(anext(events), client.append("a", NewEvent.json("T")))
+            assert event.version == version
+    assert audit.cancel()
 
 
 async def test_a_long_poll_gets_the_same_page_as_a_read(client, monkeypatch):
