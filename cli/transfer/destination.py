@@ -1,4 +1,8 @@
-"""The cluster as `import` uses it. Each call is repeated until the cluster responds."""
+"""The calls that `import` makes to its destination cluster. Each is retried until the cluster responds.
+
+Several methods look up event ids. The cluster indexes only the first id of each part, and remembers that id
+for a while after the part's deletion (rule 105). A lookup can therefore show that a deleted event existed.
+"""
 
 from __future__ import annotations
 
@@ -50,8 +54,9 @@ CALL_S = 30.0
 """The client's timeout. A slow disk needs several seconds for 32 concurrent large appends."""
 _PAUSE_S = 0.5
 _PAGE = 1000
-_FIRST_IDS = 16
-"""A search for a known id begins with few ids. An older node needs a request for each known one."""
+_FIRST_LOOKUP_IDS = 16
+"""How many ids `first_known` asks for at first. It is small because an older node needs a request for each
+id that it knows."""
 _IDS_NOT_KEPT = (
     "allsource: a node may run a release before 0.5. So the cluster will forget the ids"
     " of these events once they are deleted and the deduplication window has passed"
@@ -93,7 +98,7 @@ class StoredPart(NamedTuple):
     last: int
     timestamp_us: int
     is_exact: bool = True
-    """False if later parts of the append may be included, whose ids were not asked for."""
+    """False if `last` may extend into later parts of the same append, as release 0.4 reports it."""
 
 
 class Destination:
@@ -103,10 +108,10 @@ class Destination:
         self.client = client
         self.partitions = partitions
         self.keeps_ids = self.finds_kept_ids = False
-        """Whether appends, and lookups, use the ids that outlast the deduplication window (`kept_ids`)."""
+        """Whether appends store, and lookups find, ids that outlast the window (rule 137)."""
         self.with_kept_ids: set[str] = set()
-        """The streams that began with such ids, as far as lookups have shown."""
-        self._waits = self._has_warned = False
+        """The streams whose first append kept its ids, as far as lookups have shown."""
+        self._has_reported_outage = self._has_warned = False
 
     async def append(self, request: AppendRequest) -> AppendResult:
         """Send an append, with `keeps_ids` if the cluster supports that."""
@@ -121,7 +126,7 @@ class Destination:
         return done
 
     async def head(self, stream: str) -> Head | None:
-        """None if the stream is deleted forever."""
+        """The stream's metadata; None if the stream is deleted forever."""
         try:
             info = await self.retrying(self.client.stream_info, stream, timeout_s=CALL_S)
         except StreamDeleted:
@@ -152,7 +157,7 @@ class Destination:
                     yield event
 
     async def records(self, partition: int, first: int = 1, until_us: int = NUMBER_MAX) -> DeletionRecords:
-        """See `read_records`."""
+        """A partition's deletion records from version `first` up to the time `until_us`."""
         return await self.retrying(read_records, self.client, partition, self.partitions, first, until_us)
 
     async def window_start_us(self) -> int:
@@ -163,8 +168,8 @@ class Destination:
         return time.time_ns() // 1000 - 1000 * window_ms
 
     async def lost_until(self, partition: int, time_us: int) -> dict[str, int]:
-        """How many events each stream had lost at this time, if any. The time must not precede the
-        `window_start_us`, because scavenging removes superseded records."""
+        """By stream, how many of its first events were deleted at this time. The time must not precede
+        `window_start_us`, because scavenging removes older superseded records."""
         records = (await self.records(partition, until_us=time_us)).records
         return {each.stream: lost for each in records if (lost := each.state.first_version - 1)}
 
@@ -184,9 +189,9 @@ class Destination:
             )
         return False
 
-    async def _found(self, stream: str, ids: Sequence[bytes]) -> dict[bytes, stored_ids.StoredPart]:
-        """By id, the parts that these ids have begun in the stream's partition, even deleted ones. Those of
-        other streams have the versions 0. A node before 0.5 raises `EventIdConflict` if there are any."""
+    async def _look_up(self, stream: str, ids: Sequence[bytes]) -> dict[bytes, stored_ids.StoredPart]:
+        """By id, the parts in the stream's partition that begin with these ids, including deleted parts. A
+        part of another stream has 0 as its versions, or makes a node before 0.5 raise `EventIdConflict`."""
         found: dict[bytes, stored_ids.StoredPart] = {}
         while asked := tuple(ids[: stored_ids.IDS_MAX]):
             request = stored_ids.LookupIds(stream, asked, self.finds_kept_ids)
@@ -198,12 +203,12 @@ class Destination:
         return found
 
     async def parts_from(self, items: Sequence[Stored]) -> dict[bytes, StoredPart]:
-        """By id, the parts that these events of one stream have begun, even deleted ones."""
+        """By id, the stored or deleted parts that begin with one of these events of one stream."""
         ids = list({item.event.id: None for item in items})
         try:
-            found = await self._found(items[0].stream, ids) if ids else {}
+            found = await self._look_up(items[0].stream, ids) if ids else {}
         except EventIdConflict:
-            return await self._appends_from(items)
+            return await self._parts_before_0_5(items)
         except (InvalidRequest, AccessDenied):
             return {}  # the real append reports an error with its line
         return {
@@ -212,8 +217,8 @@ class Destination:
             if first
         }
 
-    async def _appends_from(self, items: Sequence[Stored]) -> dict[bytes, StoredPart]:
-        """A node of release 0.4 answers for one event at a time, and counts to the end of its append."""
+    async def _parts_before_0_5(self, items: Sequence[Stored]) -> dict[bytes, StoredPart]:
+        """`parts_from` for a node of release 0.4, which looks up one event at a time."""
         found, at = {}, 0
         while at < len(items):
             item = items[at]
@@ -226,10 +231,10 @@ class Destination:
         return found
 
     async def append_with(self, stream: str, event_id: bytes) -> int | None:
-        """The first position of the append in which this id began a part, even a deleted one. The append
-        is in the stream's partition."""
+        """The first position of the append that has a part with this first id, even a deleted part. None if
+        the stream's partition has no such append."""
         try:
-            part = (await self._found(stream, [event_id])).get(event_id)
+            part = (await self._look_up(stream, [event_id])).get(event_id)
         except EventIdConflict as conflict:
             return conflict.details.get("first_position")
         except (InvalidRequest, AccessDenied):
@@ -243,9 +248,11 @@ class Destination:
         partition, times = partition_of(stream, self.partitions), set[int]()
         read = partial(self.client.read_partition, partition, limit=_PAGE, timeout_s=CALL_S)
         with suppress(AccessDenied):
-            while len(times) < 2:  # an append has one time
+            # Read through the append. Its events share a timestamp, so a second one is past its end.
+            while len(times) < 2:
                 page = await self.retrying(read, from_position=position)
-                if any(event.id == event_id or not any(event.id) for event in page.events):  # or is hidden
+                # An event that is hidden from this user has an id of zeros, and may be the one.
+                if any(event.id == event_id or not any(event.id) for event in page.events):
                     return False
                 if not position < page.next_from <= page.last_position:
                     break
@@ -255,8 +262,8 @@ class Destination:
         return False
 
     async def streams(self, prefix: str, narrower: Iterable[str] = ()) -> AsyncGenerator[str, None]:
-        """The names with this prefix. If the user may not list them, those with each `narrower` one that
-        the user may list."""
+        """Yield the stream names with this prefix. If the user may not list them, try each of the
+        `narrower` prefixes instead."""
         after, listed = "", partial(self.client.list_streams, prefix=prefix, limit=_PAGE, timeout_s=CALL_S)
         try:
             while page := await self.retrying(listed, after=after):
@@ -273,7 +280,8 @@ class Destination:
         return Mark(name, mark.position, mark.generation)
 
     async def move_marks(self, partition: int, marks: tuple[Mark, ...], *, keep_times: bool) -> None:
-        """The partition keeps its time if its leader allows that, so that it can still take history."""
+        """Move marks without advancing the partition's time, so that it still accepts events with old
+        times. If the leader refuses that, move them at the current time, or raise with `keep_times`."""
         append, request = self.client._append_reserved, AppendRequest((), marks=marks, partition=partition)
         with suppress(MarkRefused):  # a lost attempt has moved them
             try:
@@ -285,10 +293,10 @@ class Destination:
 
     async def first_known(self, stream: str, ids: Sequence[bytes]) -> int | None:
         """The index of the first of these distinct ids that began an append, even a deleted one."""
-        start, size = 0, _FIRST_IDS
+        start, size = 0, _FIRST_LOOKUP_IDS
         while asked := ids[start : start + size]:
             try:
-                found = await self._found(stream, asked)
+                found = await self._look_up(stream, asked)
             except EventIdConflict:  # it does not say which one
                 if (size := len(asked) // 2) == 0:
                     return start
@@ -303,8 +311,12 @@ class Destination:
     async def remove(
         self, command: Deletion, head: Head, timestamp_us: int, remembered: Remembered | None = None
     ) -> None:
-        """Run a command on a stream that is still at this head, or raise `WrongExpectedVersion`. A command
-        for existing versions also runs if the stream has grown, because a busy one always has."""
+        """Send a deletion that expects the stream to be at `head`, or raise `WrongExpectedVersion`.
+
+        A command that names existing versions is also sent if the stream has grown, or it could never
+        succeed on a busy stream. `remembered` has the ids of the deleted events that the command skips
+        (rule 134).
+        """
         try:
             await self._remove(command, 0 if head.deleted_at else head.version, timestamp_us, remembered)
         except WrongExpectedVersion as conflict:
@@ -335,10 +347,10 @@ class Destination:
             try:
                 answer = await call(*given, **named)
             except (Unavailable, OutcomeUnknown) as error:
-                if not self._waits:
-                    self._waits = True
+                if not self._has_reported_outage:
+                    self._has_reported_outage = True
                     note(f"allsource: the store is unavailable, retrying: {error.message}")
                 await asyncio.sleep(_PAUSE_S)
                 continue
-            self._waits = False
+            self._has_reported_outage = False
             return answer

@@ -25,7 +25,8 @@ class DeletionRecord(NamedTuple):
     may_cancel: bool = False
     """Whether it, or a record that it supersedes, may have cancelled timers."""
     erased_deleted: Ranges = ()
-    """In a stream's newest record, the versions erased after their deletion. No state has them."""
+    """The versions that were erased when they were already deleted, which `state` cannot show. Only a
+    stream's newest record has them."""
 
 
 class DeletionRecords(NamedTuple):
@@ -34,16 +35,17 @@ class DeletionRecords(NamedTuple):
     records: list[DeletionRecord]
     version: int
     timer_removals: list[DeletionRecord]
-    """The newest timer barrier, and each stream's newest record that is not a truncation of events. The
-    data of the timers that ended before such a record counts as deleted."""
+    """The records that may remove the data of earlier timers: the newest timer barrier (rule 126), and each
+    stream's newest record other than a truncation of events."""
 
 
 async def read_records(
     client: Client, partition: int, partitions: int, first: int = 1, until_us: int = NUMBER_MAX
 ) -> DeletionRecords:
-    """The newest record of each stream that the user may read, and its erasures, from version `first` on.
-    A later truncation removes an erasure from the state, but `import --undelete` must still know of it.
-    Records after the time `until_us` are left out.
+    """Read a partition's deletion stream from version `first` up to the time `until_us`.
+
+    For each stream that the user may read, the result has the newest record, and also the earlier erasures,
+    which `import --undelete` needs (rule 114).
 
     Raises `AccessDenied` if a node of release 0.3 or older serves a user without the role `ops`.
     """
@@ -53,8 +55,8 @@ async def read_records(
     except NotFound:
         return DeletionRecords([], 0, [])
     records: list[DeletionRecord] = []
-    streams: set[str] = set()
-    late: dict[str, list[tuple[int, int]]] = {}
+    seen_streams: set[str] = set()
+    erased_after_deletion: dict[str, list[tuple[int, int]]] = {}
     timer_removals: dict[str, DeletionRecord] = {}
     while start >= max(first, 1):
         limit = min(_PAGE, start + 1 - first)
@@ -64,7 +66,7 @@ async def read_records(
             command, state = record_of(event.data, event.metadata)
             if event.version < first or event.timestamp_us > until_us or state.errors_only:
                 continue
-            is_superseded = command.stream in streams and command.operation != "erase"
+            is_superseded = command.stream in seen_streams and command.operation != "erase"
             may_cancel = bool(state.deleted_at) or command.operation != "truncate" or command.before == 1
             record = DeletionRecord(
                 event.version, event.timestamp_us, command.stream, state, event.position, may_cancel
@@ -72,21 +74,23 @@ async def read_records(
             if not command.only_truncates:
                 timer_removals.setdefault(command.stream, record)
             if not (is_superseded or state.is_barrier):
-                streams.add(command.stream)
+                seen_streams.add(command.stream)
                 if command.operation == "erase" and (last := state.first_version - 1):
-                    late.setdefault(command.stream, []).extend(
+                    erased_after_deletion.setdefault(command.stream, []).extend(
                         (low, min(high, last))
                         for low, high in command.versions or [(1, last)]
                         if low <= last
                     )
                 records.append(record)
-    records = [each._replace(erased_deleted=merged(late.pop(each.stream, ()))) for each in records]
+    records = [
+        each._replace(erased_deleted=merged(erased_after_deletion.pop(each.stream, ()))) for each in records
+    ]
     return DeletionRecords(_with_archives(records[::-1]), newest, list(timer_removals.values()))
 
 
 def _with_archives(records: list[DeletionRecord]) -> list[DeletionRecord]:
-    """The records, in which each stream's newest also lists the ranges that the others have archived. It
-    then replaces those that no truncation separates from it."""
+    """Merge each stream's archived ranges (rule 104) into its newest record, and drop the earlier records
+    that this makes redundant. A record before a truncation is never redundant."""
     archived: dict[str, list[tuple[int, int]]] = {}
     for record in records:
         if record.state.archived:

@@ -46,7 +46,7 @@ class Completeness:
         self.is_whole = not self.in_export
 
     def agrees_with(self, end: SectionEnd) -> bool:
-        """Whether no line before this one is missing."""
+        """Whether the counts in this section end match the lines so far."""
         return (end.count, end.deletions) == (self.events, self._deletions)
 
     def section_end(self, end: SectionEnd) -> None:

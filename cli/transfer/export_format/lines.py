@@ -1,33 +1,28 @@
-"""The lines of an export: a lossless encoding of events, the header, and section ends. Pure.
+"""Encodes and decodes the lines of an export. Each line is a JSON object. Pure.
 
-An event line is a JSON object with the usual event fields. JSON data and metadata are embedded byte for
-byte if they fit on one line. JSON with line breaks or surrounding white space is embedded in compact form,
-and `data_layout` or `metadata_layout` has its white space (`layout`). Anything else is base64-encoded:
+An export begins with a `Header`. Each run then adds these lines (rule 133):
+
+    event line          an event, with its original version, position and timestamp
+    DeletedEventsLine   among the events: the first id of a deleted append (rule 134)
+    DeletionLine        after the events: what was removed from a stream so far
+    EndedTimersLine     what a stream remembers of its past timers
+    TimerLine           a pending timer
+    SectionEnd          ends each section, with counts and the cursor to resume from
+
+An event line is lossless. JSON data and metadata are embedded byte for byte if they fit on one line. Other
+JSON is embedded in compact form, with its white space in `data_layout` or `metadata_layout`. Anything else
+is base64-encoded:
 
     encoding            data is
     (none)              the embedded JSON value
     base64              binary
     json+base64         labelled as JSON, but invalid; up to release 0.6, also JSON that now gets a layout
+
     metadata_encoding   metadata is
     (none)              the embedded JSON value; null or omitted if there is no metadata
     base64              any other bytes
 
 An event with labels has `"labels":[...]`. An erased event has `"erased":true`, empty data and no labels.
-
-`version`, `position` and `timestamp` record where and when the event was originally stored.
-
-A `DeletionLine` says what was removed from a stream so far. Each run of `export` writes these after its
-events. A gap in the versions of a stream therefore comes before the line that explains it.
-
-A `DeletedEventsLine` stands where the export passes over deleted events whose first id the source still
-knows. It counts as a deletion line.
-
-A `TimerLine` is a pending timer. Each run writes all of them last (`timers`). Before them, an
-`EndedTimersLine` says which timers of a stream have fired or were cancelled, and identifies those that
-were set.
-
-The first line of an export is its `Header`. Each section ends in a line with the cursor to resume from.
-The cursor ends in `...` if the export was not finished there.
 """
 
 from __future__ import annotations
@@ -66,7 +61,8 @@ from allsource.storage.model.times import rfc3339
 
 FORMAT = 1
 _CONTINUES = "..."
-"""Part of the cursor, because the `import` of 0.2 rejects unknown fields."""
+"""The suffix of the cursor at which a run was not finished. It is not a field of its own, because the
+`import` of 0.2 rejects unknown fields."""
 
 
 class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -97,8 +93,8 @@ class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 def new_export_id(founding_id: str) -> str:
-    """A random UUID of version 8 that ends in a digest of the founding id. The header has no field for that
-    id, because the `import` of 0.2 rejects unknown fields."""
+    """A random UUID of version 8 that ends in a digest of `founding_id`, the unique id of the source
+    cluster. The header has no field for that id, because the `import` of 0.2 rejects unknown fields."""
     drawn = str(uuid4())
     if not founding_id:
         return drawn
@@ -175,9 +171,9 @@ class TimerLine(msgspec.Struct, forbid_unknown_fields=True):
     def of(cls, timer: PendingTimer) -> TimerLine:
         event_id, event_type, data, metadata, encoding = timer.event
         event: dict[str, Any] = {"id": uuid_texts([event_id])[0], "type": event_type, "data": Raw(data)}
-        if encoding == BINARY or not _fit((data,)):
+        if encoding == BINARY or not _can_embed((data,)):
             event["data"], event["encoding"], event["data_layout"] = _data_fields(data, encoding)
-        if metadata == b"null" or (metadata and not _fit((metadata,))):
+        if metadata == b"null" or (metadata and not _can_embed((metadata,))):
             keys = "metadata", "metadata_encoding", "metadata_layout"
             event.update(zip(keys, _metadata_fields(metadata), strict=True))
         elif metadata:
@@ -188,8 +184,9 @@ class TimerLine(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ExportedReach(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """A `timer_causes.Reach`: up to this event, a group has made its cancellations of one name, or has
-    replaced its timers. That holds in the event's partition, or in all."""
+    """The last event up to which a consumer group has cancelled or replaced the timers of one name
+    (rule 124). `key` is a digest of the group and the name. The reach covers the event's partition, or
+    `all_partitions`."""
 
     key: Annotated[bytes, msgspec.Meta(min_length=GROUP_KEY_BYTES, max_length=GROUP_KEY_BYTES)]
     stream: str
@@ -213,7 +210,7 @@ class EndedTimers(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class EndedTimersLine(msgspec.Struct, forbid_unknown_fields=True):
-    """It replaces the earlier lines of its stream."""
+    """A stream's past timers. The line supersedes earlier such lines of the stream."""
 
     ended_timers: EndedTimers
 
@@ -223,12 +220,14 @@ DeletionCursor = dict[int, tuple[int, int]]
 
 
 class Barrier(NamedTuple):
-    """The newest deletion record of a partition that covers the data of ended timers (`erased_timers`)."""
+    """A partition's newest deletion record after which the data of ended timers counts as deleted
+    (rule 126)."""
 
     timestamp_us: Natural
     version: Annotated[int, msgspec.Meta(ge=1, le=SKIP_MAX)]
     is_settled: bool
-    """Whether the export has read the timers after it. If not, the next run may end more of them."""
+    """Whether the export read the timers after that record. If not, the next run may show that the record
+    has ended more timers."""
 
 
 class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -238,7 +237,8 @@ class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_
     count: int
     """The number of events since the start of the export."""
     deletions: int = 0
-    """The number of deletion lines since the start. Older releases can read an export without any."""
+    """The number of `DeletionLine` and `DeletedEventsLine` objects since the start. It is omitted if 0, so
+    that older releases can read the export."""
     deletion_cursor: DeletionCursor = {}
     timers: int = 0
     """The number of timer lines in this section."""
@@ -275,7 +275,7 @@ class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_
 
 
 class Stored(NamedTuple):
-    """An event parsed from a line."""
+    """An event of the input, parsed and ready to be stored. `place` is its line."""
 
     stream: str
     version: int
@@ -327,7 +327,7 @@ class EventLines(NamedTuple):
 
 
 _header = msgspec.json.Decoder(Header)
-_mark = msgspec.json.Decoder(SectionEnd)
+_section_end = msgspec.json.Decoder(SectionEnd)
 _deletion = msgspec.json.Decoder(DeletionLine)
 _deleted_events = msgspec.json.Decoder(DeletedEventsLine)
 _members = msgspec.json.Decoder(dict[str, Raw])
@@ -337,7 +337,7 @@ _encode_lines = msgspec.json.Encoder().encode_lines
 _special_fields = attrgetter("encoding", "metadata_encoding", "data_layout", "metadata_layout", "erased")
 
 EVENT_LINES = re.compile(rb'^((?:\{"id":".*+\n){8,1000}+)', re.MULTILINE)
-"""Matches enough lines that are worth passing to `event_lines_in`."""
+"""Matches 8 to 1,000 consecutive event lines, which `event_lines_in` parses faster together."""
 _EVENT_START = re.compile(
     rb'\{"id":"([-0-9a-f]{36})","stream":("(?:[^"\\]++|\\.)*+"),"version":(\d{1,18}),'
 )
@@ -369,16 +369,16 @@ def lines_of(batch: StoredBatch) -> bytes:
         [Raw(raw) if raw else UNSET for raw in batch.metadata],
     )
     lines = list(map(_Line, *columns))
-    if BINARY in batch.encodings or not _fit(batch.data):
+    if BINARY in batch.encodings or not _can_embed(batch.data):
         for line, raw, encoding, erased in zip(
             lines, batch.data, batch.encodings, batch.erased, strict=True
         ):
-            if encoding == BINARY or not _fit((raw,)):
+            if encoding == BINARY or not _can_embed((raw,)):
                 line.data, line.encoding, line.data_layout = _data_fields(raw, encoding)
                 line.erased = erased or UNSET
-    if b"null" in batch.metadata or not _fit(tuple(filter(None, batch.metadata))):
+    if b"null" in batch.metadata or not _can_embed(tuple(filter(None, batch.metadata))):
         for line, raw in zip(lines, batch.metadata, strict=True):
-            if raw == b"null" or (raw and not _fit((raw,))):
+            if raw == b"null" or (raw and not _can_embed((raw,))):
                 line.metadata, line.metadata_encoding, line.metadata_layout = _metadata_fields(raw)
     return _encode_lines(lines)
 
@@ -388,7 +388,7 @@ def uuid_texts(ids: Iterable[bytes]) -> list[str]:
     return [f"{x[:8]}-{x[8:12]}-{x[12:16]}-{x[16:20]}-{x[20:]}" for x in map(bytes.hex, ids)]
 
 
-def _fit(texts: tuple[bytes, ...]) -> bool:
+def _can_embed(texts: tuple[bytes, ...]) -> bool:
     """Whether all are JSON texts that survive embedding in a line byte for byte."""
     joined = b"".join(texts)
     if b"\n" in joined or b"\r" in joined:
@@ -508,6 +508,6 @@ def deleted_events_in(line: bytes) -> tuple[str, DeletedPart]:
 def section_end_in(line: bytes) -> SectionEnd | None:
     """Parse a section end; None if the line is not one."""
     try:
-        return _mark.decode(line)
+        return _section_end.decode(line)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None

@@ -99,9 +99,10 @@ class Section(msgspec.Struct):
     last_folder: str = ""
     """The folder of the file that is written last."""
     ahead: tuple[int, ...] = ()
-    """The incomplete earlier sections, whose files may have events after `start`."""
+    """The numbers of earlier sections that a killed run left incomplete. Their files may already have
+    events after `start`."""
     ends_run: bool = False
-    """Whether `cursor` is past the events of those sections."""
+    """Whether this is the last section of a run, so that `cursor` is past the `ahead` sections too."""
 
 
 class Dataset:
@@ -114,13 +115,14 @@ class Dataset:
         self.cursor = ""
         """Where the export continues; empty if it starts from the beginning."""
         self.saved_cursors: list[str] = []
-        """The files hold no event after all of these cursors."""
+        """The cursors that the newest and the incomplete sections have reached. The caller checks that the
+        cluster has lost no event before them."""
         self._directory = directory
         self._events: list[Event] = []
         self._size = 0
         self._ahead: tuple[int, ...] = ()
         self._present: set[tuple[str, int, str]] = set()
-        """The stream, version and id of each event in the sections `_ahead`."""
+        """The stream, version and id of each event that the incomplete sections already hold."""
         self._last_run = ""
         """The last folder of the newest section, if that is complete and has ended a run."""
         sections = _files_by_section(directory)
@@ -129,7 +131,8 @@ class Dataset:
         """Whether an earlier release wrote the first files. Polars rejects files with different columns,
         so a new file then gets the column `labels` only if it needs it."""
         self._lacks_schema_version = False
-        """Likewise, but no new file gets that column, because `metadata` has its values."""
+        """Whether the first files lack the column `schema_version`. New files then omit it too; `metadata`
+        has its values."""
         if sections:
             self._resume(sections)
             with _opened(sections[min(sections)][0]) as oldest:
@@ -137,6 +140,8 @@ class Dataset:
                 self._lacks_schema_version = "schema_version" not in oldest.schema_arrow.names
 
     def _resume(self, sections: Mapping[int, list[Path]]) -> None:
+        """Find where to continue: after the newest section if it is complete, and otherwise at its
+        start."""
         paths = sections[self._number]
         newest = _section_in(paths[-1])
         self.header = newest.header
@@ -341,7 +346,8 @@ def table_of(batch: StoredBatch) -> pa.Table:
 def _by_kind(
     column: Sequence[bytes], encodings: Sequence[int]
 ) -> tuple[list[bytes | None], list[bytes | None]]:
-    """Split a column into one with JSON texts, and one with the values that the first lacks or alters."""
+    """Split values into a text column of valid JSON, and a binary column with the original bytes of each
+    value that the text column cannot hold unchanged."""
     are_valid = all_json(tuple(filter(None, column)))  # also false for an unpaired surrogate
     texts = [
         (raw if are_valid else _queryable(raw)) if raw and encoding == JSON else None

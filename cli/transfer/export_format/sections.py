@@ -28,7 +28,9 @@ from allsource.storage.files.durable import fsync
 from allsource.storage.model.errors import InvalidRequest
 
 COMPRESSED = ".zst"
-_OTHERS = frozenset((".gz", ".bz2", ".xz", ".lzma", ".lz4", ".br", ".z", ".zip", ".7z", ".zstd", ".zst"))
+_COMPRESSION_SUFFIXES = frozenset(
+    (".gz", ".bz2", ".xz", ".lzma", ".lz4", ".br", ".z", ".zip", ".7z", ".zstd", ".zst")
+)
 """Suffixes that suggest compression, in lower case."""
 _BLOCK = 1 << 20
 _PACKED_BLOCK = 1 << 14
@@ -42,6 +44,7 @@ class ExistingExport(NamedTuple):
 
     header: Header
     mark: SectionEnd
+    """The last line of the last complete section."""
     size: int
     """The file offset at the end of the last complete section."""
 
@@ -123,7 +126,7 @@ def sync(file: BinaryIO) -> None:
 
 def is_misnamed(path: Path) -> bool:
     """Whether a file's name promises a compression that it would not get."""
-    return path.suffix != COMPRESSED and path.suffix.lower() in _OTHERS
+    return path.suffix != COMPRESSED and path.suffix.lower() in _COMPRESSION_SUFFIXES
 
 
 def sink_for(path: Path, file: BinaryIO) -> Sink:
@@ -138,7 +141,7 @@ def what_is_in(path: Path, file: BinaryIO) -> ExistingExport | None:
         return None
     file.seek(0)
     try:
-        export = _packed(file) if path.suffix == COMPRESSED else _plain(file, size)
+        export = _inspect_zstd(file) if path.suffix == COMPRESSED else _inspect_plain(file, size)
     except zstandard.ZstdError:
         export = None
     if export is None:
@@ -146,7 +149,7 @@ def what_is_in(path: Path, file: BinaryIO) -> ExistingExport | None:
     return export
 
 
-def _plain(file: BinaryIO, size: int) -> ExistingExport | None:
+def _inspect_plain(file: BinaryIO, size: int) -> ExistingExport | None:
     """Read the header, and search backward for the last complete cursor line."""
     header = header_in(file.readline(_LAST_LINE_MAX))
     if header is None:
@@ -164,18 +167,18 @@ def _section_end_offsets(file: BinaryIO, size: int) -> Iterator[int]:
     """Yield the offsets of lines that look like section ends, last first. Event lines never contain a line
     break."""
     begin = b'\n{"cursor"'
-    end, behind = size, b""
+    end, overlap = size, b""
     while end > 0:
         start = max(0, end - _BLOCK)
         file.seek(start)
-        block = file.read(end - start) + behind
+        block = file.read(end - start) + overlap
         at = len(block)
         while (at := block.rfind(begin, 0, at)) >= 0:
             yield start + at + 1
-        end, behind = start, block[: len(begin) - 1]
+        end, overlap = start, block[: len(begin) - 1]
 
 
-def _packed(file: BinaryIO) -> ExistingExport | None:
+def _inspect_zstd(file: BinaryIO) -> ExistingExport | None:
     """Read the header and the end of the last complete frame. This decompresses and so verifies all
     frames."""
     header: Header | None = None

@@ -1,8 +1,8 @@
 """Finds the ids of the deleted events that an export passes over (rule 134).
 
-A consumer group handles its events again after an import. The copy must know the ids of deleted outputs as
-the source does, or it would store them again. Their lines precede the next event of their stream, so the
-import has them when it skips their versions (`deletions`).
+After an import, a consumer group handles its events again, and repeats its appends. The destination must
+recognize those appends as retries even if the source has deleted them, so it needs their ids. The export
+writes the ids before the stream's next event, where the import skips the deleted versions.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _KEPT = (
 
 
 class DeletedIds:
-    """Reads them for one run of `export`."""
+    """Reads the ids of deleted events for one run of `export`."""
 
     def __init__(self, client: Client, partitions: int, selection: Selection) -> None:
         self._cluster = Destination(client, partitions)
@@ -41,7 +41,8 @@ class DeletedIds:
         self._has_warned = False
 
     async def advise(self, sources: Iterable[EventSource]) -> None:
-        """Say how to carry over the ids that the cluster keeps, because no line tells which they are."""
+        """Recommend `import --keep-ids` if the cluster has kept ids (rule 137). An export does not record
+        which ids are kept."""
         with suppress(AccessDenied):
             for source in sources:
                 if (await self._cluster.mark(source.partition, KEPT_IDS_MARK)).position:
@@ -49,7 +50,8 @@ class DeletedIds:
                     return
 
     async def between(self, start: Cursor, end: Cursor, events: Sequence[Event]) -> list[DeletedEventsLine]:
-        """The lines for a batch with these events. One of them may have been deleted since it was read."""
+        """The lines for the selected parts that are deleted between two cursors. `events` are those that
+        the export has read there. A part that was deleted after that read gets no line."""
         exported = {(event.stream, event.version) for event in events}
         selection, lines = self._selection, dict[EventSource, list[DeletedEventsLine]]()
 
@@ -68,6 +70,7 @@ class DeletedIds:
         return [line for source in sources for line in lines[source]]
 
     async def _pages(self, source: EventSource, first: int, last: int) -> list[DeletedPage]:
+        """Read the deleted parts of a partition or tag between two numbers, inclusive."""
         if source.kind == "partition":
             prefix, prefixes = prefix_fields(self._selection.prefix)
             request = ReadDeleted(source.partition, first, last, "", prefix, prefixes)

@@ -1,4 +1,9 @@
-"""`allsource export`: writes the events of a running cluster as JSON lines or Parquet files."""
+"""`allsource export`: writes the events of a running cluster as JSON lines or Parquet files.
+
+A run notes where the partitions end (`now`), subscribes after the file's last cursor, and writes events
+until it reaches those ends. It then writes the new deletions and the timers (rule 133). Each section's last
+line stores the counts and cursors with which the next run continues.
+"""
 
 from __future__ import annotations
 
@@ -156,7 +161,8 @@ def export(
 
 
 def deletions_path(directory: Path) -> Path:
-    """The file for the deletions of a Parquet export. Inside it, query engines would take it for events."""
+    """The file for the deletions of a Parquet export. It lies beside the directory, because query engines
+    read every file inside as events."""
     named = directory if directory.name not in ("", "..") else directory.resolve()
     return named.parent / f"{named.name}.deletions.parquet"
 
@@ -248,6 +254,7 @@ class Export:
         self._ended_cursor: dict[int, int] = {}
         """By partition, the log index up to which the file has the ended timers."""
         self._barriers: dict[int, Barrier] = {}
+        """By partition, the newest deletion record that may cover the data of exported timers."""
         self._selection = selection
         self._start = start
         self._what = what
@@ -260,6 +267,7 @@ class Export:
         """Whether to tell the user how to carry over kept ids (rule 137)."""
 
     async def run(self, target: Target, path: Path) -> None:
+        """Create or continue an export of JSON lines."""
         async with for_export(target.connect()) as client:
             if str(path) == "-":
                 await self.write_to(client, sys.stdout.buffer)
@@ -288,6 +296,7 @@ class Export:
         await self._start_new(client, now, await self._header(client), PlainSink(file))
 
     async def run_parquet(self, target: Target, path: Path) -> None:
+        """Create or continue a Parquet export in a directory."""
         from allsource.cli.transfer.export_format.parquet import Dataset
 
         async with target.connect() as client:
@@ -320,7 +329,8 @@ class Export:
                 )
 
     async def _replace_deletions(self, client: Client, partitions: int, path: Path) -> None:
-        """Write the deletions of a Parquet export. If they cannot be read, the last ones stay."""
+        """Rewrite the file of deletions of a Parquet export. If the user may not read them, the old file
+        stays."""
         from allsource.cli.transfer.export_format.parquet import write_deletions
 
         try:
@@ -438,8 +448,10 @@ class Export:
     def _update_barrier(
         self, partition: int, removals: list[DeletionRecord], found: ExportedTimers
     ) -> None:
-        """Set the partition's barrier to the newest of these records that may cover the data of an
-        exported timer (rule 126)."""
+        """Advance the partition's barrier, which tells an import that the data of ended timers counts as
+        deleted (rule 126). `removals` are the new deletion records that may remove timers. A barrier is
+        *settled* if the timers in `found` were read after it."""
+        # No barrier is needed if the export has never had a timer of this partition.
         if partition not in self._ended_cursor and partition not in found.changed:
             return
         known = [self._barriers[partition]._replace(is_settled=True)] if partition in self._barriers else []

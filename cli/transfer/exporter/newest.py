@@ -6,33 +6,36 @@ from allsource.cli.transfer.exporter.selection import EndPositions
 from allsource.client import Client, Event, PartitionEvents, StreamEvents, TagEvents
 from allsource.storage.model.reads.subscriptions import EventSource, Selection, write_cursor
 
-_LOOKED_AT = 1000
-"""The page size for a stream with a type filter, which the client applies."""
+_FILTERED_PAGE_EVENTS = 1000
+"""The page size for a stream with a type filter. A stream read cannot filter, so this module does."""
 
 
 async def newest_events(client: Client, selection: Selection, now: EndPositions, count: int) -> list[Event]:
-    """The last `count` events before `now`, or as many as there are, the newest last."""
+    """The last `count` events before the end positions `now`, or as many as there are, oldest first."""
     newest: list[Event] = []
     for source, end in now.ends.items():
-        more = await _newest_on(client, selection, source, end, count)
-        newest = sorted([*newest, *more], key=_when)[-count:]
+        more = await _newest_of_source(client, selection, source, end, count)
+        newest = sorted([*newest, *more], key=_age_order)[-count:]
     return newest
 
 
 async def before_newest(client: Client, selection: Selection, now: EndPositions, count: int) -> str:
-    """A cursor before the last `count` events. The partitions of `now` were read at different moments, so
-    it may have an effect without its cause, which only a subscription from here puts in order."""
+    """A cursor before the last `count` events, from which `tail --ordered` subscribes.
+
+    Printing `newest_events` could show an effect without its cause, because the ends in `now` were read at
+    different moments. An ordered subscription also delivers the cause.
+    """
     firsts = dict(now.ends)
     for event in reversed(await newest_events(client, selection, now, count)):
         firsts[EventSource("partition", event.partition)] = event.position
     return write_cursor(firsts)
 
 
-def _when(event: Event) -> tuple[int, int, int]:
+def _age_order(event: Event) -> tuple[int, int, int]:
     return event.timestamp_us, event.partition, event.position
 
 
-async def _newest_on(
+async def _newest_of_source(
     client: Client, selection: Selection, source: EventSource, end: int, count: int
 ) -> list[Event]:
     """The last wanted events of a source before the number `end`, the newest first."""
@@ -49,7 +52,7 @@ async def _page_before(
     client: Client, selection: Selection, source: EventSource, at: int, count: int
 ) -> StreamEvents | TagEvents | PartitionEvents:
     if source.kind == "stream":
-        limit = count if selection.matches_all else _LOOKED_AT
+        limit = count if selection.matches_all else _FILTERED_PAGE_EVENTS
         return await client.read_stream(source.name, from_version=at, limit=limit, backward=True)
     if source.kind == "tag":
         return await client.read_tag(

@@ -68,11 +68,15 @@ class EndPositions:
         return sum(max(end - at[source], 0) for source, end in self.ends.items())
 
     async def check_history(self, client: Client, selection: Selection, saved: str) -> None:
-        """Raise `HistoryChanged` if the cluster has lost events before a cursor that was saved before this
-        end was found. A subscription checks that when it reads a source, so this reads each source that
-        ends in another history than the cursor's."""
+        """Raise `HistoryChanged` if a restore or forced recovery has lost events before `saved`, the cursor
+        of an earlier run.
+
+        A subscription makes this check when it first reads a source. So this method subscribes, and reads
+        until every source is confirmed.
+        """
         start = read_cursor(saved, self._sources)
 
+        # A source is confirmed if the cursor has moved in it, is at its start, or has today's lineage.
         def is_confirmed(cursor: str) -> bool:
             at, lineages = read_cursor_and_lineages(cursor, self._sources)
             return all(

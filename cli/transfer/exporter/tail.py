@@ -136,7 +136,7 @@ class Tail:
         client = target.connect()
         if self._follow:
             client._database_use = "follow"
-        async with client, _while_read():
+        async with client, _until_output_closes():
             if self._selection.stream and not self._follow:
                 await client.stream_info(self._selection.stream)  # `NotFound` rather than nothing
             now = await EndPositions.of(client, self._selection)
@@ -153,10 +153,11 @@ class Tail:
         """Print events from `begin` up to `now`, or indefinitely when following."""
         events = subscribed(client, self._selection, after=begin.after, start=begin.start)
         events.counts_all_deleted = False
-        events.trusts_cursor = begin.last is not None and self._selection.ordered  # it names no history
+        # A cursor of `before_newest` is new and has no lineage, so it is not checked for a restore.
+        events.trusts_cursor = begin.last is not None and self._selection.ordered
         async with events:
             self.cursor = events.cursor
-            events.on_waiting = lambda partitions: None  # `reporting_outages` says so
+            events.on_waiting = lambda partitions: None  # `reporting_outages` prints the warning
             if not self._follow and not now.missing(self.cursor):
                 return
             async with reporting_outages(events):
@@ -174,7 +175,7 @@ class Tail:
 
 
 @asynccontextmanager
-async def _while_read() -> AsyncIterator[None]:
+async def _until_output_closes() -> AsyncIterator[None]:
     """Raise `BrokenPipeError` as soon as the output pipe is closed, without waiting for the next event."""
     task, loop = asyncio.current_task(), asyncio.get_running_loop()
     assert task is not None

@@ -48,7 +48,8 @@ class CausalOrder:
         self._database.execute("CREATE INDEX by_time ON runs (time)")
 
     def add(self, items: Step) -> None:
-        """Take items that have their original times. They lose these times."""
+        """Queue items by their original times. `batches` returns them without times, so that they get new
+        ones."""
         self.reused.add(events := [item for item in items if isinstance(item, Stored)])
         self.events += len(events)
         with explaining_disk_errors():
@@ -57,7 +58,8 @@ class CausalOrder:
                 self.times += 1
 
     def _time_of(self, item: Stored | Removal) -> int:
-        """A deletion, or an event whose time was edited, keeps its place in its partition."""
+        """The sort key: the item's time, but not less than that of the previous item of its source
+        partition. A deletion, or an event whose time was edited, thus keeps its place."""
         source = partition_of(item.stream, self._sources)
         own_us = item.timestamp_us if isinstance(item, Stored) else 0
         self._reached[source] = time_us = max(own_us, self._reached.get(source, 0))
@@ -85,7 +87,8 @@ class CausalOrder:
 
 
 def _packed(items: Iterable[Stored | Removal]) -> bytes:
-    """Events become plain tuples, because the constructor of `NewEvent` rejects an erased one."""
+    """Serialize items. Events become plain tuples, because the constructor of `NewEvent` rejects an erased
+    one."""
     return pickle.dumps(
         [
             (item.stream, item.version, tuple(item.event), tuple(item.place), item.labels)
@@ -108,13 +111,17 @@ def _unpacked(packed: bytes) -> Step:
 
 
 def steps_of(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) -> list[Step]:
-    """Join runs of items, which are sorted by their time, into steps. A joined step fits one append, so
-    that the events of an original append get one time: `deleted_copies` relies on that."""
+    """Group `(time, items)` pairs, sorted by time, into steps.
+
+    Consecutive times share a step if they all go to one partition and fit into one append. An original
+    append is thus not split, which matters because `deleted_copies` recognizes its events by their common
+    timestamp.
+    """
     steps: list[Step] = []
     room = 0
     previous: set[int | str] = set()
     for items in _simultaneous(runs, sources, partitions):
-        # A reserved name may change, and so its partition.
+        # A stream with a reserved name may be renamed, so its partition is not known yet.
         targets: set[int | str] = {
             stream if is_reserved(stream) else partition_of(stream, partitions)
             for stream in {item.stream for item in items}
@@ -132,8 +139,12 @@ def steps_of(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) ->
 
 
 def _simultaneous(runs: Iterable[tuple[int, Step]], sources: int, partitions: int) -> Iterator[Step]:
-    """The items of each time. If those of one source go to several partitions, the partition of its last
-    event follows on its own: `reaches` relies on that event being stored after the others."""
+    """Yield the items of each original time.
+
+    The items of one source partition may go to several partitions here. The partition that gets the last
+    event is then yielded separately, after the others. An export uses that event to say how far a group has
+    got (`reaches`), so it must remain the last.
+    """
     for _, same_time in groupby(runs, lambda run: run[0]):
         items = [item for _, run in same_time for item in run]
         if sources == partitions or len(items) == 1:

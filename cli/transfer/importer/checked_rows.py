@@ -1,4 +1,5 @@
-"""Keeps the rows that the check has parsed, so that the import reads each row only once."""
+"""Caches the rows that `import` parses while it checks a file, so that it need not parse them again to
+store them."""
 
 from __future__ import annotations
 
@@ -15,19 +16,19 @@ from allsource.storage.model.packing import new_tuple
 
 BATCH_BYTES = 4 << 20
 _ROW_BYTES = 64
-"""What a row counts beside its text."""
+"""The estimated memory of a row, besides its text."""
 
 
 class CheckedRows:
-    """The last batch is in memory, and earlier ones are in a temporary file. If that fails, or the input
-    has other lines than rows, the import reads the input again."""
+    """The cache. Its last batch is in memory, and earlier ones are in a temporary file. It is discarded if
+    that file fails or the input contains an export; the import then reads the input again."""
 
     def __init__(self, *, keep_times: bool) -> None:
         self.first: Record | None = None
         """The first row; None if the rows are not available."""
         self.count = 0
         self.has_own_ids = False
-        """Whether the id of a row is not derived."""
+        """Whether any row has an id that is not derived."""
         self._keep_times = keep_times
         self._is_discarded = False
         self._batch: list[tuple[Any, ...]] = []

@@ -1,8 +1,12 @@
-"""Checks an input before `import` writes any of it.
+"""Checks an input before `import` writes any of it: its syntax, sizes, completeness, times and ids.
 
-An import that stops midway may be impossible to complete: a stored event dates its partition, and a
-correction can change the derived ids of stored events. A pipe can be read only once. Unless it is sorted,
-only its ids are checked first (`piped`).
+An import that stops midway may be impossible to complete. A partition accepts no time before that of its
+newest event, and correcting a row can change the derived ids of rows that are already stored.
+
+An event is *passed* if it keeps its time, and its partition already has an event of that time or later. An
+older event cannot be appended, so the check looks for each passed event in its stream.
+
+A pipe can be read only once. Without `--sort`, only the ids at its beginning are checked (`piped`).
 """
 
 from __future__ import annotations
@@ -87,8 +91,12 @@ async def newest_of(destination: Destination) -> Newest:
 
 
 class InputCheck:
-    """Takes all records with `add`, and then gives its verdict in `end`. Both raise `InvalidRequest`.
-    `newest` has no times if the events get new ones. `rows` gets the parsed rows."""
+    """Call `add` with all records, and then `end`. Both raise `InvalidRequest` if the input must not be
+    imported.
+
+    `newest.times_us` is empty if the events get new times. `resembling` applies rule 140. `rows` is a cache
+    that receives the parsed rows.
+    """
 
     def __init__(
         self,
@@ -104,10 +112,10 @@ class InputCheck:
         self.is_done = False
         """Whether the rest needs no check. An export with new times is checked while it is put in order."""
         self.unindexed: set[Place] = set()
-        """After `end`, the result of `ReusedIds.take` for the rows and all exports."""
+        """After `end`, the lines whose ids must not be indexed, because other events have the same ids."""
         self.stored = StoredRows()
         self.records = 0
-        """How many were taken without an error."""
+        """How many records have passed the check."""
         self.events = 0
         self._reused: ReusedIds | None = None
         self._reader, self._rows, self._resembling = reader, rows, resembling
@@ -126,6 +134,7 @@ class InputCheck:
         self._is_overtaken = False
         """Whether an event is older than the newest of its partition."""
         self._decrease: Rejected | None = None
+        """The error for the first event that is older than the input's previous one in its partition."""
 
     @property
     def can_sort(self) -> bool:
@@ -133,7 +142,7 @@ class InputCheck:
         return not (self._is_overtaken or self._has_several_parts)
 
     def add(self, records: Iterable[Record]) -> int:
-        """Returns how many records there were."""
+        """Check the next records, and return their number."""
         before = self.records
         for record in records:
             fields = fields_of(record)
@@ -198,7 +207,8 @@ class InputCheck:
             return
         if (size := len(item.event.data) + len(item.event.metadata)) > self._bytes_max:
             raise event_too_large(self._bytes_max, size)
-        if not is_reserved(item.stream):  # that name may change, and so its partition
+        # A stream with a reserved name may be renamed, so its partition is not known yet.
+        if not is_reserved(item.stream):
             if reader.derivation is None:
                 self._reused = self._reused or ReusedIds(self._partitions)
                 self._reused.add([item])
@@ -212,7 +222,7 @@ class InputCheck:
             self._rows.add(item, record, is_derived=reader.derivation is not None)
 
     def _add_time(self, item: Stored) -> bool:
-        """Returns whether the event's partition has reached its time."""
+        """Check the event's time, and return whether the event is passed."""
         if item.timestamp_us > self._latest_us:
             raise InvalidRequest(
                 f"its time {rfc3339(item.timestamp_us)} is in the future. Correct it, or the clock of this"
@@ -232,9 +242,12 @@ class InputCheck:
         return False
 
     async def end(self, destination: Destination, again: Batches, *, is_whole: bool = True) -> list[str]:
-        """The input has ended, or else its beginning. `again` yields it for each further pass. Returns
-        warnings. The errors of the precautions come first, because advice about times presumes unchanged
-        ids."""
+        """Make the checks that need the cluster, and return warnings.
+
+        `again` reads the input once more. `is_whole` is false if only the beginning of a pipe was added.
+        Changed options are reported before wrong times, because the advice about times assumes unchanged
+        ids.
+        """
         self._end_export()
         try:
             self._completeness.end()
@@ -251,6 +264,7 @@ class InputCheck:
             await for_each(self._first_new_us, partial(self._note_later_deletion, destination))
             raise self._decrease
         warnings = await self._resembling.check_rows(destination, again, has_export=self._in_export)
+        # A passed event that is missing gets the error that the leader would raise.
         for late in sorted(self.stored.late):
             if not late.may_be_lost:
                 try:
@@ -262,7 +276,8 @@ class InputCheck:
         return warnings
 
     async def _note_later_deletion(self, destination: Destination, partition: int) -> None:
-        """A deletion advances its partition's time, as an event does."""
+        """Set `_is_overtaken` if a deletion has advanced the partition's time beyond a new event of the
+        input."""
         with suppress(AccessDenied):
             records = (await destination.records(partition)).records
             if records and records[-1].timestamp_us > self._first_new_us[partition]:

@@ -1,15 +1,17 @@
-"""Finds the events of an import that the cluster has deleted, and brings them back for `--undelete`.
+"""Finds the events of an import that the cluster has deleted, and skips or undeletes them (rule 137).
 
-A deleted event cannot be read, so other evidence must tell it from a new one. In an export of whole
-streams, that is its version. In other input, it is an earlier import of its line, a later event of the
-input that the stream still has, or its id, which the cluster knows for the deduplication window, or for
-good (`kept_ids`). Without any of these, `forgotten` decides.
+A deleted event cannot be read, so it looks like a new one. In an export of whole streams, its version shows
+that it is deleted. In other input, any of these does:
 
-Versions are never reused, and the id would count as a retry. An event therefore comes back as a *copy*: at
-the end of its stream, with an id that is derived from the original one.
+- An earlier import has stored its line.
+- The stream has an event that follows it in the input.
+- The cluster still knows its id, or the first id of its part.
 
-A snapshot is a cache, and may hold data that was erased since. A deleted one is not a loss, and
-stays deleted.
+Without such evidence, `precautions.forgotten` gives a *verdict* from the order and the times.
+
+`--undelete` appends a deleted event to its stream as a *copy* with a new id, because the old id would count
+as a retry. A deleted snapshot never comes back: it is only a cache, and may hold data that was erased
+since.
 """
 
 from __future__ import annotations
@@ -54,12 +56,14 @@ class _Content(NamedTuple):
 
     version: int
     ids: dict[bytes, int | None]
-    """The ids of its events, each with the event's digest, and their possible copy keys."""
+    """Maps each event's id to the digest of its content. The id's prefix is a key too, in case it is a copy
+    key."""
     first_us: int
     """The time of its first event."""
 
     def has_original(self, incoming: Stored, *, may_be_reused: bool) -> bool:
-        """Whether it has this event under its own id. A deleted event's id may belong to another one."""
+        """Whether the stream has this event under its own id. With `may_be_reused`, another event may have
+        taken the id after a deletion, so the content must match too."""
         return incoming.event.id in self.ids and not (may_be_reused and self.has_other_content(incoming))
 
     def has_other_content(self, incoming: Stored) -> bool:
@@ -73,7 +77,7 @@ class _Content(NamedTuple):
 
 
 class _Missing:
-    """Events that one stream lacks. The first question looks up all their ids."""
+    """The input's events that one stream lacks. Their ids are looked up together, on first use."""
 
     def __init__(self, destination: Destination, events: list[Stored], first_version: int) -> None:
         self._destination, self._events, self._first_version = destination, events, first_version
@@ -81,7 +85,8 @@ class _Missing:
         self.is_exact = True
 
     async def deleted_from(self, incoming: Stored) -> int:
-        """If this event began a part, how many events that part has lost."""
+        """The number of deleted events in the part that begins with this event; 0 if there is no such
+        part."""
         if self.parts is None:
             self.parts = await self._destination.parts_from(self._events)
             self.is_exact = all(part.is_exact for part in self.parts.values())
@@ -90,10 +95,10 @@ class _Missing:
 
 
 class DeletedEvents:
-    """Sorts the input's events for the streams that have lost their beginning.
+    """Classifies the input's events as present, deleted or new. `without_stored` is the entry point.
 
-    `by_version`: the input has whole streams, and the cluster no other events in them.
-    `unverified`: an event comes back even if it may be erased.
+    With `by_version`, versions identify events: the input has whole streams, and the cluster has no other
+    events in them. With `unverified`, an event is undeleted even if an erasure may cover it.
     """
 
     def __init__(
@@ -108,23 +113,26 @@ class DeletedEvents:
         self.present = 0
         """How many events `without_stored` has found in their streams."""
         self.edited: set[Place] = set()
-        """Those that have another type, or other data, metadata or labels there."""
+        """The lines of present events whose stored type, data, metadata or labels differ."""
         self.by_field = False
         """Whether `--id` identifies the events, so that their order proves nothing."""
         self.sorts_all = False
-        """Whether `without_stored` also sorts the events of intact streams. It accepts any order."""
+        """Whether `without_stored` also reads the streams without deletions, to find their events in any
+        order."""
         self.skipped = 0
         """How many events `without_stored` has found to be deleted."""
         self.missing: set[str] = set()
         """The streams with skipped events whose absence the user does not expect."""
         self._last_skipped: dict[str, int] = {}
-        """For those and for snapshot streams, the last skipped version, until the input deletes it too."""
+        """For `missing` streams and snapshot streams, the last skipped version. It is dropped when the
+        input deletes that version too."""
         self.imported_lines = 0
         """The last line that an earlier import has stored."""
         self.forgotten: Forgotten | None = None
         self.later = LaterLines(notes_events=False)
         self.ends: dict[str, int] = {}
-        """The newest version of each stream whose remaining events belong at its end."""
+        """For each stream whose new events go to its end instead of their original versions, its newest
+        version."""
         self.emptied: set[str] = set()
         """The streams that the cluster has deleted as a whole, or whose timers it has erased."""
         self._erased: dict[str, DeletionState] = {}
@@ -145,10 +153,12 @@ class DeletedEvents:
         """The streams in which versions no longer identify events."""
         self._contents: Recent[str, _Content] = Recent(IDS_MAX, lambda content: len(content.ids) + 1)
         self._outdated: set[str] = set()
+        """The streams that may have grown since `_contents` cached them."""
         self._deleted_next: dict[str, int] = {}
-        """How many of a stream's next events are deleted, or -1 if they are probably new."""
+        """By stream, how many of its next input events belong to a deleted part; -1 if they are probably
+        new."""
         self._counted: set[str] = set()
-        """The streams whose last event was taken for deleted because of that number alone."""
+        """The streams whose last event counted as deleted only because of `_deleted_next`."""
 
     def state_of(self, stream: str) -> DeletionState:
         """`INTACT` unless the stream had lost events when its partition was last refreshed."""
@@ -199,26 +209,29 @@ class DeletedEvents:
                 self._erased_late[stream] = max(
                     record.erased_deleted[-1][1], self._erased_late.get(stream, 0)
                 )
-            # Copies follow a deletion.
+            # An erased event may have another version in the input. With `by_version`, that happens only to
+            # an undeleted copy, and so only after a deletion.
             if ranges and (not self.by_version or (state.first_version > 1 and state.erased)):
                 lowest = min(state.erased if self.by_version else ranges)[0]
                 self._maybe_erased[stream] = min(lowest, self._maybe_erased.get(stream, lowest))
         self._erased |= {stream: self.erased_in(stream).with_erased(own) for stream, own in erased.items()}
 
     def removed(self, removal: Removal) -> None:
-        """The input itself deletes events, so their absence is expected."""
+        """Note a deletion in the input. The skipped events that it covers are no longer reported as
+        `missing`."""
         stream = removal.stream
         if self._last_skipped.get(stream, NUMBER_MAX) < removal.state.first_version:
             del self._last_skipped[stream]
             self.missing.discard(stream)
-        if self._undeletes(stream) and removal.earlier:  # they stay, so versions after a gap cannot be kept
+        # `--undelete` keeps the earlier events, so the stream cannot skip to the versions after them.
+        if self._undeletes(stream) and removal.earlier:
             self._renumbered.add(stream)
 
     def _undeletes(self, stream: str) -> bool:
         return self._undelete and not is_snapshot_stream(stream)
 
     def is_absent(self, incoming: Stored) -> bool:
-        """Whether `without_stored` is known to return this event as it is."""
+        """Whether the cache alone shows that `without_stored` would return this event unchanged."""
         if (stream := incoming.stream) in self._states:
             return False
         if not (self.sorts_all or stream in self._renumbered):
@@ -227,8 +240,9 @@ class DeletedEvents:
         return content is not None and not (incoming.event.id in content.ids or content.has_copy(incoming))
 
     async def without_stored(self, events: Sequence[Stored]) -> Sequence[Stored]:
-        """The events without those that such a stream has or had. For `--undelete`, copies replace the
-        latter. Raises `StreamMismatch`."""
+        """The events to append. In streams with deletions, present events are dropped, and deleted ones are
+        dropped or replaced by copies. Other streams are examined only with `sorts_all`. Raises
+        `StreamMismatch`."""
         if not (self.sorts_all or self._states or self._renumbered):
             return events
         numbers: dict[str, list[int]] = {}
@@ -237,12 +251,12 @@ class DeletedEvents:
                 numbers.setdefault(incoming.stream, []).append(number)
         left: list[Stored | None] = list(events)
         for own in numbers.values():
-            for number, outcome in zip(own, await self._sorted([events[at] for at in own]), strict=True):
+            for number, outcome in zip(own, await self._classify([events[at] for at in own]), strict=True):
                 left[number] = outcome
         return [kept for kept in left if kept is not None]
 
-    async def _sorted(self, events: list[Stored]) -> Sequence[Stored | None]:
-        """What to append for each of these events of one stream."""
+    async def _classify(self, events: list[Stored]) -> Sequence[Stored | None]:
+        """For each of these events of one stream, what to append: the event, its copy, or None."""
         stream = events[0].stream
         state = self.state_of(stream)
         keeps_versions = self.by_version and stream not in self._renumbered
@@ -287,7 +301,8 @@ class DeletedEvents:
         return outcomes
 
     async def _content(self, stream: str) -> _Content:
-        """Only new events are read after a conflict, or another writer could win each time."""
+        """The stream's cached content. A refresh reads only the new events, so that it can keep up with a
+        busy writer."""
         if (content := self._contents[stream]) is not None and stream not in self._outdated:
             return content
         self._outdated.discard(stream)
@@ -338,8 +353,9 @@ class DeletedEvents:
         return await self._is_deleted_by_id(incoming, verdict, missing)
 
     async def _is_deleted_meanwhile(self, incoming: Stored, missing: _Missing) -> bool:
-        """For an event before a stored one, in a stream that was intact when `forgotten` was loaded. A
-        version or a derived id fixes an event's place. Any other event can be a late one."""
+        """Whether a missing event that precedes a stored one was deleted during this import. A version or a
+        derived id proves that it was stored first. An event with neither may be new, and needs a lookup of
+        its id."""
         has_place = not self.by_field and (incoming.version or is_derived(incoming.event.id))
         if has_place or await self._is_deleted_by_id(incoming, None, missing):
             return True
@@ -348,7 +364,9 @@ class DeletedEvents:
         return False
 
     async def _is_deleted_by_id(self, incoming: Stored, verdict: Verdict | None, missing: _Missing) -> bool:
-        """The cluster knows the first id of a deleted part. The part's other events are only counted."""
+        """Whether a missing event belongs to a deleted part, or else counts as deleted by its `verdict`.
+        The cluster knows only a part's first id and its length, so the events after the first are counted
+        off."""
         forgotten, count = self.forgotten, self._deleted_next.get(incoming.stream, 0)
         follows_counted = incoming.stream in self._counted
         self._counted.discard(incoming.stream)
@@ -377,9 +395,13 @@ class DeletedEvents:
         return count > 0
 
     async def with_free_id(self, incoming: Stored) -> list[Stored] | None:
-        """A copy of an event whose id the cluster has rejected, if a deleted event has that id, such as one
-        in a stream with a misread name. Without `--undelete`, that raises `StreamMismatch`. The list is
-        empty if an earlier copy was deleted, and stays so."""
+        """What to append after the cluster has rejected an event's id as used; None unless a deleted event
+        has that id.
+
+        That deleted event can be in another stream, such as one whose name was misread. The result is a
+        copy, or empty if an earlier copy stays deleted. Raises `StreamMismatch` if a first copy would need
+        `--undelete`.
+        """
         stream = incoming.stream
         if incoming.copy_id or not await self._destination.is_deleted_id(stream, incoming.event.id):
             return None
@@ -391,7 +413,8 @@ class DeletedEvents:
         return [first]
 
     async def _verified(self, incoming: Stored, state: DeletionState) -> Stored:
-        """What may come back of a deleted event. Raises `StreamMismatch` if that is unknown."""
+        """The event to undelete, without its data if it was erased. Raises `StreamMismatch` if it only may
+        have been erased."""
         if self._is_erased(incoming, state):
             return incoming.erased()
         if self._unverified or incoming == incoming.erased():
@@ -413,6 +436,8 @@ class DeletedEvents:
         return erased.blanks_all(1, state.first_version - 1)
 
     async def _copy_or_skip(self, incoming: Stored, state: DeletionState) -> Stored | None:
+        """The copy of a deleted event for `--undelete`. Otherwise count the event as skipped, and return
+        None."""
         stream = incoming.stream
         if self._undeletes(stream) and not state.forever:
             return _copy(await self._verified(incoming, state), state)
@@ -427,18 +452,18 @@ class DeletedEvents:
 
 
 def _copy(incoming: Stored, state: DeletionState) -> Stored:
-    # An earlier copy may be deleted too, and its id would count as a retry.
+    # The id ends in the stream's first version, so that it differs from that of an earlier, deleted copy.
     generation = (state.first_version % (1 << 48)).to_bytes(16 - COPY_KEY_BYTES)
     return incoming._replace(copy_id=copy_key(incoming.stream, incoming.event.id) + generation)
 
 
 def is_copy(event: Event, incoming: Stored) -> bool:
-    """Whether `--undelete` has stored this event for that one."""
+    """Whether `event` is an undeleted copy of `incoming`."""
     return event.id[6] >> 4 == 8 and event.id.startswith(copy_key(event.stream, incoming.event.id))
 
 
 def _digest(event: Event | NewEvent, labels: Sequence[str]) -> int | None:
-    """None if the event may be erased, so that its content cannot be compared."""
+    """A hash of the event's content; None if it has no data, and so may be erased."""
     return content_digest(event, labels) if event.data else None
 
 

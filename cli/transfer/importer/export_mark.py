@@ -1,4 +1,4 @@
-"""The mark in which a cluster records how far an export is imported (`importing`)."""
+"""The mark in which a cluster records how far an export is imported (rule 136)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from allsource.storage.model.history import continuations_of
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.reads.subscriptions import EventSource
 
-_SIZES = 1 << 44
+_OFFSET_LIMIT = 1 << 44
 
 
 class Section(NamedTuple):
@@ -28,9 +28,13 @@ class Section(NamedTuple):
         return cls(size, int.from_bytes(blake2b(line, digest_size=7).digest()))
 
 
-async def _recoveries(client: Client, partitions: int) -> str:
-    """A digest of the forced recoveries, or empty. Each may have lost events that a mark in another
-    partition covers. A restore gives all partitions one history, and takes the mark back too."""
+async def _recovery_suffix(client: Client, partitions: int) -> str:
+    """A suffix for the mark's name that changes with each forced recovery; empty if there was none.
+
+    A recovery may lose imported events in one partition while the mark survives in another, so the import
+    must start over. A restore needs no new name, because it rewinds the mark too. A restore forks every
+    partition, so the histories that only some partitions have are those of recoveries.
+    """
     sources = (EventSource("partition", partition) for partition in range(partitions))
     lineages = await asyncio.gather(*map(client._feed.lineage, sources))
     histories = [{fork.history for fork in continuations_of(each)} for each in lineages]
@@ -47,18 +51,19 @@ class ExportMark:
         self._name = f"import:{export}"
         self._partition = partition_of(self._name, partitions)
         self._partitions = partitions
-        self._times = 0
+        self._restarts = 0
+        """How often `--again` has restarted the import from the beginning."""
 
     async def read(self, *, again: bool) -> Section | None:
         """The last imported section; None to start from the beginning. Call it once, before `move`."""
-        self._name += await _recoveries(self._client, self._partitions)
+        self._name += await _recovery_suffix(self._client, self._partitions)
         mark = await self._client.read_mark(self._partition, self._name)
-        self._times, size = divmod(mark.generation, _SIZES)
+        self._restarts, size = divmod(mark.generation, _OFFSET_LIMIT)
         if again:
-            self._times += 1
+            self._restarts += 1
         return Section(size, mark.position) if size and not again else None
 
     async def move(self, section: Section) -> None:
-        generation = self._times * _SIZES + section.size
+        generation = self._restarts * _OFFSET_LIMIT + section.size
         with suppress(MarkRefused):  # another import is further ahead
             await self._client.move_marks(self._partition, [Mark(self._name, section.check, generation)])

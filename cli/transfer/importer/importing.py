@@ -1,22 +1,19 @@
 """One run of `import`: checks the input, stores it, and records the progress (rule 136).
 
-The cluster records the progress in a mark named after the export's id. The mark moves to the end of a
-section once all earlier events are stored. An import can therefore resume from any machine, and a
-re-created cluster starts from the beginning.
+1. **Check.** A file is read once without writing (`_check_first`). Of a pipe, only the beginning is
+   checked. With `--sort`, the whole input is sorted first.
+2. **Read.** The input is divided into `InputPart` buffers: one for any leading rows, and one for each
+   export. Rows that the check has cached are not parsed again.
+3. **Store.** The buffer is written after each block of text. An export that gets new times is instead
+   queued until it ends, and then stored in causal order (rule 135).
+4. **Set the timers** of each export, after its events.
 
-Two files can have the same id but different content, if one was copied or truncated by a power cut and both
-were continued. The mark therefore also stores a checksum of the section's last line.
+When all events of an export's section are stored, a mark moves to the section's end. A later import skips
+the lines before the mark, except in streams from which the cluster has since deleted events. The mark
+includes a checksum, because two copies of an export can be continued differently.
 
-The cluster may have deleted events since they were imported. The lines of streams that have lost events
-are therefore checked again.
-
-Other input, and an export that was filtered or whose keys were reordered, has no such mark. Every event is
-then checked against its stream.
-
-In an export of whole streams, a gap in a stream's versions means that the earlier versions were deleted,
-unless somebody removed lines. What follows a gap is stored only when the section's end has confirmed that.
-
-An export that gets new times waits in a `CausalOrder` until it has ended, so its mark moves only then.
+Rows, and exports that another program has rewritten, have no mark. Each of their events is compared with
+its stream.
 """
 
 from __future__ import annotations
@@ -76,11 +73,14 @@ from allsource.storage.model.partition import is_reserved
 from allsource.storage.model.printable import pluralize
 
 _HELD_BYTES_MAX = 1 << 30
-"""The limit for the lines after a gap that wait for a section end. No section is that large."""
+"""Lines after a gap in a stream's versions are buffered until their section ends. This limit exceeds any
+real section."""
 _PAUSE_S = 1.0
 """If a pipe is silent for this long after a finished export, the export is stored. More runs may follow."""
 _READ_AGAIN = (b'{"deletion":', b'{"deleted_events":', *TIMER_LINES)
+"""How the lines begin that are applied again, even before the mark."""
 _MANY_TIMES = 20_000
+"""With more distinct timestamps, causal order is slow enough for a warning."""
 _EVENTS_ONLY = (
     "--undelete brings back no timers. To set one again, run `allsource append STREAM --no-event --timer"
     " JSON`, with the object under `timer` in its line of the input, but without `stream` and the event's"
@@ -117,9 +117,9 @@ class Import:
         **storing: Unpack[_StoringOptions],
     ) -> None:
         self.progress = ProgressLine("imported")
-        self._waiting = ProgressLine("read", "records")
-        """For the input that is sorted or put in causal order before it is stored."""
-        self._expected = 0
+        self._read_progress = ProgressLine("read", "records")
+        """The progress line while input is only collected, for sorting or for causal order."""
+        self._expected_events = 0
         """How many events the import will have handled at its end; 0 if that is unknown."""
         self._storing_options = storing
         self._again = again
@@ -127,12 +127,12 @@ class Import:
         self._undelete = undelete
         self._skip_deleted = skip_deleted
         self._skip_timers = skip_timers
-        self._is_own = False
+        self._is_own_export = False
         """Whether the current export comes from this cluster, whose timers are newer than its lines."""
         self._reading = reading or Reading()
-        self._orders = not (keep_times or unordered)
+        self._orders_causally = not (keep_times or unordered)
         self._reader = self._reading.reader(
-            warn, keep_times=keep_times, new_times=new_times, dates_exports=self._orders
+            warn, keep_times=keep_times, new_times=new_times, dates_exports=self._orders_causally
         )
         self._keep_times = keep_times
         self._new_times = new_times
@@ -143,8 +143,9 @@ class Import:
         self._check: InputCheck | None = None
         self._sorted = SortedInput(self._reader, partial=partial) if sort else None
         self._uses_marks = not (partial or keep_times or sort or undelete)
-        """Moving a mark gives its partition the current time, and says that the deletions are applied.
-        A sorted export has other sections than its file."""
+        """Whether the progress is recorded. A move of the mark would advance its partition's time
+        (`keep_times`), and claim that the deletions are applied (`undelete`). Partial or sorted input lacks
+        the export's sections."""
         self._completeness = Completeness()
         self._later = LaterLines(notes_events=undelete)
         self._part: InputPart | None = None
@@ -154,10 +155,10 @@ class Import:
         )
         self._last_line = 0
         self._skipped_text: list[str] = []
-        """The warnings of the passes that check a file."""
+        """The warnings about text that the check has ignored, such as titles above a CSV header."""
         self._was_empty = False
         self._shared: Set[str] = frozenset()
-        """See `StoredRows.shared`."""
+        """The streams that already have rows of another input."""
 
     @property
     def has_begun(self) -> bool:
@@ -165,7 +166,7 @@ class Import:
         return bool(self.progress.events or any(storing.removed_from for storing in self._storings))
 
     def close(self) -> None:
-        self._waiting.end()
+        self._read_progress.end()
         self.progress.end()
         self._rows.discard()
         if self._check is not None:
@@ -188,13 +189,14 @@ class Import:
                 raise InvalidRequest(f"{error.message}. {advice(can_sort=can_sort)}") from None
 
     async def _can_sort(self, client: Client) -> bool:
+        """Whether to recommend `--sort` for times that are out of order."""
         if self._check is not None:
             return self._check.can_sort
         return not any((await newest_of(await _destination(client))).times_us)
 
     async def _check_first(self, client: Client, batches: Batches, share: Callable[[int], float]) -> bool:
-        """Read the whole input without storing it. `share` says how much of it a number of records is.
-        Returns whether the check has kept all of it in `_rows`."""
+        """Check the whole input without storing it. `share` converts a number of records to a fraction of
+        the input. Returns whether all of it is now cached in `_rows`."""
         destination, warnings = await _destination(client), list[str]()
         newest, is_sorted = await newest_of(destination), self._sorted is not None
         self._was_empty = newest.is_unused
@@ -216,9 +218,9 @@ class Import:
         check.check_version_field()
         for warning in await check.end(destination, batches):
             warn(warning)
-        self._shared, self._expected = check.stored.shared, 0 if check.is_done else check.events
-        if check.is_done and not self._orders:  # the export is stored while it is read
-            self._expected = await self._look_ahead(batches())
+        self._shared, self._expected_events = check.stored.shared, 0 if check.is_done else check.events
+        if check.is_done and not self._orders_causally:  # the export is stored while it is read
+            self._expected_events = await self._look_ahead(batches())
         if self._rows.first is not None:
             self._reader.repeated = reader.repeated
             for warning in dict.fromkeys(self._skipped_text + warnings):
@@ -242,7 +244,8 @@ class Import:
             progress.end()
 
     async def _look_ahead(self, batches: Iterable[Iterable[Record]]) -> int:
-        """Returns the number of records."""
+        """Show the records to `_later`, which notes the erasures of earlier events. Returns their
+        number."""
         count = 0
         with suppress(InvalidRequest):  # the import stops when it reaches that line
             for batch in batches:
@@ -251,6 +254,7 @@ class Import:
         return count
 
     def _batches(self, file: BufferedReader, start: int, bytes_max: int) -> Iterator[Iterable[Record]]:
+        """Read the file's records from the offset `start`."""
         file.seek(start)
         splitter = Splitter(bytes_max)
         texts = self._reading.texts(file, bytes_max, self._skipped_text.append)
@@ -261,24 +265,25 @@ class Import:
         yield splitter.feed(b"", last=True)
 
     async def _import(self, client: Client, file: BufferedReader) -> None:
+        """Run the steps that the module's docstring lists."""
         bytes_max = text_bytes_max(await limits_of(client))
-        is_checked = is_blank = False
+        is_cached = is_blank = False
         if self._sorted is None and _is_regular(file):
             start = file.tell()
             batches = functools.partial(self._batches, file, start, bytes_max)
             self._reader.beginning = lambda: chain.from_iterable(batches())
-            is_checked = await self._check_first(client, batches, lambda _: _share_of(file) or 0)
+            is_cached = await self._check_first(client, batches, lambda _: _share_of(file) or 0)
             file.seek(start)
-        if not is_checked:
+        if not is_cached:
             is_blank = await self._read_all(client, file, bytes_max)
         if (ordered := self._sorted) is not None:
-            self._waiting.end()
-            is_checked = await self._check_first(
+            self._read_progress.end()
+            is_cached = await self._check_first(
                 client, ordered.batches, lambda n: n / max(1, ordered.count)
             )
-            for records in () if is_checked else ordered.batches():
-                await self._take(client, records)
-        if is_checked:
+            for records in () if is_cached else ordered.batches():
+                await self._parse_and_store(client, records)
+        if is_cached:
             await self._store_checked(client)
         if problem := self._reader.schema_versions.problem:  # a file was checked for that
             warn(problem)
@@ -287,11 +292,12 @@ class Import:
         await self._store_rest()
         await self._store_in_order()
         if timers := self._sorted or self._part:
-            await self._set_timers(client, timers.timers, self._completeness.events, self._is_own)
+            await self._set_timers(client, timers.timers, self._completeness.events, self._is_own_export)
 
     async def _store_checked(self, client: Client) -> None:
+        """Store the rows that the check has cached."""
         assert self._rows.first is not None
-        self._part = part = await self._begin(client, self._rows.first)
+        self._part = part = await self._begin_part(client, self._rows.first)
         if self._rows.has_own_ids:
             part.storing.expect_own_ids()
         if self._precautions.is_due:
@@ -315,7 +321,7 @@ class Import:
         self._reader.beginning = lambda: Splitter(bytes_max).feed(source.first_text)
         if self._sorted is None and not _is_regular(file):
             await self._begin_pipe(client, HeldPipe(source, readable, bytes_max), splitter)
-        while (text := _taken(source, splitter)) is not None:
+        while (text := _next_text(source, splitter)) is not None:
             if text:
                 share = _share_of(file)  # the source reads on while this text is handled
                 await self._receive(client, self._records(splitter, text))
@@ -327,12 +333,14 @@ class Import:
 
     def _show_waiting(self, share: float | None) -> None:
         if self._sorted is not None or (self._part is not None and self._part.order is not None):
-            self._waiting.events = self._sorted.count if self._sorted else self._completeness.events
-            self._waiting.passed(0, share)
+            self._read_progress.events = self._sorted.count if self._sorted else self._completeness.events
+            self._read_progress.passed(0, share)
 
     def _show_stored(self) -> None:
         self.progress.events = sum(each.new + each.known + each.undeleted_count for each in self._storings)
-        self.progress.passed(0, self.report.handled / self._expected if self._expected else None)
+        self.progress.passed(
+            0, self.report.handled / self._expected_events if self._expected_events else None
+        )
 
     async def _begin_pipe(self, client: Client, held: HeldPipe, splitter: Splitter) -> None:
         """Check and store the beginning of a pipe. That text has left the pipe, so the first signal ends
@@ -351,9 +359,12 @@ class Import:
         beginning.result()
 
     async def _store_held(self, client: Client, held: HeldPipe, splitter: Splitter) -> None:
+        """Buffer the beginning of a pipe, check it against the cluster, and store it."""
         destination = await _destination(client)
         is_used = not (await newest_of(destination)).is_unused
-        if self._orders and not is_used:
+        # An empty cluster has no rows to compare, and causal order sees an export's erasures in time
+        # anyway.
+        if self._orders_causally and not is_used:
             return
         check = InputCheck(
             self._reading.reader(),
@@ -363,7 +374,7 @@ class Import:
             partitions=destination.partitions,
             is_partial=True,
         )
-        await held.fill(holds_rows=is_used, holds_export=not self._orders)
+        await held.fill(holds_rows=is_used, holds_export=not self._orders_causally)
         if is_used:
             for warning in await held.check(check, destination):
                 warn(warning)
@@ -375,6 +386,7 @@ class Import:
             self._precautions.end_of_checked_text()
 
     async def _wait_for(self, readable: asyncio.Event) -> None:
+        """Wait for more input. If the pipe pauses after a finished export, store that export meanwhile."""
         if self._part is not None and self._part.is_finished:
             try:
                 await asyncio.wait_for(readable.wait(), _PAUSE_S)
@@ -390,7 +402,7 @@ class Import:
             self.report.skipped_timers += count
         else:
             self.report.timers.append(timers)
-            is_unordered = not (self._orders or self._keep_times)
+            is_unordered = not (self._orders_causally or self._keep_times)
             await timers.store(client, keep_times=self._keep_times, is_unordered=is_unordered)
             for storing in self._storings:
                 await storing.removing.record_spared(timers.streams())
@@ -406,10 +418,11 @@ class Import:
                 warn(_EVENTS_ONLY)
 
     def _check_end(self, *, is_blank: bool) -> None:
+        """Raise `InvalidRequest` if the input is empty or cut off."""
         if is_blank:
             raise InvalidRequest("the input is empty; if that is expected, pass --partial")
         if self._part is not None and self._part.imported is not None:
-            raise _other_text(self._last_line)
+            raise _differs_from_imported(self._last_line)
         try:
             self._completeness.end()
         except InvalidRequest as error:
@@ -418,13 +431,15 @@ class Import:
             note("allsource: the export has no events")
 
     def _records(self, splitter: Splitter, text: bytes) -> Iterator[Record]:
-        """Yield the records of a text, except the event lines that can be read together."""
+        """Yield the records of a text, except the runs of event lines that `_buffer_event_lines`
+        accepts."""
         for number, piece in enumerate(EVENT_LINES.split(text)):
-            if not (number % 2 and self._read_together(splitter, piece)):
+            if not (number % 2 and self._buffer_event_lines(splitter, piece)):
                 yield from splitter.feed(piece)
 
-    def _read_together(self, splitter: Splitter, lines: bytes) -> bool:
-        """Add these lines to what is to be stored, if they are plain event lines of an export."""
+    def _buffer_event_lines(self, splitter: Splitter, lines: bytes) -> bool:
+        """The fast path: parse and buffer many event lines of an export at once. Returns False if they must
+        be read one by one."""
         part = self._part
         if part is None or part.header is None or part.imported is not None or not splitter.can_skip(lines):
             return False
@@ -441,31 +456,34 @@ class Import:
         return True
 
     async def _receive(self, client: Client, records: Iterator[Record]) -> None:
+        """Store the records, or collect them for `--sort`."""
         if self._sorted is None:
-            await self._take(client, records)
+            await self._parse_and_store(client, records)
         else:
             self._sorted.add(self._later.noting(records))
 
-    async def _take(self, client: Client, records: Iterable[Record]) -> None:
+    async def _parse_and_store(self, client: Client, records: Iterable[Record]) -> None:
+        """Buffer the records, and then store the buffer. An export's header ends the current part and
+        begins the next."""
         try:
             for record in self._later.noting(records):
                 self._last_line = record.place.line
                 if self._part is not None and self._part.imported is not None:
-                    self._pass_over(record, self._part, self._part.imported)
+                    self._skip_imported(record, self._part, self._part.imported)
                     continue
                 fields = fields_of(record)
                 if self._part is None or "allsource_export" in fields:
                     await self._store_rest()
                     if self._completeness.is_whole:
                         await self._store_in_order()
-                    ended, events, was_own = self._part, self._completeness.events, self._is_own
-                    self._part = await self._begin(client, record)
+                    ended, events, was_own = self._part, self._completeness.events, self._is_own_export
+                    self._part = await self._begin_part(client, record)
                     if ended is not None:
                         if ended.order is not None:
                             ended.order.close()
                         await self._set_timers(client, ended.timers, events, was_own)
                 if "allsource_export" not in fields:
-                    self._read(record, fields, self._part)
+                    self._buffer_record(record, fields, self._part)
                     if self._precautions.is_due:
                         await self._record_options(client, self._part)
                 elif self._part.header is None:
@@ -476,6 +494,7 @@ class Import:
         await self._store()
 
     async def _record_options(self, client: Client, part: InputPart) -> None:
+        """Before the first write, record this import's options in the cluster (rule 140)."""
         try:
             is_resumed = bool(part.storing.deleted.imported_lines)
             await self._precautions.record(await _destination(client), is_resumed=is_resumed)
@@ -483,7 +502,9 @@ class Import:
             part.items = []  # the first row may be stored under another id too
             raise
 
-    async def _begin(self, client: Client, record: Record) -> InputPart:
+    async def _begin_part(self, client: Client, record: Record) -> InputPart:
+        """Set up the part that begins with this record, a header or a first row, and read an export's
+        mark."""
         try:
             header = header_in(record.text)
             if header is not None and self._reading.has_version:
@@ -517,7 +538,7 @@ class Import:
         storing.deleted.by_field = header is None and self._reading.id_field is not None
         if self._check is not None:
             storing.unindexed |= self._check.unindexed
-        self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))
+        self._is_own_export = header is not None and is_export_of(header, view.get("founding_id", ""))
         timers = InputTimers(header, partial=self._partial)
         has_all = header.selects if header is not None and not self._partial else lambda _: False
         streams = InputStreams(has_all, keeps_all=storing.renumbers, undelete=self._undelete)
@@ -530,12 +551,12 @@ class Import:
                 await asyncio.gather(*map(storing.deleted.load, range(partitions)))
             ):
                 part.mark = part.imported = None  # any stream may have lost events
-        if header is not None and self._orders:
+        if header is not None and self._orders_causally:
             part.order = CausalOrder(header.partitions, partitions)
         return part
 
-    def _read(self, record: Record, fields: Fields, part: InputPart) -> None:
-        """Add an event, a deletion or a section end to what is to be stored."""
+    def _buffer_record(self, record: Record, fields: Fields, part: InputPart) -> None:
+        """Add an event, a deletion, a timer or a section end to the part."""
         part.size += len(record.text) + 1
         try:
             if "cursor" in fields and (end := section_end_in(record.text)):
@@ -565,8 +586,9 @@ class Import:
                 part.storing.expect_own_ids()
             self._precautions.note(event, self._completeness.events, self._reader, record, fields)
 
-    def _pass_over(self, record: Record, part: InputPart, imported: Section) -> None:
-        """Skip a line that was imported earlier, unless its stream has lost events."""
+    def _skip_imported(self, record: Record, part: InputPart, imported: Section) -> None:
+        """Skip an event before the mark, unless its stream has deleted events. On reaching the mark, check
+        that this file matches the one that was imported."""
         deleted = part.storing.deleted
         deleted.imported_lines = record.place.line
         key = event_key_in(record.text)
@@ -577,7 +599,7 @@ class Import:
             part.passed += 1
             self._completeness.event()
         elif key or record.text.startswith(_READ_AGAIN):
-            self._read(record, fields_of(record), part)
+            self._buffer_record(record, fields_of(record), part)
         else:
             part.size += len(record.text) + 1
             if end is not None and self._completeness.agrees_with(end):
@@ -586,13 +608,14 @@ class Import:
             return
         is_same = Section.ending(part.size, record.text) == imported
         if end is None or not is_same or not self._completeness.agrees_with(end):
-            raise _other_text(record.place.line)
+            raise _differs_from_imported(record.place.line)
         self._completeness.section_end(end)
         self.report.passed += part.passed
         part.imported = None
 
     async def _store(self) -> None:
-        """Store what was read and is not held back, and then move the mark."""
+        """Store the buffer up to its first unconfirmed gap, and move the mark. For causal order, only queue
+        the items."""
         if (part := self._part) is None:
             return
         ready = len(part.items) if part.held_from is None else part.held_from
@@ -625,8 +648,8 @@ class Import:
                 f"storing up to {part.order.times:,} appends one after the other, to keep causes before"
                 " their effects. If no reader needs that order, --unordered is much faster"
             )
-        self._waiting.end()
-        self._expected = self.report.handled + part.order.events
+        self._read_progress.end()
+        self._expected_events = self.report.handled + part.order.events
         part.storing.unindexed |= part.order.reused.take()
         for steps in part.order.batches():
             # An earlier run that has stored the last event has stored its causes too.
@@ -645,6 +668,8 @@ class Import:
             self._show_stored()
 
     async def _move_mark(self, part: InputPart, ended: Section | None) -> None:
+        """Record that a section is imported, unless it has deleted events that the next import must report
+        again."""
         if part.mark and ended and (self._skip_deleted or not part.storing.deleted.missing):
             await part.mark.move(ended)
 
@@ -663,14 +688,14 @@ def _share_of(file: BufferedReader) -> float | None:
     return os.lseek(file.fileno(), 0, os.SEEK_CUR) / size if size and _is_regular(file) else None
 
 
-def _taken(source: ReadAhead, splitter: Splitter) -> bytes | None:
+def _next_text(source: ReadAhead, splitter: Splitter) -> bytes | None:
     try:
         return source.take()
     except InvalidRequest as error:
         raise InvalidRequest(f"line {splitter.line}: {error.message}") from None
 
 
-def _other_text(line: int) -> InvalidRequest:
+def _differs_from_imported(line: int) -> InvalidRequest:
     return InvalidRequest(
         f"line {line}: this file does not match what was already imported from the same export: it is cut"
         " off, edited or an older copy, or it was continued separately. Pass --again to check every event"

@@ -27,14 +27,18 @@ class InputPart:
 
     header: Header | None
     storing: Storing
+    """Writes the items to the cluster."""
     streams: InputStreams
+    """Remembers event ids for the deletions that follow them."""
     whole: bool
     """Whether the export has whole streams, so that a gap in the versions implies a truncation."""
     timers: InputTimers
     order: CausalOrder | None = None
+    """The queue that sorts the items by their original times, if they get new times (rule 135)."""
     is_finished: bool = False
     """Whether a run of `export` has ended since the last event."""
     mark: ExportMark | None = None
+    """Records the progress in the cluster, if this export can be resumed (rule 136)."""
     imported: Section | None = None
     """The last section that an earlier import stored. None once the reader is past that section."""
     passed: int = 0
@@ -51,7 +55,8 @@ class InputPart:
     """The value of `size` when that gap was read."""
 
     def add(self, item: Stored) -> None:
-        """Add an event, after the truncation that a gap before it implies."""
+        """Buffer an event. If versions are missing before it, first buffer the truncation that they
+        imply."""
         self.is_finished = False
         if self.whole and self.streams.skips(item.stream, item.version):
             if self.held_from is None:
@@ -69,7 +74,8 @@ class InputPart:
         self.timers.section_end(end)
 
     def add_deletion(self, line: Removal | DeletedLine) -> None:
-        """Add a deletion. Deleted events wait for the gap or the deletion that covers them."""
+        """Buffer a deletion. A line with the ids of deleted events is instead kept for the truncation or
+        deletion that covers them."""
         if isinstance(line, Removal):
             self.items.append(self.streams.remove(line))
         else:

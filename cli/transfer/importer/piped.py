@@ -1,7 +1,10 @@
-"""Holds the beginning of a pipe in memory, so that `import` can check its derived ids and see its erasures.
+"""Buffers the beginning of a pipe, so that `import` can read it twice like a file.
 
-A pipe may never end, so the wait is bounded. Its text may exist nowhere else, so only an event that would
-be stored twice rejects it: any other fault stops the import at its line, as if nothing had been held.
+The first pass looks for rows that are stored under other ids (rule 140), and for lines that erase earlier
+events. A pipe may never end, so the buffer is limited in time and size.
+
+Text from a pipe may exist nowhere else, so the check rejects it only if an event would be stored twice.
+After any other fault, the import still stores the lines before the faulty one.
 """
 
 from __future__ import annotations
@@ -19,18 +22,21 @@ from allsource.cli.transfer.inputs.source import ReadAhead
 from allsource.client import InvalidRequest
 
 PAUSE_S = 1.0
+"""Buffering ends when the pipe is silent for this long."""
 HOLD_S = 10.0
+"""It also ends this long after the first text."""
 HELD_BYTES_MAX = 128 << 20
 _EXPORT = b'{"allsource_export"'
 
 
 class HeldPipe:
-    """Reads from `source`, whose thread sets `readable`. `bytes_max` is the limit of one record."""
+    """The buffer. It reads from `source`, whose thread sets `readable`. `bytes_max` is the size limit of
+    one record."""
 
     def __init__(self, source: ReadAhead, readable: asyncio.Event, bytes_max: int) -> None:
         self._source, self._readable, self._bytes_max = source, readable, bytes_max
         self.texts: list[bytes] = []
-        """What is held."""
+        """The buffered blocks."""
         self.has_ended = self._is_stopped = False
 
     def stop(self) -> None:
@@ -39,23 +45,24 @@ class HeldPipe:
         self._readable.set()
 
     async def fill(self, *, holds_rows: bool, holds_export: bool) -> None:
-        """Hold the text until the pipe ends or pauses, or a limit is reached. Input of a kind that is not
-        to be held ends the wait at once."""
-        ends, size, holds = 0.0, 0, holds_rows
+        """Buffer text until the pipe ends or pauses, or a limit is reached. `holds_rows` and `holds_export`
+        say whether rows and exports need buffering. If the input does not, this returns after its first
+        block."""
+        deadline, size, needs_buffer = 0.0, 0, holds_rows
         with suppress(TimeoutError, InvalidRequest):  # the source raises its error again after the text
-            while not ends or (time.monotonic() < ends and size < HELD_BYTES_MAX):
+            while not deadline or (time.monotonic() < deadline and size < HELD_BYTES_MAX):
                 self._readable.clear()
                 if (text := self._source.take()) is None:
                     self.has_ended = True
                     return
                 if text:
                     self.texts.append(text)
-                    ends, size = ends or time.monotonic() + HOLD_S, size + len(text)
-                    holds = holds_export if text.startswith(_EXPORT) else holds
-                if self._is_stopped or (text and not holds):
+                    deadline, size = deadline or time.monotonic() + HOLD_S, size + len(text)
+                    needs_buffer = holds_export if text.startswith(_EXPORT) else needs_buffer
+                if self._is_stopped or (text and not needs_buffer):
                     return
                 if not text:
-                    await asyncio.wait_for(self._readable.wait(), PAUSE_S if ends else None)
+                    await asyncio.wait_for(self._readable.wait(), PAUSE_S if deadline else None)
 
     async def check(self, check: InputCheck, destination: Destination) -> list[str]:
         """Raise `InvalidRequest` if the cluster has a held event under another id. Returns warnings."""

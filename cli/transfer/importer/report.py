@@ -10,7 +10,8 @@ from allsource.storage.model.printable import pluralize
 
 
 class ImportReport:
-    """Adds up the counts of an import, which appends one of the `storings` for each export."""
+    """Adds up the counts of an import. `storings` is the import's own list, which grows by one `Storing`
+    for each export."""
 
     def __init__(
         self, storings: list[Storing], reader: EventReader, *, undelete: bool, new_events: bool
@@ -91,7 +92,8 @@ class ImportReport:
             )
 
     def _warn_of_overlap(self) -> None:
-        """Nothing shows whether rows without a known id repeat those of another input."""
+        """Warn if rows were added to streams that have rows of another input, and no id could show whether
+        the inputs overlap."""
         for storing in () if self._new_events else self._storings:
             if storing.joined_without_id:
                 count, why = storing.joined_without_id, "without an id"
@@ -107,6 +109,7 @@ class ImportReport:
             )
 
     def _warn_of_ids(self) -> None:
+        """Warn if ids that were to be kept (rule 137) will expire."""
         if count := sum(storing.not_kept for storing in self._storings):
             warn(
                 f"an id occurs twice in a partition, so the store cannot keep the ids of"

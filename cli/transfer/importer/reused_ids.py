@@ -1,8 +1,8 @@
 """Finds the ids that an input has more than once in a partition.
 
-A cluster indexes only the first id of each part, so a source can have an id twice. An import that indexed
-both events could not store the later one. As in the source, all but one of them must therefore follow
-another event in its part. The ids wait in a temporary SQLite database.
+A cluster indexes only the first id of each part, so it does not notice if an event inside a part reuses an
+id. An import usually begins a part with each event, and the second use would then be rejected. So of the
+events with one id, only one may begin a part. A temporary SQLite database holds the ids.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ WHERE id IN (SELECT id FROM ids GROUP BY id HAVING count(*) > 1) ORDER BY rowid"
 
 
 class ReusedIds:
-    """For a cluster with this number of `partitions`. Its methods raise `InvalidRequest` if the temporary
-    file fails."""
+    """Collects the ids of an input, for a cluster with this number of `partitions`. Its methods raise
+    `InvalidRequest` if the temporary file fails."""
 
     def __init__(self, partitions: int) -> None:
         self._partitions = partitions
@@ -36,6 +36,7 @@ class ReusedIds:
         """Take the next events of one export or other input, with their original times."""
         for each in events:
             key = each.event.id + partition_of(each.stream, self._partitions).to_bytes(2)
+            # `follows`: it has the stream and time of the previous event, so they may have shared a part.
             self._rows.append((key, self._previous == (each.stream, each.timestamp_us), *each.place))
             self._previous = each.stream, each.timestamp_us
         if len(self._rows) >= _BATCH:
@@ -47,8 +48,8 @@ class ReusedIds:
         self._rows.clear()
 
     def take(self) -> set[Place]:
-        """Forget the events, and return those that must not begin a part. Of the events with one id, that
-        leaves the last that has surely begun a part in the source."""
+        """Return the lines of the events that must not begin a part, and start over. For each reused id,
+        these are all its events except the last one that certainly began a part in the source."""
         self._write()
         reused: set[Place] = set()
         indexed: dict[bytes, Place] = {}

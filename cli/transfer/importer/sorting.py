@@ -22,7 +22,8 @@ BATCH_BYTES = 4 << 20
 _LAST = (1 << 63) - 1
 """The sort key of deletions."""
 _FIRST = -_LAST
-"""That of the lines of deleted events, which must precede the gaps that they fill."""
+"""The sort key of the lines with the ids of deleted events, which the import needs before it skips their
+versions."""
 
 
 class SortedInput:
@@ -35,7 +36,7 @@ class SortedInput:
         self._partial = partial
         self._completeness = Completeness()
         self.timers = InputTimers(None, partial=partial)
-        """They are not sorted, and are set after all events."""
+        """The input's timers. They are not sorted, because they are set after all events."""
         self._header: Record | None = None
         self._last: Place | None = None
         self._database = sqlite3.connect("")  # deleted when it is closed, or the process ends
@@ -97,6 +98,7 @@ class SortedInput:
             yield self._section(batch, events, deletions)
 
     def _section(self, batch: list[Record], events: int, deletions: int) -> list[Record]:
+        """The batch, followed by a section end with these counts if the input is an export."""
         if self._header is None or self._last is None:
             return batch
         end = SectionEnd(cursor="", count=events, deletions=deletions)

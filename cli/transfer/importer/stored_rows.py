@@ -1,4 +1,9 @@
-"""Compares the ids of an input's rows with those in their streams, before the first write."""
+"""Finds out, before an import's first write, which rows of the input their streams already have.
+
+A row is *passed* if it keeps its time, and its partition already has an event of that time or later. A
+passed row that its stream lacks is *late*. The cluster may reject it, because times never decrease in a
+partition.
+"""
 
 from __future__ import annotations
 
@@ -20,41 +25,41 @@ from allsource.storage.model.partition import partition_of
 
 _ID_BYTES = 16
 _PASSED = struct.Struct("<16s3q")
-"""An id, a time and a place."""
+"""A passed row: its id, its time, and the two numbers of its `Place` in the input."""
 
 
 class LateRow(NamedTuple):
-    """A stream's first missing row whose time its partition has reached."""
+    """The first late row of a stream."""
 
     place: Place
     time_us: int
     partition: int
     earliest_us: int
-    """The earliest time of all such rows of the stream."""
+    """The earliest time of the stream's late rows."""
     has_lost: bool
     """Whether the stream's first events are deleted."""
     may_be_lost: bool
-    """Whether the row may be one of those."""
+    """Whether the row may be missing only because it was deleted."""
 
 
 class StoredRows:
-    """Takes the rows with `add`. `read` then fills in the attributes. A stream is in none of them if it is
-    deleted forever, or the user may not read it: the cluster decides later."""
+    """Call `add` with each row, and then `read`, which fills in `complete`, `shared` and `late`. They omit
+    a stream that is deleted forever or that the user may not read; the append reports any error for it."""
 
     def __init__(self) -> None:
         self.complete: set[str] = set()
         """The streams that have all their rows."""
         self.shared: set[str] = set()
-        """The streams that lack a row, and have a row of another input. That is an event with a computed id
-        which this input lacks. It has one of the input's types, because a timer's event has such an id too.
-        """
+        """The streams that lack a row of this input, and seem to have a row of another: an event with a
+        derived id that this input lacks. A timer's event has a similar id, so only the input's types
+        count."""
         self.late: list[LateRow] = []
         self._ids: dict[str, bytearray] = {}
         self._passed: dict[str, bytearray] = {}
         self._types: set[str] = set()
 
     def add(self, item: Stored, *, is_passed: bool) -> None:
-        """`is_passed`: the row keeps its time, and its partition has reached that time."""
+        """Remember a row's id, and also its time and line if it is passed."""
         self._ids.setdefault(item.stream, bytearray()).extend(item.event.id)
         self._types.add(item.event.type)
         if is_passed:
@@ -65,6 +70,8 @@ class StoredRows:
         await for_each(list(self._ids), partial(self._read_stream, destination))
 
     async def _read_stream(self, destination: Destination, stream: str) -> None:
+        """Read a stream, and match its events with the rows by id, or by copy key if they were
+        undeleted."""
         ids, passed = set(_split(self._ids.pop(stream))), self._passed.pop(stream, b"")
         found, copied, is_shared = set[bytes](), set[bytes](), False
         with suppress(AccessDenied):
@@ -98,7 +105,8 @@ def _split(ids: bytearray) -> Iterator[bytes]:
 def _late_row(
     passed: bytes | bytearray, found: set[bytes], partition: int, *, has_lost: bool
 ) -> list[LateRow]:
-    """If the stream has lost events, the rows before a stored one count as those."""
+    """The stream's first late row, as a list of at most one. If the stream's first events are deleted
+    (`has_lost`), a missing row before a stored one counts as deleted and not as late."""
     rows = list(_PASSED.iter_unpack(passed))
     present = [at for at, row in enumerate(rows) if row[0] in found]
     start = max(present, default=0) if has_lost else 0

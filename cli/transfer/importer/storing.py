@@ -1,29 +1,23 @@
-"""Appends imported events to their streams in order, exactly once, and at their original versions.
+"""Appends imported events to their streams in order, exactly once, and at their original versions
+(rule 136).
 
-Each partition's appends are sequential; partitions run concurrently. History needs an append for each time,
-so it is sent in *chains* (rule 135): each append expects a version that only the one before it can create.
-No other writer can create it, because that write would give the partition a later time than the history
-has.
+Partitions are written concurrently, and the appends of each in sequence.
 
-An append has an expected version, so nothing is stored twice, however an earlier run batched the events.
-On a version conflict the stream is read, and events that already exist are skipped. If the stream has other
-events:
+**Conflicts.** Every append has expected versions. After a conflict, the stream is read, and the events that
+it already has are skipped. If it has other events, an export of whole streams raises `StreamMismatch`,
+unless `behind` is set. Any other input is appended after them.
 
-- in an export of whole streams, versions are known, so this raises `StreamMismatch` unless `behind` is set;
-- otherwise (`whole` is false: filtered by type or time), events are appended after the existing ones.
+**Busy streams.** After `_CONFLICTS_MAX` conflicts, an append is *contended*. Unless it must keep its
+versions, it stops expecting them, and relies on its indexed ids. Undeleted copies cannot do that, because
+two imports can give them different ids. Their append is halved and retried instead.
 
-In a stream that others write continuously, no expected version is ever met. After `_CONFLICTS_MAX`, an
-append that need not keep its versions therefore relies on its indexed ids alone (rule 136). Undeleted
-copies cannot, because two imports can give them different ids. Their append is halved, and waits for a
-pause.
+**Chains.** Events that keep their times need one append per time. For speed, several are in flight at once,
+each expecting a version that the previous one creates (rule 135). Another writer cannot stand in for that
+append: its write would advance the partition's time, and the old times would be rejected.
 
-The cluster indexes only the first id of each part of an append. An exported event whose id a handler may
-have derived therefore begins a part, so that the handler's append is still recognized as a retry. That is
-any id except those that allsource has generated, because a hash or a field of the handled event can look
-like a random id. So does each row without a version, because only its id shows that it was deleted.
-An event whose id another one has too may stay in the part before it (`reused_ids`).
-
-`deleted` sorts out the events that the cluster has deleted, and `deletions` applies those of the input.
+**Indexed ids.** Only the first id of a part is indexed, so most events get a part of their own. A handler's
+repeated append is then still recognized, and so is a deleted row. Events share a part if allsource has
+evidently generated their ids, or if an id occurs twice (`reused_ids`).
 """
 
 from __future__ import annotations
@@ -74,18 +68,19 @@ APPEND_BYTES_MAX = 1 << 20
 CHAIN_MAX = 256
 """How many appends of a partition can be in flight."""
 _CHAIN_S = 1.0
+"""How long to wait for the rest of a chain after its first append has returned."""
 PLACES_MAX = 100_000
 """How many streams' versions are cached. An evicted stream is read again."""
 PASSED_MAX = 1_000_000
-"""How many stored events are remembered that the search for other events has passed."""
+"""The size limit of `Storing._passed`."""
 _CONFLICTS_MAX = 3
-"""The first conflict only shows that the stream has events."""
+"""After this many conflicts, a stream counts as busy. The first one only shows that it has events."""
 _SILENT_CONFLICTS = 20
 _BUSY = "allsource: --undelete waits because stream {!r} keeps changing; pause its writers"
 _SHARED_BYTES = 7
 """The ids that allsource generates together are UUIDs of version 7 that share this many bytes."""
 _GENERATED_MIN = 8
-"""So many such ids in a row are not a coincidence, even if each is a hash with the same time before it."""
+"""This many consecutive ids with the same `_SHARED_BYTES` count as generated."""
 _NEW_ID = "Give this line a new id, and repeat the import"
 _REUSED_ID = (
     f"{_NEW_ID}. Or, if the source has deleted the other event and"
@@ -131,14 +126,16 @@ class _Link(NamedTuple):
 
 
 class _Existing(NamedTuple):
-    """A stream already has the first `there` of some events; the next belongs after version `place`."""
+    """The result of searching a stream for some events: it has the first `found_count`, and the next
+    belongs after `version`."""
 
-    there: int
-    place: int
+    found_count: int
+    version: int
 
 
 class Storing:
-    """Appends imported events, and applies imported deletions."""
+    """Appends imported events, and applies imported deletions. `whole` says that the input is an export of
+    whole streams. The other arguments are the options of `import`."""
 
     def __init__(
         self,
@@ -169,9 +166,9 @@ class Storing:
         self.shared: Container[str] = ()
         """The streams that have rows of another input."""
         self.joined = self.joined_without_id = 0
-        """How many new events went to those, and how many of these have a derived id."""
+        """How many new events went to `shared` streams, and how many of these have a derived id."""
         self.was_empty = False
-        """Whether the cluster has never had another event than these."""
+        """Whether the cluster had never had an event before this import."""
         self.on_progress: Callable[[], None] = lambda: None
         self.removed_from: set[str] = set()
         """The streams that the input's deletions have changed."""
@@ -197,10 +194,11 @@ class Storing:
         self._behind = behind
         self._index: Index = index
         self._places: OrderedDict[str, int] = OrderedDict()
-        """The version that each stream's next event follows, where the event's own version does not
-        tell."""
+        """By stream, the version after which its next event belongs. Unused if events keep their
+        versions."""
         self._passed: set[int] = set()
-        """Hashes of stored events that a search has passed, and that later searches may start after."""
+        """Hashes of the stored events that a search has read past without a match. If the input lists one
+        of them later, it is out of order."""
         self._reserved: dict[str, str] = {}
         self._latest: dict[int, Stored] = {}
         """By partition, the last event that brought its own time."""
@@ -216,8 +214,9 @@ class Storing:
         return sum(run.events for runs in self.undeleted.values() for run in runs)
 
     def expect_own_ids(self) -> None:
-        """The input has ids that are not derived. They are kept by default, unless versions identify its
-        events. A derived id is a hash of data, which must not outlast a deletion."""
+        """Note that the input has ids which are not derived. By default the cluster keeps those (rule 137),
+        unless versions identify the events. Derived ids are hashes of data, and should not outlast a
+        deletion."""
         self._destination.keeps_ids |= self._keeps_own_ids
 
     async def store(self, items: Iterable[Stored | Removal]) -> None:
@@ -231,7 +230,7 @@ class Storing:
             if item.timestamp_us and isinstance(item, Stored):
                 self._check_time(partition, item)
             elif item.timestamp_us and isinstance(item, Removal) and not item.is_inferred:
-                # The export read it after its last event, and the next run's events may be older.
+                # Date a deletion like the event before it. Its own time may be after the next run's events.
                 item = item._replace(timestamp_us=self._latest.get(partition, item).timestamp_us)
             by_partition.setdefault(partition, []).append(item)
         done = await asyncio.gather(
@@ -271,6 +270,7 @@ class Storing:
         return self._reserved[stream]
 
     async def _store_partition(self, partition: int, items: Sequence[Stored | Removal]) -> None:
+        """Store one partition's events and deletions in their order."""
         await self.deleted.load(partition)
         events: list[Stored] = []
         for item in items:
@@ -295,6 +295,8 @@ class Storing:
         await self.deleted.refresh(partition, [stream])
 
     async def _store_events(self, events: Sequence[Stored]) -> None:
+        """Store events of one partition, in chains where possible. The chains double in length while they
+        succeed."""
         appends = deque(appends_of(events, whole=self._whole, unindexed=self.unindexed))
         heads: dict[str, int] = {}
         """The versions at which this call has left streams."""
@@ -311,7 +313,7 @@ class Storing:
             left = await self.deleted.without_stored(appends.popleft())
             # A reserved stream refuses an append that expects version 0.
             if any(is_reserved(incoming.stream) or self._was_passed(incoming) for incoming in left):
-                left = await self._not_there(left)
+                left = await self._missing_events(left)
             if (done := await self._append(left)) and not done.duplicate and left[0].timestamp_us:
                 heads |= {stream: last_version for stream, _, last_version in done.streams}
             else:
@@ -319,7 +321,7 @@ class Storing:
             self.on_progress()
 
     def _chain(self, appends: Iterable[list[Stored]], heads: dict[str, int]) -> list[_Link]:
-        """The first of these appends, as far as each can succeed only if the one before it has."""
+        """The longest chain that begins these appends. `heads` has the known versions of streams."""
         links: list[_Link] = []
         versions, size = dict(heads), 0
         until_us = time.time_ns() // 1000 - CLOCK_TOLERANCE_US
@@ -338,21 +340,25 @@ class Storing:
             is_confirmed = knows_all or versions.keys() >= firsts.keys()
             parts = self._parts(events, self._index_for(events), places=versions)
             count = len(parts)
+            # A part without events makes this append depend on the previous one.
             if links and (previous := links[-1].events[0].stream) not in firsts:
                 parts.append((previous, [], versions[previous]))
             ends = {stream: versions[stream] for stream in firsts}
             links.append(_Link(events, self._request(parts, events), count, ends))
-            if not is_confirmed:  # that stream may have the version without this append
+            # A stream of unknown version might meet the next expectation even if this append fails.
+            if not is_confirmed:
                 break
         return links
 
     def _is_plainly_new(self, incoming: Stored) -> bool:
+        """Whether the event can be appended without reading its stream first."""
         return self.deleted.is_absent(incoming) and not (
             is_reserved(incoming.stream) or self._was_passed(incoming)
         )
 
     async def _append_chain(self, links: Sequence[_Link], heads: dict[str, int]) -> int:
-        """Returns how many of the first appends are stored."""
+        """Send a chain, and resend what was cancelled. Returns how many of its appends were stored before
+        the first unexpected result."""
         stored, is_resent = 0, False
         while stored < len(links):
             for done in await self._send_together([link.request for link in links[stored:]]):
@@ -374,8 +380,8 @@ class Storing:
         return stored
 
     async def _send_together(self, requests: Sequence[AppendRequest]) -> list[AppendResult | BaseException]:
-        """The outcomes. Those that do not follow the first one soon are cancelled: after a failover, the
-        client repeats each call at a random time, and only one of them is in its turn."""
+        """Send the requests concurrently, and return their outcomes. Calls that take `_CHAIN_S` longer than
+        the first are cancelled, because after a failover the client would retry them in random order."""
         calls = [asyncio.create_task(self._destination.append(request)) for request in requests]
         try:
             await asyncio.wait(calls[:1])
@@ -391,6 +397,7 @@ class Storing:
         return request._replace(timestamp_us=events[0].timestamp_us or None)
 
     def _index_for(self, events: Sequence[Stored]) -> Index:
+        """Which ids of this append to index."""
         if len({incoming.event.id for incoming in events}) < len(events):
             return "first"
         return "all" if self._destination.keeps_ids else self._index
@@ -409,8 +416,9 @@ class Storing:
             except (InvalidRequest, AccessDenied, StreamDeleted) as error:
                 events = await self._append_first_half(events, error)
             except (WrongExpectedVersion, EventIdConflict) as error:
-                events = await self._not_there(await self._sorted_again(events))
+                events = await self._missing_events(await self._filter_after_refresh(events))
                 was_deleted = error.details.get("expected") == "exists"  # and may be open again
+                # Retry if reading the streams has changed the request.
                 if was_deleted or self._parts(events, index, is_contended) != parts:
                     conflicts = 0 if was_deleted else conflicts + 1
                     events = await self._halve_copies(events, conflicts)
@@ -424,17 +432,20 @@ class Storing:
                         cause = EventIdConflict(f"{cause.message}. {advice}", **cause.details)
                     events = await self._append_first_half(events, cause)
             else:
+                # The known ids may be those of events that were deleted meanwhile.
                 if done.duplicate and any(
                     appended.stream in self.deleted.ends for appended in done.streams
                 ):
-                    left = await self._sorted_again(events)
+                    left = await self._filter_after_refresh(events)
                     if list(left) != list(events):
                         events = left
                         continue
                 if self._is_earlier_version(events[0], done):
                     raise at_line(events[0].place, StreamMismatch(_EARLIER_VERSION))
                 searched = (
-                    {each.stream: self._before(each) for each in events[::-1]} if is_contended else {}
+                    {each.stream: self._version_before(each) for each in events[::-1]}
+                    if is_contended
+                    else {}
                 )
                 self._count(events, done, len(parts))
                 if is_contended:
@@ -457,20 +468,20 @@ class Storing:
                 note(_BUSY.format(events[0].stream))
             return events
         await self._append(events[: (half := cuts[len(cuts) // 2])])
-        return await self._not_there(await self._sorted_again(events[half:]))
+        return await self._missing_events(await self._filter_after_refresh(events[half:]))
 
     async def _search_between(
         self, events: Sequence[Stored], searched: dict[str, int], done: AppendResult
     ) -> None:
-        """Read what others have stored between each stream's `searched` version and this append. That can
-        include events of the input. Raises `StreamMismatch`."""
+        """After a contended append, read what other writers have stored between each stream's `searched`
+        version and the append. Raises `StreamMismatch` if they have stored one of these events too."""
         places = {(each.stream, each.event.id): each.place for each in events}
         for stream, first_version, _ in done.streams:
             async for event in self._destination.events(stream, searched[stream] + 1, first_version - 1):
                 if place := places.get((stream, event.id)):
                     message = _STORED_TWICE.format(stream=stream, version=event.version)
                     raise at_line(place, StreamMismatch(message))
-                self._pass(event)
+                self._note_passed(event)
         await self.deleted.refresh(done.partition, list(searched))
 
     def _is_earlier_version(self, first: Stored, done: AppendResult) -> bool:
@@ -478,7 +489,9 @@ class Storing:
         keeps_versions = self._keeps_versions(first.stream)
         return done.duplicate and keeps_versions and done.streams[0].first_version < first.version
 
-    async def _sorted_again(self, events: Sequence[Stored]) -> Sequence[Stored]:
+    async def _filter_after_refresh(self, events: Sequence[Stored]) -> Sequence[Stored]:
+        """After a conflict, read the new deletion records, and apply `DeletedEvents.without_stored`
+        again."""
         partition = partition_of(events[0].stream, self._partitions)
         self.deleted.sorts_all = self.deleted.by_field  # until a conflict, no stream needs to be read
         await self.deleted.refresh(partition, [incoming.stream for incoming in events])
@@ -538,7 +551,7 @@ class Storing:
         places = {} if places is None else places
         for own in _runs(events, index, self.unindexed):
             stream, labels = own[0].stream, own[0].labels
-            before = places[stream] if stream in places else self._before(own[0])
+            before = places[stream] if stream in places else self._version_before(own[0])
             is_deleted = stream not in places and before == self.deleted.state_of(stream).deleted_at
             new = [
                 new_tuple(NewEvent, (incoming.copy_id, *incoming.event[1:]))
@@ -559,7 +572,7 @@ class Storing:
     def _keeps_versions(self, stream: str) -> bool:
         return self._whole and not self._behind and stream not in self.deleted.ends
 
-    def _before(self, first: Stored) -> int:
+    def _version_before(self, first: Stored) -> int:
         """The version that the stream should have before its next event is appended."""
         place = self.deleted.ends.get(first.stream, self._places.get(first.stream))
         if place is not None:
@@ -574,7 +587,7 @@ class Storing:
         if len(self._places) > PLACES_MAX:
             self._places.popitem(last=False)
 
-    async def _not_there(self, events: Sequence[Stored]) -> list[Stored]:
+    async def _missing_events(self, events: Sequence[Stored]) -> list[Stored]:
         """The events that their streams do not have yet. Raises `StreamMismatch`."""
         unsorted = [candidate for candidate in events if candidate.stream not in self.deleted.ends]
         in_order = await self._stored_in_order(unsorted) if unsorted else 0
@@ -613,7 +626,7 @@ class Storing:
         """How many of the first events the partition has in this order, as an earlier run leaves them.
         Reading the partition is far faster than reading many streams that share its log entries."""
         first = events[0]
-        existing, _ = await self._destination.read(first.stream, max(self._before(first), 0) + 1, 1)
+        existing, _ = await self._destination.read(first.stream, max(self._version_before(first), 0) + 1, 1)
         if not existing or existing[0].id != first.event.id:
             return 0
         partition, position, there, before = existing[0].partition, existing[0].position, 0, -1
@@ -629,14 +642,15 @@ class Storing:
                 position, before = page.next_from, there
                 for event in page.events:
                     if there < len(events) and self._is_stored_as(events[there], event):
-                        self._compare(events[there], event)
+                        self._note_edits(events[there], event)
                         self._remember(event.stream, event.version)
                         there += 1
                     elif there < len(events):
-                        self._pass(event)
+                        self._note_passed(event)
         return there
 
-    def _compare(self, incoming: Stored, event: Event) -> None:
+    def _note_edits(self, incoming: Stored, event: Event) -> None:
+        """Note for the report if a stored event differs from its line. Erased events are not compared."""
         new = incoming.event
         if event.erased or (not new.data and new.encoding != BINARY):  # that is erased too
             return
@@ -652,7 +666,7 @@ class Storing:
         elif version_in(new.metadata) != version_in(event.metadata):
             self.other_schema.add(incoming.place)
 
-    def _pass(self, event: Event) -> None:
+    def _note_passed(self, event: Event) -> None:
         if (self._behind or not self._whole) and len(self._passed) < PASSED_MAX:
             self._passed.add(hash((event.stream, event.id)))
 
@@ -666,7 +680,7 @@ class Storing:
     async def _find_existing(self, events: Sequence[Stored]) -> _Existing:
         """Find which of these events their stream already has. Raises `StreamMismatch`."""
         if self._whole and events[0].stream not in self._places:
-            existing = await self._at_their_versions(events)
+            existing = await self._find_at_original_versions(events)
             if existing is not None:
                 return existing
             if not self._behind:
@@ -676,9 +690,9 @@ class Storing:
                     " after them, or --partial if you removed lines from the export"
                 )
                 raise at_line(events[0].place, mismatch)
-        return await self._anywhere(events)
+        return await self._find_at_any_version(events)
 
-    async def _at_their_versions(self, events: Sequence[Stored]) -> _Existing | None:
+    async def _find_at_original_versions(self, events: Sequence[Stored]) -> _Existing | None:
         """Like `_find_existing`, if the stream has these events at their original versions or ends just
         before them; otherwise None."""
         first = events[0].version
@@ -691,10 +705,10 @@ class Storing:
         ):
             return None
         for incoming, event in zip(events, existing, strict=False):
-            self._compare(incoming, event)
+            self._note_edits(incoming, event)
         return _Existing(len(existing), existing[-1].version)
 
-    async def _anywhere(self, events: Sequence[Stored]) -> _Existing:
+    async def _find_at_any_version(self, events: Sequence[Stored]) -> _Existing:
         """Search for the events at any version after the last one seen. If all are found, later events of
         the same file may follow them. If one is missing, none follow, and it belongs at the stream's
         end."""
@@ -711,13 +725,13 @@ class Storing:
             for event in page:
                 seen = event.version
                 if event.id == events[there].event.id or is_copy(event, events[there]):
-                    self._compare(events[there], event)
+                    self._note_edits(events[there], event)
                     if (there := next(wanted, len(events))) == len(events):
                         return _Existing(there, seen)
                 elif numbers.get(event.id, 0) <= there:
-                    self._pass(event)
+                    self._note_passed(event)
                 elif await self._destination.may_have_fired(stream, event.id):
-                    self._pass(event)
+                    self._note_passed(event)
                     fired.add(numbers[event.id])
                 else:
                     mismatch = StreamMismatch(
@@ -730,7 +744,7 @@ class Storing:
 
 
 def _runs(events: Sequence[Stored], index: Index, unindexed: Container[Place]) -> list[list[Stored]]:
-    """The events of each part."""
+    """Split an append's events into parts, so that each id that must be indexed begins one."""
     runs: list[list[Stored]] = []
     for _, same in groupby(events, attrgetter("stream", "labels")):
         own = list(same)

@@ -36,7 +36,7 @@ _JSON_START = re.compile(rb'(?:\s|\xef\xbb\xbf)*+(?:\{|\[\s*+(?:[\[\]{"]|$))')
 _JSON_CELL = re.compile(r'\s*(?:\{\s*["}]|\[)')
 _ROW_NUMBER = re.compile(r"0|[1-9][0-9]*")
 _FIRST_NUMBER_DIGITS = 7
-"""Fewer than a date or a Unix time has."""
+"""The most digits of a first row number. A date or a Unix time has more."""
 _OPTIONAL = frozenset(("id", "metadata", "encoding", "metadata_encoding", "version"))
 
 _encode = msgspec.json.Encoder().encode
@@ -56,7 +56,8 @@ class _Header(NamedTuple):
 
 
 class _Index:
-    """Reads the first columns without a name. A column's first value decides whether it has row numbers."""
+    """Reads a table's index: its leading columns without a name. Each column's first value decides whether
+    it holds row numbers."""
 
     def __init__(self, header: _Header, wanted: Collection[str], warn: Callable[[str], object]) -> None:
         self.names = header.index_names
@@ -64,11 +65,13 @@ class _Index:
         self._has_numbers = dict.fromkeys(wanted, False)
 
     def values(self, cells: list[str]) -> dict[str, object]:
-        """What a row stores of these columns."""
+        """A row's index cells by name, without row numbers."""
         pairs = zip(self.names, cells, strict=False)
         return {name: cell for name, cell in pairs if cell and not self._is_number(name, cell)}
 
     def _is_number(self, name: str, cell: str) -> bool:
+        """Whether a cell is a row number. Raises `InvalidRequest` for other text in a column of row
+        numbers, or if the column's generated name is taken."""
         is_number, column = bool(_ROW_NUMBER.fullmatch(cell)), self.names.index(name) + 1
         if name not in self._has_numbers:
             self._has_numbers[name] = is_number and len(cell) <= _FIRST_NUMBER_DIGITS
@@ -140,7 +143,7 @@ def _first_lines(buffer: bytearray, blocks: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def _headers(lines: Iterable[bytes]) -> Iterator[_Header]:
-    """Each line, split at each delimiter that occurs in it."""
+    """Yield the candidates for the header: each line, split at each delimiter that occurs in it."""
     for number, line in enumerate(lines, 1):
         if _JSON_START.match(line):  # JSON after other text, which the JSON reader reports
             return
@@ -158,7 +161,8 @@ def _header_with(wanted: Collection[str], lines: Iterable[bytes]) -> _Header | N
 
 
 def _likely_header(start: bytes) -> _Header | None:
-    """The first full row of the most common shape. Reading on gives an error that lists its columns."""
+    """Guess the header if no line has the wanted columns, so that the error can list the actual ones. It is
+    the first row with the most common delimiter and number of cells."""
     lines = [line for line in start[:_HEADER_BYTES_MAX].splitlines(keepends=True) if line[-1] in b"\r\n"]
     rows = [header for header in _headers(lines) if sum(map(bool, header.names)) > 1]
     shapes = Counter((row.delimiter, len(row.names)) for row in rows)
@@ -217,6 +221,7 @@ class _Lines:
 
 
 def _objects(lines: _Lines, header: _Header, wanted: Collection[str], index: _Index) -> Iterator[bytes]:
+    """Yield the rows after the header as JSON lines. Blank lines keep each row at its line number."""
     source = iter(lines)
     for _ in range(header.line):
         next(source)
@@ -271,6 +276,8 @@ def _object_of(cells: list[str], names: list[str], wanted: Collection[str], inde
 
 
 def _event_value(name: str, cell: str) -> object:
+    """A cell of a table with a column `data`: JSON for `data` and `metadata`, a number for `version`, and
+    otherwise text."""
     if name in ("data", "metadata") and _JSON_CELL.match(cell):
         check_json(cell.encode(), f"the cell in column {name!r}")
         # Outside strings, a line break is white space. Here it would shift the line numbers.

@@ -74,7 +74,7 @@ _NOT_AGAIN = "Do that only for other events or another store: this one could sto
 
 
 class Derivation(NamedTuple):
-    """What an id was derived from."""
+    """The inputs of a derived id: the `previous` derived id of the stream, and the row's `text_for_id`."""
 
     previous: bytes
     text: bytes
@@ -113,16 +113,20 @@ def derived_id(previous: bytes, text: bytes) -> bytes:
 
 
 def is_derived(event_id: bytes) -> bool:
-    """Whether the id may depend on the earlier events of its stream in an input."""
+    """Whether the id may be a derived one: it is a UUID of version 8."""
     return event_id[6] >> 4 == 8
 
 
 class EventReader:
-    """Reads the events of one input, in order. `repeated` counts the events that it listed again.
-    `warn` is called once for each way in which the input may not mean what is stored. With
-    `dates_exports`, an export's events have their original times, if readable, without `keep_times`.
-    `under` is the key of the input's array. `version_field` and `schema_version` are for `RowVersions`.
-    `id_field` identifies the events that have no UUID as their `id`."""
+    """Reads the events of one input, in order. `repeated` counts the events that the input lists more than
+    once.
+
+    - `warn` is called once for each kind of input that may be stored otherwise than the user expects.
+    - `names` maps another program's fields to those of an event.
+    - With `dates_exports`, an export's events carry their times even without `keep_times`, for sorting.
+    - `under` is the value of `--events`, and `id_field` that of `--id`.
+    - `schema_version` and `version_field` are the values of `--schema-version`.
+    """
 
     def __init__(
         self,
@@ -142,7 +146,7 @@ class EventReader:
         """Yields the first objects of the input once more, to suggest a field for `--id`."""
         self.repeated = 0
         self.derivation: Derivation | None = None
-        """That of the event that was read last; None if it has its own id, or one from `id_field`."""
+        """How the id of the last event was derived; None if it has its own id, or one from `id_field`."""
         self.has_computed_id = False
         """Whether the id of that event is derived, or comes from `id_field`."""
         self._warn = warn
@@ -176,7 +180,8 @@ class EventReader:
         return self._names is not None and self._names.wraps
 
     def read(self, record: Record, fields: Fields, *, in_export: bool = False) -> Stored | None:
-        """The event; None if it repeats an earlier one with its id. Raises `InvalidRequest`."""
+        """Convert an object to an event; None if it repeats an earlier one with the same id. Raises
+        `InvalidRequest`."""
         self.derivation, given, versions = None, fields, self.schema_versions
         is_wrapped = self.has_computed_id = False
         if self._names is not None and not in_export:
@@ -189,10 +194,10 @@ class EventReader:
             parsed = _cloud_event(record)._replace(timestamp_us=self._time_in(fields, "time"))
             parsed = parsed._replace(event=versions.applied(parsed.event, given, record.place))
             # A redelivery may have other attributes, such as `traceparent`.
-            return self._once(
+            return self._unless_repeated(
                 parsed, hash((parsed.event.type, parsed.event.data, frozenset(parsed.labels)))
             )
-        # Without other options, the id is the same as without --schema-version.
+        # The derived id still covers the field of --schema-version, so adding that option changes no id.
         for_id = fields
         if self._names is None and versions.field in fields:
             fields = {key: raw for key, raw in fields.items() if key != versions.field}
@@ -223,13 +228,16 @@ class EventReader:
             parsed = parsed._replace(labels=_labels(fields))
         if "position" not in fields:
             self._check_dropped_keys(fields, record.place)
-        new = parsed if in_export or id_ is None else self._once(parsed, self._content_of(parsed))
+        new = (
+            parsed if in_export or id_ is None else self._unless_repeated(parsed, self._content_of(parsed))
+        )
         if new is not None and not in_export and new.version:
             self._check_order(new)
         return new
 
     def _id_of_row(self, stream: str, fields: Fields, given: Fields, place: Place) -> bytes | None:
-        """None if it must be derived. `given` are the fields before their renaming."""
+        """The row's own UUID, or else its id from `--id`; None if the id must be derived. `given` are the
+        fields before their renaming."""
         try:
             if own := id_in(fields):
                 return own
@@ -256,6 +264,7 @@ class EventReader:
         return time_in(fields, "time" if "specversion" in fields else "timestamp")
 
     def _renamed(self, names: FieldNames, record: Record, fields: Fields) -> Fields:
+        """The fields under the usual keys. If one is missing, the error suggests options."""
         try:
             return names.renamed(record, fields)
         except FieldMissing as error:
@@ -333,6 +342,7 @@ class EventReader:
         return time_in(fields, key) if self._keep_times else 0
 
     def _check_dropped_keys(self, fields: Fields, place: Place) -> None:
+        """Warn once of each key that is accepted but not stored."""
         for key in [key for key in self._unreported if key in fields]:
             reason = self._unreported.pop(key)
             self._warn(
@@ -341,6 +351,7 @@ class EventReader:
             )
 
     def _check_order(self, parsed: Stored) -> None:
+        """Warn once if a stream's versions decrease."""
         if self._versions is None:
             return
         previous = self._versions.get(parsed.stream, 0)
@@ -365,7 +376,7 @@ class EventReader:
         data = event.data if self.id_field is None else comparable(event.data)
         return hash((event.type, data, event.metadata, event.encoding, frozenset(row.labels)))
 
-    def _once(self, parsed: Stored, content: int) -> Stored | None:
+    def _unless_repeated(self, parsed: Stored, content: int) -> Stored | None:
         if not self._seen.is_repeat(parsed, content):
             return parsed
         self.repeated += 1
@@ -415,7 +426,7 @@ def content_digest(event: Event | NewEvent, labels: Iterable[str]) -> int:
 
 
 def comparable(raw: bytes) -> bytes:
-    """A JSON value as a derived id covers it. Other data stays as it is."""
+    """JSON in a canonical form, as it enters a derived id. Other data is returned unchanged."""
     try:
         return raw and _canonical(raw)
     except ValueError:

@@ -1,4 +1,8 @@
-"""Finds the stream, type and time in the objects and rows of other programs. Pure."""
+"""Finds the stream, type and time in the objects and rows of other programs. Pure.
+
+`FieldNames` renames their fields, and `time_in` parses a time. Most of the other functions reject a time
+that a parser would silently misread, because a stored time cannot be corrected.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,7 @@ _ADJACENT = re.compile(r"(?:%[YymdjHIMS]){2,}")
 _WIDTHS = {"%Y": (4,), "%y": (2,), "%j": (1, 2, 3)}
 """The numbers of digits that `strptime` accepts for a directive, unless they are one and two."""
 _ONLY_NEW_ROWS = "If you have imported this file before, first remove the rows that are stored"
-"""An edited row gets another id."""
+"""Advice for errors that ask for an edit, which gives a row another derived id."""
 _USE_OFFSET = (
     "replace the name with the offset, such as +0200, and read that with %z in --time-format."
     f" {_ONLY_NEW_ROWS}"
@@ -77,11 +81,11 @@ class FieldMissing(InvalidRequest):
 class FieldNames:
     """Maps objects to the keys that `import` knows. `paths` holds, for some of the keys `stream`, `type`,
     `timestamp`, `date` and `schema_version`, the field that has the value; dots lead into nested objects.
-    Only the last of these may be missing.
-    `time_format` is the `strptime` format of the time, and `stream` is the stream of all events.
+    An object may lack only the field of `schema_version`. `time_format` is the `strptime` format of the
+    time, and `stream` is the stream of all events.
 
-    The first object decides for all. If its other keys are those of an event, they keep their meaning.
-    Otherwise the whole object is the event's data, so nothing is dropped.
+    The first object decides how all are read. If its other keys are those of an event, they keep their
+    meaning. Otherwise the whole object is the event's data, so nothing is dropped.
     """
 
     def __init__(
@@ -95,7 +99,7 @@ class FieldNames:
 
     @property
     def given(self) -> dict[str, str]:
-        """The paths that the user has named; empty for a key whose value is given."""
+        """By key, the paths that the user has named. The path of `stream` is empty with `--stream-name`."""
         return {**self._given, **dict.fromkeys(self._constants, "")}
 
     @property
@@ -147,7 +151,8 @@ def joined_time(date: bytes, clock: bytes) -> bytes:
 
 
 def time_at(named: Fields, time_format: str | None) -> bytes:
-    """The value of `timestamp`, after that of `date` if there is one, as `time_in` reads it."""
+    """The row's time as a JSON value for `time_in`: `date` and `timestamp` joined, and converted by
+    `time_format` if there is one."""
     raw = named["timestamp"]
     if "date" in named:
         for key, option in (("date", "--date"), ("timestamp", "--time")):
@@ -163,6 +168,8 @@ def time_at(named: Fields, time_format: str | None) -> bytes:
 
 
 def _in_iso_format(raw: bytes, time_format: str) -> bytes:
+    """Convert a time to an ISO 8601 string in JSON. Raises `InvalidRequest` if the format fails or misreads
+    it."""
     text = text_of_value(raw)
     try:
         moment = datetime.strptime(text, time_format)
@@ -183,9 +190,10 @@ def _format_fault(time_format: str) -> str:
 
 
 def _hour_fault(text: str, time_format: str, hour: int) -> str:
-    """`strptime` ignores PM without both `%I` and `%p`, and `%I` alone reads noon as midnight."""
+    """Advice if the hour was misread, or else empty. `strptime` ignores PM without both `%I` and `%p`, and
+    `%I` alone reads noon as midnight."""
     half = _HALF_OF_DAY.search(text)
-    if half and ("%p" in time_format or half[0] != "am"):  # that is also a German word
+    if half and ("%p" in time_format or half[0] != "am"):  # "am" is also a German word
         is_wrong = (half[1] in "pP") != (hour >= 12)
     else:
         is_wrong = not half and "%I" in time_format and hour == 0
@@ -193,7 +201,8 @@ def _hour_fault(text: str, time_format: str, hour: int) -> str:
 
 
 def _width_fault(text: str, time_format: str, moment: datetime) -> str:
-    """`strptime` gives the first of adjacent directives all the digits it can: `130` becomes 13:00."""
+    """Advice if digits without separators are ambiguous, or else empty. `strptime` gives the first of
+    adjacent directives all the digits it can: `130` becomes 13:00."""
     for run in _ADJACENT.findall(time_format):
         if moment.strftime(run) in re.findall(r"\d+", text):  # the common case
             continue
@@ -209,7 +218,8 @@ def _width_fault(text: str, time_format: str, moment: datetime) -> str:
 
 
 def _splits(digits: str, directives: list[str]) -> Iterator[str]:
-    """Each division of the digits among the directives, also with the zeros that a number has lost."""
+    """Each way to divide the digits among the directives, joined by `|`, with and without restored leading
+    zeros."""
     choices = [_WIDTHS.get(directive, (1, 2)) for directive in directives]
     padded = digits if directives[0] == "%Y" else digits.zfill(sum(each[-1] for each in choices))
     for text, widths in product({digits, padded}, product(*choices)):
@@ -262,6 +272,7 @@ def scalars(fields: Fields, depth: int = 3) -> dict[str, bytes]:
 
 
 def _is_event(fields: Fields) -> bool:
+    """Whether the fields besides stream, type and time are all those of an event."""
     try:
         id_in(fields)
     except InvalidRequest:

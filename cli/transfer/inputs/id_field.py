@@ -1,8 +1,9 @@
 """Computes an event's id from the field that `--id` names. Pure.
 
 Such a *field id* is a UUID of version 8. It is a hash of the stream, the type, and the field's name and
-value, so several tables can number their rows separately. Its last bytes depend only on the name, which
-tells it from other ids even after an erasure. This must never change, or a repeated import adds events.
+value, so several tables can number their rows separately. Its last bytes are a hash of the field's name
+alone, so an id shows which field it came from. The computation must never change, or a repeated import adds
+events.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ _FIELDS_MAX = 50
 
 
 def field_id(stream: str, type_: str, row: Fields, field: str) -> bytes:
-    """Raises `InvalidRequest` if the field's value cannot identify the row."""
+    """The id that `--id field` gives the row. Raises `InvalidRequest` if the field's value cannot identify
+    the row."""
     if not (raw := value_at(row, field)):
         raise InvalidRequest(
             f"the field {field!r} of --id is missing. If it was renamed since an import, rename it back:"
@@ -41,7 +43,8 @@ def field_id(stream: str, type_: str, row: Fields, field: str) -> bytes:
 
 
 def possible_ids(stream: str, type_: str, row: Fields) -> dict[bytes, str]:
-    """The ids that `--id` can give the row, each with its field. Only the first fields count."""
+    """Maps each id that some `--id` could give the row to that field. Only `_FIELDS_MAX` fields are
+    tried."""
     found, values = {}, {**row, **scalars(row), **scalars(row, depth=_FIELDS_MAX)}  # deep ones last
     for field in islice(values, _FIELDS_MAX):
         with suppress(InvalidRequest):

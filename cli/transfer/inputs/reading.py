@@ -60,6 +60,8 @@ class FieldOptions(NamedTuple):
         return next(filterfalse(_NUMBER.fullmatch, self.schema_version), None)
 
     def names(self, has_times: bool) -> FieldNames | None:
+        """The mapping from the input's fields to those of an event; None if no option names a field or a
+        stream."""
         given = {"stream": self.stream, "type": self.type_, "date": self.date, "timestamp": self.time}
         paths = {key: path for key, path in given.items() if path is not None}
         if not paths and self.stream_name is None:
@@ -76,6 +78,7 @@ class Reading(NamedTuple):
 
     encoding: str | None = None
     under: str | None = None
+    """The value of `--events`: the key that has the array of events."""
     names: FieldNames | None = None
     schema_version: int | None = None
     version_field: str | None = None
@@ -91,7 +94,8 @@ class Reading(NamedTuple):
 
     @property
     def options(self) -> str:
-        """The options on which a row's id can depend. Marks have a digest of this text."""
+        """The options on which a row's id can depend, as text. Imports store its digest to detect changed
+        options (rule 140), so its form must not change."""
         names = self.names and (sorted(self.names.paths.items()), self.names.time_format, self.names.stream)
         return json.dumps([self.encoding, names] + [self.id_field] * (self.id_field is not None))
 
@@ -101,7 +105,9 @@ class Reading(NamedTuple):
         if self.under is not None:
             return arrays_under(self.under, blocks, warn)
         wanted = [*self.names.paths.values()] if self.names else ["stream", "type"]
-        if self.id_field and self.id_field.startswith("Unnamed: "):  # row numbers are otherwise skipped
+        # This is the name of a CSV column without a header. Its row numbers are dropped unless it is
+        # wanted.
+        if self.id_field and self.id_field.startswith("Unnamed: "):
             wanted.append(self.id_field)
         return as_json(blocks, wanted, bytes_max, warn)
 
@@ -117,7 +123,8 @@ class Reading(NamedTuple):
         )
 
     def explained(self, error: RecordTooLarge) -> InvalidRequest:
-        """The error, with the options that read an array in the object."""
+        """The error for an oversized object. If the object contains an array of events, it suggests
+        `--events`."""
         given = (self.names.given if self.names else {}) | ({"id": self.id_field} if self.id_field else {})
         options = suggest_array(error.beginning, given, self.under)
         return InvalidRequest(f"{error.message}. {options}") if options else error

@@ -11,7 +11,7 @@ from allsource.cli.transfer.inputs.foreign import value_at
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import NewEvent
 
-_PLACES = frozenset((KEY, "metadata", f"metadata.{KEY}"))
+_VERSION_KEYS = frozenset((KEY, "metadata", f"metadata.{KEY}"))
 """The keys under which an object can have a version without an option."""
 _AS_DATA = (
     "the field {path!r} is stored as data, so the event has no schema version. To give new events"
@@ -31,7 +31,7 @@ class RowVersions:
 
     @property
     def problem(self) -> str:
-        """Says that no object so far has had the field, which may be misspelled; otherwise empty."""
+        """A message if no object so far has had `field`, which may be misspelled; otherwise empty."""
         if self.field is None or self._has_field or not self._has_read:
             return ""
         return f"no event has the field {self.field!r} of --schema-version"
@@ -39,10 +39,10 @@ class RowVersions:
     def applied(
         self, event: NewEvent, given: Fields, place: Place, *, is_wrapped: bool = False
     ) -> NewEvent:
-        """The event with the version of its object. `is_wrapped`: the whole object is the event's data.
-        Raises `InvalidRequest`."""
+        """The event with the schema version from `given`, the fields of its object. With `is_wrapped`, that
+        whole object is the event's data. Raises `InvalidRequest`."""
         self._has_read = True
-        if self.field is None and self._default is None and _PLACES.isdisjoint(given):
+        if self.field is None and self._default is None and _VERSION_KEYS.isdisjoint(given):
             return event
         found = self._in_data(given, place) if is_wrapped else {KEY: given_version(given)}
         if self.field is not None and (raw := value_at(given, self.field)):
@@ -55,7 +55,8 @@ class RowVersions:
         return with_version(event, next(iter(versions), None), self._default)
 
     def _in_data(self, given: Fields, place: Place) -> dict[str, int | None]:
-        """By path, the versions in another program's object. They count only with the option."""
+        """By path, the versions at the usual keys of an object that is stored whole as data. Without
+        `--schema-version`, they only cause a warning."""
         found: dict[str, int | None] = {}
         for path in (KEY, f"metadata.{KEY}"):
             try:

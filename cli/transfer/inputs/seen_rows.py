@@ -1,4 +1,5 @@
-"""Recognizes a row with its own id that an input lists again, as overlapping dumps do."""
+"""Recognizes a row that occurs twice in one input with the same id, as in concatenated dumps that
+overlap."""
 
 from __future__ import annotations
 
@@ -25,8 +26,9 @@ class SeenRows:
         self._database: sqlite3.Connection | None = None
 
     def is_repeat(self, row: Stored, content: int) -> bool:
-        """Take a row and a hash of its content. Raises `InvalidRequest` if a row in memory has its id with
-        other content, or if the temporary file fails."""
+        """Remember a row, and return whether it was seen before. `content` is a hash of its content. Raises
+        `InvalidRequest` if a row in memory has its id with other content, or if the temporary file
+        fails."""
         key = row.stream, row.version, row.event.id
         if earlier := self._recent.get(key) or self._older.get(key):
             if earlier[0] != content:
@@ -46,6 +48,7 @@ class SeenRows:
         return False
 
     def _spill(self) -> None:
+        """Move the older rows to the database, and make the recent rows the older ones."""
         rows = sorted(_packed(key, content) for key, (content, _) in self._older.items())
         self._older, self._recent = self._recent, {}
         if not rows:

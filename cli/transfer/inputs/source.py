@@ -52,7 +52,7 @@ def text_of(file: BufferedIOBase, encoding: str | None = None) -> Iterator[bytes
 
 
 def _peek(blocks: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
-    """At least the first four bytes, if there are that many, and all blocks."""
+    """The first four bytes, and an iterator that still yields all the data."""
     start = b""
     for block in blocks:
         start += block

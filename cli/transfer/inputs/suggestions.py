@@ -2,6 +2,9 @@
 
 A suggestion is tried on the first object, so that it works when it is pasted. Where the names of the fields
 leave a choice, the message lists the candidates and does not choose.
+
+A *path* names a field, with dots for nested objects. Throughout, `given` maps `stream`, `type`, `timestamp`
+and `id` to the paths that are already chosen. An empty path means that an option supplies the value itself.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ _USUAL_NAMES = {
 """Patterns for the fields that may have each value, the likeliest first."""
 _MEANINGS = {"stream": "the stream", "type": "the event type"}
 _EVENT_ARRAYS = re.compile(".*events|history|records")
-_PAGES = re.compile(".*(events|history|records|items|results)")
+_EMPTY_ARRAY_NAMES = re.compile(".*(events|history|records|items|results)")
 """The names for which even an empty array is suggested."""
 _DATES = ("%d.%m.%Y", "%Y/%m/%d", "%d/%m/%Y", "%m/%d/%Y", "%d-%m-%Y", "%m-%d-%Y", "%d.%m.%y", "%Y-%m-%d")
 _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p")
@@ -60,7 +63,7 @@ _CONSIDERED_MAX = 1000
 _COMPARED_ROWS = 20_000
 _EVENT_ID = re.compile("id|(event|message)(id|no|number)|uuid|guid")
 _OTHER_ID = re.compile(r"(?i:(^|[^a-z])(id|no|nr|num|number|reference))$|[a-z](Id|ID|No|Number)$")
-"""Such a field can also identify something that recurs, such as a product."""
+"""Names of ids that need not identify an event, such as a product's number."""
 _ID_IS_UNIQUE = (
     ". With --id, later files can overlap this one. Its values are unique in the first rows, but leave it"
     " out if another event can have the same value, as when each file counts from 1"
@@ -81,19 +84,20 @@ def suggest_options(
     flat = _flat(fields, given)
     is_event = all(given.get(key) == "" or _candidates(flat, key, given) for key in _MEANINGS)
     arrays = _event_arrays(document, under, may_be_empty=not is_event)
-    if arrays and (not is_event or any(_EVENT_ARRAYS.fullmatch(_plain(path)) for path in arrays)):
+    if arrays and (not is_event or any(_EVENT_ARRAYS.fullmatch(_letters_of(path)) for path in arrays)):
         return _for_arrays(arrays, given, document, under)
     return _for_object(flat, given, "To read another program's data", [], rows)
 
 
 def suggest_array(beginning: bytes, given: Mapping[str, str], under: str | None) -> str:
-    """Say how to read the events in an object that is too large; empty if it begins no array."""
+    """Say how to read the events in an oversized object; empty if its `beginning` has no array of
+    objects."""
     arrays = _event_arrays(beginning, under)
     return _for_arrays(arrays, given, beginning, under) if arrays else ""
 
 
 def _flat(fields: Fields, given: Mapping[str, str]) -> Fields:
-    """The values that are considered, by path."""
+    """The object's strings and numbers, and the values that `given` names, by path."""
     named = {path: raw for path in given.values() if (raw := value_at(fields, path))}
     return dict(islice(scalars(fields).items(), _CONSIDERED_MAX)) | named
 
@@ -104,10 +108,14 @@ def _event_arrays(document: bytes, under: str | None, *, may_be_empty: bool = Fa
     arrays = {
         prefix + path: item
         for path, item in first_items(document).items()
-        if _can_be_typed(path) and (item or (may_be_empty and _PAGES.fullmatch(_plain(path))))
+        if _can_be_typed(path)
+        and (item or (may_be_empty and _EMPTY_ARRAY_NAMES.fullmatch(_letters_of(path))))
     }
     ranks = {
-        path: (bool(_EVENT_ARRAYS.fullmatch(_plain(path))), bool(_candidates(_flat(item, {}), "type", {})))
+        path: (
+            bool(_EVENT_ARRAYS.fullmatch(_letters_of(path))),
+            bool(_candidates(_flat(item, {}), "type", {})),
+        )
         for path, item in arrays.items()
     }
     best = max(ranks.values(), default=None)
@@ -121,10 +129,12 @@ def _event_arrays(document: bytes, under: str | None, *, may_be_empty: bool = Fa
 def _for_arrays(
     arrays: Mapping[str, Fields], given: Mapping[str, str], document: bytes, under: str | None
 ) -> str:
+    """The advice for events inside an array: `--events`, and the options for its items if there is only one
+    array."""
     if len(arrays) > 1:
-        return f"To read the events in one of its arrays, pass {_either('--events', list(arrays))}"
+        return f"To read the events in one of its arrays, pass {_alternatives('--events', list(arrays))}"
     ((path, item),) = arrays.items()
-    purpose, option = f"To read the events in the array {path!r}", _either("--events", [path])
+    purpose, option = f"To read the events in the array {path!r}", _alternatives("--events", [path])
     is_own = {"stream", "type", "data"} <= item.keys() <= KEYS.keys()
     if not item or (not given.keys() - {"id"} and (is_own or "specversion" in item)):
         return f"{purpose}, pass {option}"
@@ -139,6 +149,8 @@ def _for_arrays(
 def _for_object(
     fields: Fields, given: Mapping[str, str], purpose: str, options: Sequence[str], rows: Rows
 ) -> str:
+    """The advice for one event's fields. It begins with `purpose`, and adds the stream, type, id and time
+    to `options`."""
     certain, choices, taken = list(options), [], dict(given)
     for key, meaning in _MEANINGS.items():
         if given.get(key) == "":  # an option gives the value itself
@@ -146,18 +158,18 @@ def _for_object(
         paths = _candidates(fields, key, taken)
         if len(paths) == 1:
             taken[key] = paths[0]
-            certain.append(_either(f"--{key}", paths))
+            certain.append(_alternatives(f"--{key}", paths))
         elif paths:
-            choices.append(f"choose {meaning} with {_either(f'--{key}', paths)}")
+            choices.append(f"choose {meaning} with {_alternatives(f'--{key}', paths)}")
         else:
             one_stream = ", or one stream for all events (--stream-name)" * (key == "stream")
             choices.append(f"name the field that has {meaning} (--{key}){one_stream}")
     unique = [] if "id" in given else _unique_fields(fields, taken, rows)
     about_ids = "" if "id" in given else _NO_ID
-    if len(ids := [path for path in unique if _EVENT_ID.fullmatch(_plain(path))]) == 1:
-        certain, about_ids = [*certain, _either("--id", ids)], _ID_IS_UNIQUE
+    if len(ids := [path for path in unique if _EVENT_ID.fullmatch(_letters_of(path))]) == 1:
+        certain, about_ids = [*certain, _alternatives("--id", ids)], _ID_IS_UNIQUE
     elif unique:
-        about_ids += _MAY_BE_ID.format(_either("--id", ids or unique))
+        about_ids += _MAY_BE_ID.format(_alternatives("--id", ids or unique))
     steps = [f"pass {' '.join(certain)}"] * bool(certain) + choices
     times = " or ".join(_time_options(fields, taken))
     keeps_times = f" (and {times} to keep the times)" if times else ""
@@ -170,10 +182,12 @@ def _for_object(
 
 
 def _unique_fields(fields: Fields, given: Mapping[str, str], rows: Rows) -> list[str]:
-    """The fields that are named like an id, and have another value in each of the rows."""
+    """The fields that are named like an id, and whose values are distinct in the first rows."""
     free = _free_paths(fields, given)
     values = {
-        path: set[bytes]() for path in free if _EVENT_ID.fullmatch(_plain(path)) or _OTHER_ID.search(path)
+        path: set[bytes]()
+        for path in free
+        if _EVENT_ID.fullmatch(_letters_of(path)) or _OTHER_ID.search(path)
     }
     count = 0
     with suppress(InvalidRequest):  # the text may be cut off, and the import reports an invalid row
@@ -185,11 +199,11 @@ def _unique_fields(fields: Fields, given: Mapping[str, str], rows: Rows) -> list
     return [path for path, seen in values.items() if len(seen) == count > 1]
 
 
-def _either(option: str, values: Sequence[str]) -> str:
+def _alternatives(option: str, values: Sequence[str]) -> str:
     return " or ".join(f"{option} {shlex.quote(value)}" for value in values[:_LISTED_MAX])
 
 
-def _plain(path: str) -> str:
+def _letters_of(path: str) -> str:
     return re.sub("[^a-z]", "", path.lower())
 
 
@@ -199,9 +213,9 @@ def _can_be_typed(path: str) -> bool:
 
 def _candidates(fields: Fields, key: str, given: Mapping[str, str]) -> list[str]:
     """The equally likely fields for the stream or the type."""
-    if key in given and _fits(key, value_at(fields, given[key])):
+    if key in given and _is_valid_as(key, value_at(fields, given[key])):
         return [given[key]]
-    free = [path for path in _free_paths(fields, given) if _fits(key, value_at(fields, path))]
+    free = [path for path in _free_paths(fields, given) if _is_valid_as(key, value_at(fields, path))]
     return _likeliest(key, free)
 
 
@@ -210,13 +224,14 @@ def _free_paths(fields: Fields, given: Mapping[str, str]) -> list[str]:
 
 
 def _likeliest(key: str, paths: Sequence[str]) -> list[str]:
+    """The outermost paths that match the best pattern of `_USUAL_NAMES[key]`."""
     for pattern in _USUAL_NAMES[key]:
-        if matches := [path for path in paths if re.fullmatch(pattern, _plain(path))]:
+        if matches := [path for path in paths if re.fullmatch(pattern, _letters_of(path))]:
             return [path for path in matches if path.count(".") <= matches[0].count(".")]
     return []
 
 
-def _fits(key: str, raw: bytes) -> bool:
+def _is_valid_as(key: str, raw: bytes) -> bool:
     with suppress(InvalidRequest):
         if key == "type":
             check_event_type(string_in({key: raw}, key).strip())
@@ -227,7 +242,8 @@ def _fits(key: str, raw: bytes) -> bool:
 
 
 def _time_options(fields: Fields, given: Mapping[str, str]) -> list[str]:
-    """The ways to read the object's time. They sort, because the later objects are not known."""
+    """The alternative options that read the object's time. Each includes `--sort`, because later objects
+    may be out of order."""
     if value_at(fields, given.get("timestamp", "")):
         return []
     paths = _free_paths(fields, {key: path for key, path in given.items() if key in _MEANINGS})
@@ -237,22 +253,24 @@ def _time_options(fields: Fields, given: Mapping[str, str]) -> list[str]:
     for path in _likeliest("timestamp", dated)[:3]:
         pairs = [{"date": path, "timestamp": clock} for clock in _clocks_of(path, clocks)]
         for reading in [pair for pair in pairs if _formats(fields, pair)] or [{"timestamp": path}]:
-            named = [_either("--date" if key == "date" else "--time", [reading[key]]) for key in reading]
+            named = [
+                _alternatives("--date" if key == "date" else "--time", [reading[key]]) for key in reading
+            ]
             for time_format in _formats(fields, reading):
-                written = [_either("--time-format", [time_format])] * bool(time_format)
+                written = [_alternatives("--time-format", [time_format])] * bool(time_format)
                 options.append(" ".join([*named, *written, "--sort"]))
     return options
 
 
 def _clocks_of(date: str, clocks: Sequence[str]) -> list[str]:
     """The fields that may have the time of day for this date: `Start Time` for `Start Date`."""
-    partner = re.sub("date|day", "time", _plain(date))
-    named = [path for path in clocks if _plain(path) == partner]
+    partner = re.sub("date|day", "time", _letters_of(date))
+    named = [path for path in clocks if _letters_of(path) == partner]
     return named or _likeliest("timestamp", clocks)[:3]
 
 
 def _formats(fields: Fields, paths: Mapping[str, str]) -> list[str]:
-    """The formats that read the time in these fields. An empty one says that it needs none."""
+    """The values of `--time-format` that read the time in these fields; `[""]` if none is needed."""
     if _is_time(fields, paths, None):
         return [""]
     if not re.match(r"\d{1,4}[-./]\d", text_of_value(value_at(fields, next(iter(paths.values()))))):

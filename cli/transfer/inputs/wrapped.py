@@ -42,41 +42,43 @@ class _Text:
         return self._text[self._at : self._at + 1]
 
     def take(self, byte: bytes) -> bool:
-        """Pass the next byte, if it is this one."""
+        """Consume the next byte if it is this one, and return whether it was."""
         found = self.peek() == byte
         self._at += found
         return found
 
     def gap(self) -> Iterator[bytes]:
-        """Pass white space, and yield its line breaks."""
+        """Consume white space and byte order marks, and yield their line breaks."""
         while True:
-            yield _line_breaks(self._pass(end_of(GAP, self._text, self._at)))
+            yield _line_breaks(self._consume(end_of(GAP, self._text, self._at)))
             if self._text[self._at : self._at + 3] not in (b"", b"\xef", b"\xef\xbb"):
                 return
             if not self._read_block():
                 return
 
     def value(self) -> Iterator[bytes]:
-        """Pass a value, and yield its text. Only its strings and the number of its brackets are checked."""
+        """Consume a value, and yield its text. Only its strings and the number of its brackets are
+        checked."""
         if self.peek() in (b'"', b"[", b"{"):
             yield from self._enclosed()
             return
         if end_of(_WORD, self._text, self._at) == self._at:
             raise self.expected("a value")
-        while self.peek() and (word := self._pass(end_of(_WORD, self._text, self._at))):
+        while self.peek() and (word := self._consume(end_of(_WORD, self._text, self._at))):
             yield word
 
     def expected(self, what: str) -> InvalidRequest:
         return InvalidRequest(f"the JSON is not valid: expected {what}" if self.peek() else _CUT_OFF)
 
     def _enclosed(self) -> Iterator[bytes]:
+        """Consume a string, an array or an object, and yield its text in pieces."""
         in_string = self.peek() == b'"'
         at, depth = self._at + 1, int(not in_string)
         while depth or in_string:
             at = end_of(_IN_STRING if in_string else UNTIL_BRACKET, self._text, at)
             byte = self._text[at : at + 1]
             if not byte or (byte == b"\\" and at + 1 == len(self._text)):
-                yield self._pass(at)
+                yield self._consume(at)
                 if not self._read_block():
                     raise InvalidRequest(_CUT_OFF)
                 at = 0
@@ -84,17 +86,17 @@ class _Text:
             if byte == b'"':
                 in_string = not in_string
             elif in_string:
-                yield self._pass(at)
+                yield self._consume(at)
                 raise InvalidRequest("the JSON is not valid: a string lacks its closing quotation mark")
             else:
                 depth += 1 if byte in b"[{" else -1
                 if depth > 2 * DEPTH_MAX:  # the splitter reports an event's own depth first
-                    yield self._pass(at)
+                    yield self._consume(at)
                     raise InvalidRequest("the JSON value is nested too deeply")
             at += 1
-        yield self._pass(at)
+        yield self._consume(at)
 
-    def _pass(self, end: int) -> bytes:
+    def _consume(self, end: int) -> bytes:
         passed, self._at = self._text[self._at : end], end
         return passed
 
@@ -115,6 +117,9 @@ def arrays_under(path: str, blocks: Iterator[bytes], warn: Callable[[str], objec
 
 
 class _Documents:
+    """A streaming parser. Its generators consume input, and yield the text to keep: the arrays at `path`,
+    and line breaks."""
+
     def __init__(self, text: _Text, path: str, warn: Callable[[str], object]) -> None:
         self._text, self._path, self._warn = text, path, warn
         self._has_warned = False
@@ -126,7 +131,8 @@ class _Documents:
             yield from self._text.gap()
 
     def _search(self, path: str, arrays: int) -> Iterator[bytes]:
-        """Pass an object that has the rest of the path, or an array of such objects."""
+        """Consume an object that has the rest of the path, or an array of such objects. `arrays` counts the
+        enclosing arrays."""
         if self._text.take(b"{"):
             yield from self._members(path, arrays)
         elif arrays < _ARRAYS_MAX and self._text.take(b"["):
@@ -146,6 +152,7 @@ class _Documents:
             raise InvalidRequest(_CUT_OFF)
 
     def _members(self, path: str, arrays: int) -> Iterator[bytes]:
+        """Consume an object after its opening brace, and descend into the key with which `path` begins."""
         text, others, is_found = self._text, list[str](), False
         yield from text.gap()
         has_ended = text.take(b"}")
@@ -194,7 +201,7 @@ class _Documents:
             raise InvalidRequest(f"a key is not valid JSON in UTF-8: {error}") from None
 
     def _ends_with(self, bracket: bytes) -> bool:
-        """Pass the closing bracket or a comma."""
+        """Consume the closing bracket or a comma, and return whether it was the bracket."""
         if self._text.take(bracket):
             return True
         if not self._text.take(b","):

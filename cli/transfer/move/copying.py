@@ -55,7 +55,7 @@ async def copy_events(
             f" reports: {error.message}"
         ) from None
     command.report.print_differences()
-    command.report.skipped_timers = 0  # they follow
+    command.report.skipped_timers = 0  # `copy_timers` imports them later
     say(command.report.summary())
 
 

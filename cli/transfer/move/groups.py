@@ -1,4 +1,9 @@
-"""Creates a database's consumer groups on the cluster. A repeated call changes nothing."""
+"""Creates a database's consumer groups on the cluster, for `allsource move`. Each step can be repeated.
+
+A group is created paused before the events are copied, and started after them. Events get new positions,
+but a read model's table still holds the old ones. So the group's definition gets an *origin*: the old and
+new ends of the partitions, with which a member converts the table.
+"""
 
 from __future__ import annotations
 
@@ -41,10 +46,12 @@ class MovedGroup:
         self._name = state.name
         claims = [mark.generation for mark in source.marks_named(mark_of_group(state.name))]
         self._generation = max(claims) + ABOVE_CLAIMS
-        """Generations keep rising, because handlers use them as fencing tokens."""
+        """The generation of the group's marks on the cluster. It exceeds those in the database, because
+        handlers use generations as fencing tokens."""
 
     async def create_paused(self, time_us: int) -> None:
-        """Keep a worker that starts too early from handling the copied events. `time_us` precedes them."""
+        """Create the group paused, so that a worker which starts too early does not handle the copied
+        events. `time_us` dates the append, and must not be after any of those events."""
         await self._set_positions([0] * self._cluster.partitions, 1)
         events = defining(await read_definition(self._database, self._name), paused=True)
         part = AppendPart(stream_of_group(self._name), NO_STREAM, pack_events(events, compress=False))
@@ -52,7 +59,8 @@ class MovedGroup:
             await self._cluster.append(AppendRequest((part,), timestamp_us=time_us))
 
     async def start(self, ends: Sequence[int]) -> None:
-        """Put the group after the copied events. One append then stores its origin and ends that pause."""
+        """Move the group to the `ends` of the copied partitions. Then store its origin, and resume it
+        unless it was paused in the database."""
         client, name = self._cluster.client, self._name
         if await self._cluster.retrying(read_origin, client, name) is not None:
             return
@@ -66,11 +74,13 @@ class MovedGroup:
         await self._cluster.retrying(client.append, stream_of_group(name), events)
 
     async def _set_positions(self, positions: Sequence[int], generation: int) -> None:
+        """Set the group's position in each partition, with the marks of its last claim."""
         described = [mark._replace(generation=generation) for mark in self._last_claim()]
 
         async def set_in(partition: int) -> None:
             position = Mark(mark_of_group(self._name), positions[partition], generation)
-            skip = Mark(skip_mark(self._name), 0, generation)  # see `sets_position`
+            # With the skip mark, the move counts as a reset, which scavenging keeps (rule 115).
+            skip = Mark(skip_mark(self._name), 0, generation)
             await self._cluster.move_marks(partition, (position, skip, *described), keep_times=True)
 
         await for_each(range(len(positions)), set_in)
@@ -83,13 +93,16 @@ class MovedGroup:
         return [mark for mark in found if mark.generation == found[0].generation]
 
     async def _old_partitions(self) -> list[OldPartition]:
+        """For each partition of the database: the position that the group's table must have reached, the
+        end, the lineage, and the discarded events."""
         name, old = self._name, []
         if discarded := await self._database.group(name).discarded():
             count = pluralize(len(discarded), "discarded event")
             note(f"allsource: group {name!r} has {count}, which only the database lists")
         commits, skips = map(self._source.marks_named, (committed_mark(name), skip_mark(name)))
         for partition, _, position, end in self._state.partitions:
-            # Otherwise only a claim has moved the group's mark, and to the table's position.
+            # After a commit or a skip, the group's mark can be ahead of its table. Before, the two are
+            # equal.
             if commits[partition].generation or skips[partition].position:
                 position = min(position, commits[partition].position)
             own = [event.position for event in discarded if event.partition == partition]

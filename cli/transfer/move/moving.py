@@ -1,9 +1,13 @@
-"""The steps of a move. The database records the stage, and each step of a stage can be repeated.
+"""Moves a database's store to a cluster. The database records the stage, so an interrupted move can be
+repeated.
 
-1. `checking`: the guard stops all writes, so the preconditions that hold now keep holding.
-2. `copying`: the groups are created paused, and the events arrive. The cluster does nothing by itself yet.
-3. `starting`: the ends of the copy are recorded, so a timer's event comes after them, and the groups get
-   it. The groups start after the timers, which a handler may cancel. Retention comes last.
+1. `checking`: recording the move installs a *guard* that makes the store read-only. The preconditions are
+   then checked again, and can no longer change.
+2. `copying`: the marks, the paused groups and the events are copied. The cluster does nothing by itself
+   yet.
+3. `starting`: the end position of each copied partition is recorded. The timers are copied next, and may
+   fire. The groups then start at the recorded ends, so they get the fired events, and find the timers that
+   their handlers cancel. Retention comes last.
 """
 
 from __future__ import annotations
@@ -44,7 +48,7 @@ _UNFINISHED = (
     " or add --abandon to continue on the database"
 )
 _SKEW_US = 10_000_000
-"""A dry run accepts events that are this far ahead. Stopping the application takes longer."""
+"""How far in the future an event may be dated in a dry run. That time passes before the real move."""
 
 
 async def move_store(url: str, target: Target, marks: str | None, *, dry_run: bool = False) -> None:
@@ -83,6 +87,8 @@ async def abandon_move(url: str, *, force: bool) -> None:
 
 
 async def _record(store: Store, old: Move | None, new: Move | None) -> None:
+    """Replace the database's record of the move, if it is still `old`. None means no move, and so no
+    guard."""
     if not await store._transact(partial(replace_move, old=old, new=new)):
         raise click.ClickException("another `allsource move` has changed this database's move meanwhile")
 
@@ -95,9 +101,10 @@ class _Moving:
     cluster: Destination
 
     async def run(self, new: Move) -> None:
+        """Begin the move `new`, or continue the recorded one."""
         move = await read_move(self.store.fetch)
         if move is None:
-            await self._check(new)  # a running application must not meet the guard
+            await self._check(new)  # before the guard, which would break a running application
             await _record(self.store, None, move := new)
         if move.founding_id != new.founding_id:
             rest = "is complete" if move.stage == "done" else "has begun: finish it, or pass --abandon"
@@ -118,6 +125,7 @@ class _Moving:
                 raise
 
     async def preview(self, new: Move, source: Target) -> None:
+        """Print the estimate and the obstacles of a dry run."""
         if move := await read_move(self.store.fetch):
             rest = "is complete" if move.stage == "done" else "has begun: finish it, or pass --abandon"
             raise click.ClickException(f"the move to {move.cluster} {rest}")
@@ -138,6 +146,7 @@ class _Moving:
             raise click.ClickException("\n- ".join(["nothing was moved, because", *texts]))
 
     async def _obstacles(self, move: Move, ahead_max_us: int) -> list[Obstacle]:
+        """All reasons against the move. Events may be dated up to `ahead_max_us` in the future."""
         source, client = await Source.read(self.database, self.store), self.cluster.client
         obstacles = []
         newest_us = max((await newest_of(Destination(self.database, self.store.partition_count))).times_us)
@@ -159,6 +168,7 @@ class _Moving:
         return [*source.obstacles(self.cluster.partitions, move.marks), *map(Obstacle, obstacles)]
 
     async def _finish(self, move: Move) -> None:
+        """Run what remains of the stages `copying` and `starting`."""
         store = self.store
         note("allsource: the database's store is read-only now. A million events take minutes to copy")
         if move.stage == "checking":
@@ -186,8 +196,9 @@ class _Moving:
             say(f"{pluralize(len(names), 'mark')} {'copied' if choice == 'copy' else 'dropped'}")
 
     async def _copy(self, file: BufferedReader, groups: list[MovedGroup]) -> tuple[int, ...]:
-        """Returns the ends of the copy. An application that has started too early may have appended
-        events, which have later times."""
+        """Create the paused groups, copy the events, and return the last copied position of each partition.
+        Those positions are found by time, because an application that started too early may have appended
+        newer events."""
         cluster = self.cluster
         ((oldest, newest),) = await self.store.fetch("SELECT min(timestamp), max(timestamp) FROM events")
         for group in groups:

@@ -1,7 +1,7 @@
 """What `move --dry-run` predicts: how long the copy takes, and what would make it fail.
 
-The export and the import both spend their time in this process, event by event. So the speed of a short
-export accounts for this machine and for the size of the events.
+The estimate extrapolates from a few seconds of a real export. Both the export and the import are limited by
+this process, so that sample reflects this machine and the size of the events.
 """
 
 from __future__ import annotations
@@ -24,27 +24,30 @@ SAMPLE_S = 5.0
 _MOVE_PER_EXPORT = 7
 """How many times as long as its export a move takes."""
 _EXPORTS_ON_DISK = 3
-_EVENTS = """
+"""The temporary disk space of a move, as a multiple of the export's size."""
+_SURVEY = """
     SELECT count(*), min(stream_id) FILTER (WHERE octet_length(data) + octet_length(metadata_bytes) > $1),
         (SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = 'partitions'::regclass)
     FROM events
 """
+"""Selects the number of events, a stream with an event over $1 bytes, and whether this role owns the
+store."""
 
 
 class Preview(NamedTuple):
-    """The prediction."""
+    """A sentence about the duration, and the reasons why the copy would fail."""
 
     estimate: str
     obstacles: list[str]
 
 
 async def preview_copy(source: Target, store: Store, event_bytes_max: int) -> Preview:
-    """`event_bytes_max` is the cluster's limit."""
-    ((events, too_large, is_owner),) = await store.fetch(_EVENTS, event_bytes_max)
+    """Predict the copy of a store to a cluster that accepts events of up to `event_bytes_max`."""
+    ((events, too_large, is_owner),) = await store.fetch(_SURVEY, event_bytes_max)
     export_s, export_bytes = await _extrapolate_export(source, events)
     pause_s, room = _MOVE_PER_EXPORT * export_s, _EXPORTS_ON_DISK * export_bytes
     pause = f"{pause_s / 60:,.0f} min" if pause_s >= 120 else f"{max(1, pause_s):.0f} s"
-    reasons = {
+    applies_by_obstacle = {
         f"the stream {too_large!r} has an event above the cluster's limit of {event_bytes_max:,} bytes:"
         " raise the limit, or delete the event and scavenge": too_large,
         "this role does not own the store: run the move as its owner": not is_owner,
@@ -55,12 +58,12 @@ async def preview_copy(source: Target, store: Store, event_bytes_max: int) -> Pr
     return Preview(
         f"copying {pluralize(events, 'event')} would stop the writes for roughly {pause}."
         " Many timers or a slow cluster add to that",
-        [why for why, applies in reasons.items() if applies],
+        [why for why, applies in applies_by_obstacle.items() if applies],
     )
 
 
 async def _extrapolate_export(source: Target, events: int) -> tuple[float, float]:
-    """The seconds and the bytes of a whole export."""
+    """Export for about `SAMPLE_S`, and estimate the seconds and bytes for all `events`."""
     export = Export(Selection(), "beginning", {})
     async with for_export(source.connect()) as client:
         with TemporaryFile() as file:

@@ -1,4 +1,7 @@
-"""What a database has beside its events and timers, and the reasons why it cannot move now."""
+"""Reads a database's groups, marks and outboxes for `allsource move`, and lists what prevents the move.
+
+In the methods, `partitions` is the cluster's number of partitions, and `choice` is the value of `--marks`.
+"""
 
 from __future__ import annotations
 
@@ -43,11 +46,12 @@ class Source(NamedTuple):
 
     groups: list[GroupState]
     marks: list[dict[str, Mark]]
-    """By partition and name."""
+    """For each partition, its marks by name."""
     outbox_rows: dict[str, tuple[int, bool]]
-    """By schema, their number and whether one is held, unless the outbox belongs to another store."""
+    """For each schema with an outbox of this store: its number of rows, and whether the relay has put one
+    on hold."""
     outboxes: tuple[str, ...]
-    """The prefixes of their marks."""
+    """The name prefixes of the marks of those outboxes."""
 
     @classmethod
     async def read(cls, client: Client, store: Store) -> Source:
@@ -68,15 +72,20 @@ class Source(NamedTuple):
         return [marks.get(name, Mark(name, 0, 0)) for marks in self.marks]
 
     def marks_in_question(self, partitions: int) -> set[str]:
-        """The marks about which the user must decide, for a cluster with this many partitions. An outbox
-        that is not known to be empty needs its marks, or its relay may store a row again."""
+        """The names of the marks that the user must choose to copy or drop.
+
+        These are the application's own marks. If the number of partitions changes, no mark can be copied,
+        so they include those of outboxes in other databases: without its marks, a relay may store a row
+        again.
+        """
         settled = (_OUTBOX,) if partitions == len(self.marks) else self.outboxes
         return {
             name for own in self.marks for name in own if not name.startswith((mark_of_group(""), *settled))
         }
 
     def marks_to_copy(self, partitions: int, choice: str | None) -> list[list[Mark]]:
-        """By partition."""
+        """For each partition, the marks to copy unchanged. Groups get new marks, and this database's
+        outboxes are empty and need none."""
         if partitions != len(self.marks):
             return []
         dropped = set() if choice == "copy" else self.marks_in_question(partitions)
@@ -87,7 +96,7 @@ class Source(NamedTuple):
         ]
 
     def obstacles(self, partitions: int, choice: str | None) -> list[Obstacle]:
-        """`choice` is that of `--marks`."""
+        """The reasons against a move that lie in the groups, outboxes and marks."""
         found = [obstacle for each in self.groups for obstacle in self._obstacles_of(each)]
         found += [
             Obstacle(
@@ -116,8 +125,9 @@ class Source(NamedTuple):
         return found
 
     def _obstacles_of(self, group: GroupState) -> list[Obstacle]:
+        """The reasons why a group cannot move. Both dictionaries map a reason to whether it applies."""
         kinds = [self.marks_named(name(group.name)) for name in (table_mark, own_table_mark)]
-        of_work = {
+        transient = {
             f"has {pluralize(len(group.members), 'running member')}: stop the workers": group.members,
             f"has {pluralize(group.lag, 'unhandled event')}: {'resume it, and ' if group.paused else ''}"
             "let a worker catch up, or delete the group": group.lag,
@@ -131,7 +141,7 @@ class Source(NamedTuple):
             ),
         }
         return [
-            Obstacle(f"group {group.name!r} {why}", why in of_work and group.status == "running")
-            for why, applies in (of_work | lasting).items()
+            Obstacle(f"group {group.name!r} {why}", why in transient and group.status == "running")
+            for why, applies in (transient | lasting).items()
             if applies
         ]

@@ -1,9 +1,14 @@
-"""Finds the events of an input that the cluster has deleted, if neither versions nor known ids show that.
+"""Guesses whether a missing row was deleted or is new, if neither a version nor a known id shows that
+(rule 137).
 
-A stream loses its oldest events, and the cluster forgets their ids after the deduplication window. If the
-stream has a later event of the input, the missing ones before it are deleted. Otherwise the first missing
-events are *in doubt* (rule 137): as many as the stream has lost, if they are old enough. An import never
-skips those on its own. It stops if storing them could undo a user's deletion or erasure, and else it warns.
+A stream's *lost* events are its deleted ones, which are always its oldest. The cluster forgets their ids
+after the window, which leaves the order and the times as evidence:
+
+- If the stream has a row of the input, the missing rows before that one were probably deleted.
+- Otherwise the first missing rows are *in doubt*: as many as the stream has lost, if they are old enough.
+
+An import skips rows in doubt only if the user says so. It stops if storing them could undo a user's
+deletion or erasure. Otherwise it stores them with a warning.
 """
 
 from __future__ import annotations
@@ -45,8 +50,10 @@ class Verdict(Enum):
     PROBABLY_DELETED = auto()
     """It is skipped, unless the user says that it is new."""
     UNDECIDED = auto()
+    """The user must decide, with `--assume-deleted` or `--assume-new`."""
     DISPUTED = auto()
-    """Its place says that it is deleted, and its time or its unknown id says that it is new."""
+    """Its order in the input suggests that it is deleted, but its time or its unknown id suggests that it
+    is new."""
 
 
 class Assumptions(NamedTuple):
@@ -58,7 +65,8 @@ class Assumptions(NamedTuple):
     """Whether events that only resemble stored ones are new (`resembling`)."""
 
     def of(self, stream: str) -> Verdict:
-        """The stream's own name takes precedence, and then the longest prefix."""
+        """The user's decision for a stream. Its exact name takes precedence, and then the longest
+        prefix."""
         deleted, new = _precision(self.deleted, stream), _precision(self.new, stream)
         return Verdict.UNDECIDED if deleted == new else Verdict.DELETED if deleted > new else Verdict.NEW
 
@@ -67,6 +75,7 @@ NO_ASSUMPTIONS = Assumptions()
 
 
 def _precision(patterns: Sequence[str], stream: str) -> int:
+    """How specifically the best pattern matches the stream; 0 if none does."""
     if stream in patterns:
         return len(stream) + 2
     return max(
@@ -90,6 +99,7 @@ class _Stream:
 
     name: str
     lost: int
+    """How many events it has lost."""
     until_us: int
     """No lost event is newer."""
     is_deleted: bool
@@ -97,13 +107,13 @@ class _Stream:
     """Whether some of the lost events are erased."""
     assumed: Verdict
     is_named: bool
-    """Whether the assumption has its own name. A prefix does not override evidence."""
+    """Whether the user has given its exact name. Only that overrides evidence, and a prefix does not."""
     has_forgotten: bool
-    """Whether it had lost events when the deduplication window began."""
+    """Whether it lost events before the window began, so that the cluster may have forgotten their ids."""
     imported_rows: int = 0
-    """See `Forgotten`."""
+    """How many of the input's first events an earlier import has read."""
     rows: bytearray = field(default_factory=bytearray)
-    """Those that `decide` has yet to see."""
+    """The packed rows that `decide` has yet to see."""
     verdicts: dict[bytes, Verdict] = field(default_factory=dict)
     explained: int = 0
     """How many lost events the rows so far can account for."""
@@ -117,8 +127,12 @@ class _Stream:
     """Whether the cluster has recognized the id of one of the rows so far."""
 
     def revised(self, verdict: Verdict | None, *, has_kept_ids: bool) -> Verdict | None:
-        """The verdict on a row whose id is unknown. A stream that began with kept ids can still lack some,
-        as after a rollback to 0.4. So the user decides if its place says otherwise, or it may be erased."""
+        """Adjust the verdict on a row after the cluster has failed to recognize its id.
+
+        In a stream with kept ids, such a row is probably new. But ids can be missing there too, as after a
+        rollback to 0.4. So the user decides if other evidence suggests a deletion, or if the row may be
+        erased.
+        """
         if (
             has_kept_ids
             and not self.has_derived
@@ -127,7 +141,7 @@ class _Stream:
             is_assumed = self.is_named and self.assumed is Verdict.DELETED
             is_open = self.has_erasures or is_assumed or verdict is not Verdict.UNDECIDED
             return Verdict.UNDECIDED if is_open else Verdict.PROBABLY_NEW
-        # The cluster forgets older ids first.
+        # Older ids are forgotten first. If an earlier row's id is known, this one's should be too.
         return Verdict.DISPUTED if self.has_known and verdict is Verdict.PROBABLY_DELETED else verdict
 
     def decide(self, stored: Collection[bytes]) -> None:
@@ -143,7 +157,7 @@ class _Stream:
         # Some files begin with their newest rows, so a row's place counts only together with its time.
         low_us, high_us = sorted((self.until_us, rows[first].time_us))
         earlier = {at for at in range(first) if rows[at].time_us <= high_us}
-        by_place = self._before(rows[first], len(earlier), stored)
+        by_place = self._verdict_before_present(rows[first], len(earlier), stored)
         for at, row in enumerate(rows):
             if row.id in stored:
                 self.present_us = min(self.present_us, row.time_us)
@@ -156,22 +170,24 @@ class _Stream:
                 fits = len(earlier) <= self.lost and row.time_us <= low_us
                 self.explained += fits
                 self.verdicts[row.id] = by_place if fits else Verdict.UNDECIDED
-            elif (verdict := self._without_proof(row, at < last)) is not Verdict.NEW or at < last:
+            elif (verdict := self._verdict_by_time(row, at < last)) is not Verdict.NEW or at < last:
                 self.verdicts[row.id] = verdict
 
-    def _before(self, present: _Row, count: int, stored: Collection[bytes]) -> Verdict:
-        """The verdict on `count` rows before the first present one. During the window, the cluster should
-        know their ids. They can be late ones, unless they fill the stream's lost versions exactly."""
+    def _verdict_before_present(self, present: _Row, count: int, stored: Collection[bytes]) -> Verdict:
+        """The verdict on the `count` missing rows before the first present one. They are probably deleted
+        if they fill the lost versions exactly, and their ids can have expired."""
         is_whole = count == self.lost and present.id == next(iter(stored), b"")
         return Verdict.PROBABLY_DELETED if self.has_forgotten and is_whole else Verdict.DISPUTED
 
-    def _without_proof(self, row: _Row, precedes_present: bool) -> Verdict:
+    def _verdict_by_time(self, row: _Row, precedes_present: bool) -> Verdict:
+        """The verdict on a missing row whose order proves nothing. It can be a lost event only if it is old
+        enough, and earlier rows do not account for all lost events."""
         has_room = self.explained < self.lost
         may_be_reordered = has_room and not row.is_derived and (self.has_erasures or precedes_present)
         if row.time_us >= self.present_us + may_be_reordered:
             return Verdict.NEW
         if row.time_us > self.until_us:
-            return self._after_deletion(row)
+            return self._verdict_after_deletion(row)
         self.explained += 1
         if not has_room:
             is_suspect = self.has_erasures and row.time_us and not row.is_derived
@@ -184,8 +200,9 @@ class _Stream:
             Verdict.UNDECIDED if self.is_named and self.assumed is Verdict.DELETED else Verdict.PROBABLY_NEW
         )
 
-    def _after_deletion(self, row: _Row) -> Verdict:
-        """Such a row is new, unless its time is a local one that was read as UTC."""
+    def _verdict_after_deletion(self, row: _Row) -> Verdict:
+        """The verdict on a row that is dated after all lost events. It is new, unless its time is a local
+        one that was read as UTC."""
         if len(self.late) >= self.lost:
             return Verdict.NEW
         self.late.add(row.id)
@@ -202,7 +219,8 @@ class _Stream:
 
 
 class Forgotten:
-    """Call `load`, and then `add` for each event, as far ahead of its `verdict` as possible."""
+    """The verdicts for one input. Call `load`, `add` each event, and then ask for a `verdict`. The more
+    events are added first, the better the evidence."""
 
     def __init__(self, assumptions: Assumptions, warn: Callable[[str], None], *, undelete: bool) -> None:
         self.streams: dict[str, _Stream] = {}
@@ -258,19 +276,22 @@ class Forgotten:
         return item.stream in self.streams and item.event.id in self.streams[item.stream].late
 
     def disputes_count(self, item: Stored, *, is_exact: bool) -> bool:
-        """Whether an event may be new, although the count of a deleted part includes it."""
+        """Whether an event may be new, although it follows a deleted part's first event within that part's
+        length. `is_exact` says whether the length is reliable."""
         return self.is_too_late(item) or (not is_exact and item.stream in self.streams)
 
     def found_deleted(self, item: Stored) -> None:
-        """Its id shows that this event is deleted. If it is too late for that, the times prove nothing."""
+        """Note that the cluster knows this event's id as a deleted one. If the event's time contradicts
+        that, stop trusting the stream's times."""
         if item.stream in self.streams:
             self.streams[item.stream].has_known = True
         if self.is_too_late(item):
             self.streams[item.stream].late.clear()
 
     def check_after_counted(self, item: Stored) -> None:
-        """This row follows as many as a deleted part had. It is that part's last if the input has gained an
-        earlier row, so this raises `StreamMismatch` if it may be erased."""
+        """Check the first row after those that were counted off as a deleted part. If a row was inserted
+        into the input, this one really belongs to the part. Raises `StreamMismatch` if it may then be
+        erased."""
         stream = self.streams.get(item.stream)
         may_be_erased = stream and stream.has_erasures and stream.assumed is Verdict.UNDECIDED
         if may_be_erased and not (item.version or self.is_too_late(item)):
@@ -279,8 +300,12 @@ class Forgotten:
     def counts_as_deleted(
         self, item: Stored, verdict: Verdict | None, *, has_kept_ids: bool = False, by_field: bool = False
     ) -> bool:
-        """For an event whose id the cluster does not know. Raises `StreamMismatch` if the user must
-        decide. With `by_field` or kept ids, so does `--undelete`: a copy would lose a new row's id."""
+        """The final decision on an event whose id is unknown, from its verdict and the user's assumptions.
+
+        Raises `StreamMismatch` if the user must decide. `--undelete` usually needs no decision, because it
+        stores the data either way. It does with `--id` (`by_field`) or kept ids, because a new row must be
+        stored under its own id.
+        """
         stream = self.streams.get(item.stream)
         verdict = stream.revised(verdict, has_kept_ids=has_kept_ids) if stream else None
         if stream is None or verdict in (None, Verdict.NEW):
@@ -319,6 +344,7 @@ class Forgotten:
 
 
 def _doubt(stream: _Stream, first: Stored) -> str:
+    """The message that says how many events are in doubt from `first` on."""
     later = dropwhile(lambda each: each != first.event.id, stream.verdicts)
     count = sum(stream.verdicts[each] not in (Verdict.NEW, Verdict.DELETED) for each in later)
     return (

@@ -1,11 +1,15 @@
-"""Rejects an input whose rows may be stored under other ids, because `--id` was added, dropped or changed.
+"""Rejects an input whose rows may be stored under other ids, because `--id` has changed (rule 140).
 
-A field id can be computed again, so a lookup proves that a row has had one, even after its deletion. A
-derived id cannot, because the input may have gained the field or lost its first rows. With `--id`, a row is
-therefore in doubt if it is old enough to be an imported event of its type that has another kind of id.
+A *field id* is the id that `--id FIELD` computes from a row. There are three cases:
 
-Every row is looked up by the fields that have a `field_mark`. Exports carry no marks, so some rows without
-an id of their own are also looked up by all their fields.
+- `--id` was dropped, or names another field. The check computes the ids that other fields would give, the
+  *candidates*, and looks them up. It tries every row with the fields that marks record as used. Exports
+  carry no marks, so it also tries a sample of rows with all their fields.
+- `--id` was added. The earlier derived ids cannot be computed again, because the input may have changed. A
+  row is in doubt if its stream has an imported event of its type, with another kind of id, that is not
+  older.
+- The rows have gained or lost a field. A UUID in `id` is used only if all fields are those of an event, so
+  a row can switch between that UUID and its field id. The id that it does not get now is its *other form*.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ _SAMPLES = 100
 _ROW = struct.Struct("<16s16s5q")
 """An id, the `_other_form`, the hashes of the type and of the whole row, a time and a place."""
 _CANDIDATE = struct.Struct("<16s16s3q")
-"""An id that a row can have had, its id now, the number of the field that gives the former, and a place."""
+"""A candidate id, the row's present id, the number of the candidate's field, and the row's `Place`."""
 _OTHER_FIELD = (
     "stream {stream!r} has or had this event under the id that --id {field} gives it, so it would be stored"
     " twice. Repeat the earlier options, or pass that one. If that field does not identify the events,"
@@ -56,23 +60,26 @@ _OTHER_KIND = (
 
 
 class IdChanges:
-    """`field` is the value of `--id`. With `new_events`, only an equal row counts as imported. With
-    `undelete`, a deleted row may come back under another id."""
+    """Call `sample` and `add` with the rows, then `earlier_fields`, and then `check`.
+
+    `field` is the value of `--id`. With `new_events`, only an equal row counts as imported. With
+    `undelete`, a deleted row may come back under another id.
+    """
 
     def __init__(self, field: str | None, *, new_events: bool, undelete: bool) -> None:
         self._field, self._new_events, self._undelete = field, new_events, undelete
         self._candidates: dict[str, bytearray] = {}
         self._field_numbers: dict[str, int] = {}
-        """The empty name stands for a row's other form."""
+        """Numbers the fields for `_CANDIDATE`. The empty name stands for a row's other form."""
         self._rows: dict[str, bytearray] = {}
         self._first: dict[str, tuple[Stored, Fields]] = {}
         self._last: dict[str | None, tuple[Stored, Fields]] = {}
-        """Under None, the last row of the other streams."""
+        """The last row of each sampled stream, and under None the last row of all other streams."""
         self._spaced: list[tuple[Stored, Fields]] = []
         self._count, self._spacing = 0, 1
 
     def sample(self, item: Stored, row: Fields) -> None:
-        """Take a row that can have had a field id."""
+        """Offer a row for the sample, which has first, last and evenly spaced rows."""
         if len(self._first) < _SAMPLES:
             self._first.setdefault(item.stream, (item, row))
         self._last[item.stream if item.stream in self._first else None] = item, row
@@ -92,7 +99,7 @@ class IdChanges:
             self._rows.setdefault(item.stream, bytearray()).extend(packed)
 
     def _other_form(self, item: Stored, row: Fields) -> bytes:
-        """The row's id before it gained or lost a field that no event has; `NO_ID` if it is the same."""
+        """The row's other form of id; `NO_ID` if it has none."""
         if (own := _own_id(row)) != item.event.id or self._field is None:
             return own
         with suppress(InvalidRequest):
@@ -100,8 +107,8 @@ class IdChanges:
         return NO_ID
 
     async def earlier_fields(self, destination: Destination) -> list[str]:
-        """After all rows, their other fields that an import has used. If there are any, pass every row to
-        `add_earlier` before the `check`."""
+        """Add the sample's candidates, and return the other fields that an earlier `--id` has named. If
+        there are any, pass every row to `add_earlier` before `check`."""
         rows = () if self._new_events else (*self._first.values(), *self._last.values(), *self._spaced)
         fields: set[str] = set()
         for item, row in {item.place: (item, row) for item, row in rows}.values():
@@ -121,6 +128,7 @@ class IdChanges:
         return used
 
     def add_earlier(self, item: Stored, row: Fields, fields: Iterable[str]) -> None:
+        """Add the candidates that these fields give the row."""
         for field in fields:
             with suppress(InvalidRequest):
                 other = field_id(item.stream, item.event.type, row, field)
@@ -134,7 +142,8 @@ class IdChanges:
             )
 
     async def check(self, destination: Destination, complete: Set[str]) -> None:
-        """Raises `InvalidRequest`. The `complete` streams have all their rows under the present ids."""
+        """Raise `InvalidRequest` if a row may be stored under another id. The `complete` streams have all
+        their rows, and are skipped."""
         destination = Destination(destination.client, destination.partitions)
         destination.finds_kept_ids, erasures = True, Erasures(destination)
         await for_each(
@@ -166,6 +175,7 @@ class IdChanges:
     async def _check_stream(
         self, destination: Destination, erasures: Erasures, field: str, stream: str
     ) -> None:
+        """Reject a missing row if the stream has its other form or its data, or if the row is in doubt."""
         if (stored := await _read(destination, stream, field)) is None:
             return
         rows = self._rows[stream]
@@ -184,7 +194,7 @@ class IdChanges:
 
 
 async def _read(destination: Destination, stream: str, field: str) -> _StoredEvents | None:
-    """None if the stream is deleted forever, or the user may not read it."""
+    """Summarize a stream's events; None if it is deleted forever, or the user may not read it."""
     with suppress(AccessDenied):
         if (head := await destination.head(stream)) is not None:
             stored = _StoredEvents(stream, field, has_lost=head.first_version > 1)
@@ -196,7 +206,7 @@ async def _read(destination: Destination, stream: str, field: str) -> _StoredEve
 
 
 async def _known(destination: Destination, stream: str, ids: Iterable[bytes]) -> set[bytes]:
-    """Those that the stream has indexed, also for deleted events."""
+    """The ids among these that the stream has indexed, including those of deleted events."""
     items = [Stored(stream, 0, NewEvent("?", b"0", id=each), Place(0, 0)) for each in ids]
     return set(await destination.parts_from(items))
 
@@ -211,9 +221,10 @@ class _StoredEvents:
         self.data: set[int] = set()
         """The hashes of the data of events whose ids an import may have computed."""
         self.others_until_us: dict[int, int] = {}
-        """By the hash of a type, the latest time of such an event whose id did not come from the field."""
+        """By the hash of a type, up to which time a row is in doubt: that of the last imported event
+        without this field's id, plus a margin for time zones."""
         self.originals_until_us: dict[int, int] = {}
-        """The same without undeleted copies, whose ids do not show where their originals' came from."""
+        """The same without undeleted copies, whose ids do not show how their originals were identified."""
 
     def add(self, event: Event) -> None:
         self._keys.add(event.id)
@@ -234,7 +245,7 @@ class _StoredEvents:
 
 
 def _own_id(row: Fields) -> bytes:
-    """The id that the row has had if it once had only the fields of an event; else `NO_ID`."""
+    """The UUID in the row's `id`, if the row also has `data`; otherwise `NO_ID`."""
     with suppress(InvalidRequest):
         return ("data" in row and id_in(row)) or NO_ID
     return NO_ID

@@ -1,12 +1,11 @@
-"""Remembers in a mark that an input was imported, for `forgotten`, and with which options.
+"""Detects that an input was imported before with other options, which give its rows other ids (rule 140).
 
-A derived id depends on those options, and no stored event reveals them: an event with the data of a row can
-be that row under another `--time-format`, or an equal row of another time. The mark decides that. It is
-named after the input's first row, so a grown file finds it, and another file does not. If it has other
-options, every event that can be a row of the input under another id is taken for that row.
+`InputMark` records each input's options in the cluster. The marks are named after the input's first row, so
+a file that has grown finds them, and a different file does not.
 
-Another `--encoding` can also change the name of a row's stream. `RereadRows` finds that without a mark
-too, but another file can then look the same, so it needs more evidence.
+`RereadRows` then searches the streams for the rows' data under other ids. If the recorded options differ,
+any match counts. It also runs without that sign if another `--encoding` may have changed a stream's name,
+and then needs more evidence.
 """
 
 from __future__ import annotations
@@ -41,9 +40,10 @@ from allsource.client import AccessDenied, InvalidRequest, Mark
 _SEVERAL = 1
 """In place of a digest of options: the stored rows may come from different ones."""
 _UNKNOWN_ROWS = 1 << 62
+"""In place of a number of rows: the input was not counted to its end."""
 _PADDING = re.compile(rb'"Unnamed: \d+":"\d+",|\\[tnr]|["\\\s]')
-"""What depends on the options: a column of row numbers, and the spaces and quotes around a cell. Marks are
-named without these, so this must not change."""
+"""The text of a row that depends on the options: row numbers, and the spaces and quotes around a cell. It
+is removed before the row is hashed into a mark's name, so this pattern must not change."""
 _NOT_COMPARED = bytes(range(128, 256)) + b"@"
 """The bytes that are not ASCII, and the second byte of an ideographic space in Shift JIS and Big5."""
 _CONVINCING_ROWS = 3
@@ -64,9 +64,8 @@ _PIPE_REREAD = (
 
 
 class InputMark:
-    """The marks of one input. The position of the first is a digest of options that give every stored row
-    its id. That of the second is the most rows that the input has had: a shorter one cannot vouch for them.
-    """
+    """The two marks of one input. One holds a digest of the options, and the other the most rows that the
+    input has had. New options replace the digest only after that many rows were checked with them."""
 
     def __init__(self, reading: Reading, warn: Callable[[str], object], *, keep_times: bool) -> None:
         self._options = _SEVERAL + 1 + int.from_bytes(_digest(reading.options.encode(), 7))
@@ -80,10 +79,10 @@ class InputMark:
         self.checked_rows = 0
         """How many rows the check has seen."""
         self.is_unchecked = False
-        """Whether more may follow them, in a cluster that has events."""
+        """Whether a pipe may bring further rows that are not checked."""
 
     def note(self, record: Record, stream: str, derivation: Derivation | None) -> None:
-        """Take a row."""
+        """Remember the first row, and whether any row depends on the options."""
         if derivation is not None or self._reading.names or self._reading.id_field or not stream.isascii():
             self._depends_on_options = True
         if self._first is None or record.place < self._first.place:
@@ -107,8 +106,9 @@ class InputMark:
         return False
 
     async def record(self, destination: Destination) -> int:
-        """Returns at most how many rows an earlier import has stored under the same ids. Raises
-        `InvalidRequest` if other options may have stored rows that the check has not seen."""
+        """Update the marks. Returns an upper bound for the rows that an earlier import has stored under the
+        same ids. Raises `InvalidRequest` if other options may have stored rows that the check has not
+        seen."""
         self._is_recorded = True
         try:
             if (field := self._reading.id_field) is not None:
@@ -138,13 +138,15 @@ class InputMark:
         return rows if is_same or options == _SEVERAL else 0
 
     def _report(self, error: AccessDenied | InvalidRequest) -> None:
-        """Warn that the options are not recorded, unless `OtherReading` finds a change without a mark."""
+        """Warn that the options could not be recorded, if they include one whose change may go unnoticed
+        without the mark."""
         if self._reading.has_time_format or self._reading.encoding or self._reading.id_field:
             is_old = isinstance(error, InvalidRequest)
             self.warn(_NOT_RECORDED.format(reason="a node runs 0.4" if is_old else error.message))
 
     async def _read(self, destination: Destination) -> tuple[int, list[Mark]]:
-        """The partition and the marks. They depend on the bytes of the row, and not on its encoding."""
+        """Read the marks, and return their partition too. Their names hash the first row's bytes in the
+        file, so `--encoding` does not change them."""
         assert self._first is not None
         row = in_codec(self._first.text, self.codec).translate(None, SPACE_BYTES)
         digest = _digest(_PADDING.sub(b"", row), 12)
@@ -153,18 +155,22 @@ class InputMark:
 
 
 class StoredOtherwise(NamedTuple):
-    """A row that its stream lacks, and the stream that has it, or has an erased event which may be it."""
+    """A missing row that `stream` seems to have under another id. With `is_erased`, the only evidence is an
+    erased event."""
 
     place: Place
     stream: str
     is_erased: bool
     may_be_chance: bool = False
-    """Whether correct files often look like this."""
+    """Whether the evidence is so weak that it only deserves a warning."""
 
 
 class RereadRows:
-    """The rows of an input that other options may have read before, by stream. The `codec` reads them now.
-    Rows and events are compared in the bytes of the file. `is_marked`: the mark has other options."""
+    """Compares the rows of an input with the events that other options may have made of them.
+
+    Both are converted back to the bytes of the file, which `codec` reads now. `is_marked` says that the
+    input's mark has other options.
+    """
 
     def __init__(self, codec: str, *, is_marked: bool) -> None:
         self._is_marked = is_marked
@@ -172,6 +178,7 @@ class RereadRows:
         self._codec = codec
 
     def add(self, item: Stored, record: Record, given: Fields) -> None:
+        """Remember a row by the hashes of what other options can have stored of it."""
         whole = data = self._hash(in_codec(record.text, self._codec))
         own_id = None
         with suppress(InvalidRequest):
@@ -186,8 +193,8 @@ class RereadRows:
     async def first_stored_otherwise(
         self, destination: Destination, stream: str, names: Iterable[str]
     ) -> StoredOtherwise | None:
-        """The first row that the stream lacks, although another event has the row's data or its `id`, or
-        is erased. That event is in a stream with one of these names."""
+        """The first row that `stream` lacks, but one of the streams in `names` may have: an event there has
+        the row's data or its `id`, or is erased."""
         if (own := await self._contents(destination, stream)) is None:
             return None
         missing = [row for row in _ROW.iter_unpack(self.streams[stream]) if row[0] not in own[0]]
@@ -218,11 +225,12 @@ class RereadRows:
         return first._replace(may_be_chance=differ_in_one_letter(stream, name))
 
     def _hash(self, raw: bytes) -> int:
-        """Without a mark, only the bytes of spaces may differ."""
+        """A hash that ignores padding and spaces, and with `is_marked` all bytes that are not ASCII."""
         return hash(_PADDING.sub(b"", raw).translate(None, _NOT_COMPARED if self._is_marked else END_BYTES))
 
     async def _contents(self, destination: Destination, stream: str) -> tuple[set[bytes], _Hashes] | None:
-        """The ids of the rows that a stream has, and its other events. None if it is deleted forever."""
+        """The ids of the rows that a stream has, and the hashes of its other events. None if it is deleted
+        forever."""
         if (head := await destination.head(stream)) is None:
             return None
         ids = {row[0]: row[0] for row in _ROW.iter_unpack(self.streams.get(stream, b""))}

@@ -1,4 +1,5 @@
-"""All that the import sees of the precautions."""
+"""The importer's entry point to the *precautions*: best-effort checks that no row is stored twice
+(rule 140)."""
 
 from __future__ import annotations
 
@@ -34,11 +35,11 @@ _PIPE_UNCHECKED = (
 
 
 class Precautions:
-    """The precautions of one import. It asks them at three points:
+    """The precautions of one import. The importer uses them at three points:
 
-    1. The check before the first write passes the rows to the result of `resembling_rows`.
-    2. While it reads, it calls `note` for each event, and `record` before it writes any.
-    3. `forgotten` decides about the missing events of streams that have lost some.
+    1. While it checks the input, it passes each row to the object that `resembling_rows` returns.
+    2. While it reads for storing, it calls `note` for each event, and `record` before the first write.
+    3. If a stream with deletions lacks an event, it asks `forgotten` whether the event is deleted or new.
     """
 
     def __init__(
@@ -51,14 +52,17 @@ class Precautions:
         undelete: bool,
     ) -> None:
         self.forgotten = Forgotten(assumptions, warn, undelete=undelete)
-        """For the rows before the first export, and then for the current export."""
+        """Judges the missing events. Each export in the input gets a new instance."""
         self._mark = InputMark(reading, warn, keep_times=keep_times)
+        """Records in the cluster which options have read this input."""
         self._assumptions, self._warn, self._keep_times = assumptions, warn, keep_times
         self._in_export = self._by_version = self._is_past_check = self._has_warned = False
 
     def resembling_rows(
         self, new_reader: Callable[[], EventReader], *, is_unused: bool, is_sorted: bool
     ) -> ResemblingRows:
+        """A check for rows that are stored under other ids. `is_unused` says that the cluster has never had
+        an event."""
         return ResemblingRows(
             new_reader,
             self._mark,
@@ -69,11 +73,12 @@ class Precautions:
         )
 
     def end_of_checked_text(self) -> None:
-        """A pipe continues after the part that was checked."""
+        """Note that the following events come from the unchecked rest of a pipe."""
         self._is_past_check = True
 
     async def begin_export(self, destination: Destination, *, by_version: bool) -> None:
-        """With `by_version`, the versions identify the export's events, and nothing needs a guess."""
+        """Start over for the next export in the input. With `by_version`, versions identify its events, so
+        it needs no precautions."""
         self._in_export, self._by_version = True, by_version
         self.forgotten = Forgotten(self._assumptions, self._warn, undelete=self.forgotten.undelete)
         self._mark = InputMark(Reading(), self._warn, keep_times=self._keep_times)
@@ -81,13 +86,15 @@ class Precautions:
             await self.forgotten.load(destination, range(destination.partitions))
 
     def must_note(self, events: Iterable[Stored]) -> bool:
-        """Whether `note` needs one of these events of an export."""
+        """Whether these events of an export must go through `note`. If not, the importer may read them in
+        bulk."""
         if not (self._by_version or self._mark.has_rows):
             return True
         return bool(streams := self.forgotten.streams) and any(each.stream in streams for each in events)
 
     def note(self, event: Stored, number: int, reader: EventReader, record: Record, fields: Fields) -> None:
-        """Take the event that the reader has just read, and its number in the input."""
+        """Show the event that `reader` has just read to the mark, and to `forgotten` unless the check has
+        done so. `number` counts the input's events."""
         if not self._by_version:
             self._mark.note(record, event.stream, reader.derivation)
             if self._is_past_check and reader.has_computed_id and not self._has_warned:
@@ -105,8 +112,9 @@ class Precautions:
         return self._mark.is_due
 
     async def record(self, destination: Destination, *, is_resumed: bool) -> None:
-        """Record the import's options. Raises `InvalidRequest` if no row may be stored. `is_resumed`: an
-        export's own mark says exactly what was imported."""
+        """Record the import's options, and tell `forgotten` how many rows an earlier import has read. A
+        resumed export does not need that estimate. Raises `InvalidRequest` if the options have changed and
+        the input cannot be checked."""
         rows = await self._mark.record(destination)
         if not is_resumed:
             self.forgotten.imported_rows = rows

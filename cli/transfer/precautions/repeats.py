@@ -1,8 +1,13 @@
-"""Recognizes the rows of an input that an earlier import has stored under other ids. Pure.
+"""Recognizes the rows of an input that an earlier import has stored under other ids (rule 140). Pure.
 
-A derived id is a hash of its row and of the id before it (`events`). So an id changes with the order of the
-rows, and with the options that read them. The hash also proves which row a stored event came from, even an
-erased one: that row gives the event's id again, after the id that preceded it then.
+A derived id is a hash of its row and of the previous id, so it changes with the order of the rows and with
+the options. To test whether a stored event came from a row, this module hashes the row with a guess of the
+earlier order or options. If that gives the event's id, the match is certain, even for an erased event.
+
+    first_stored   rows whose predecessors have changed
+    EditedRows     rows whose content has changed
+    UndatedRows    rows without a time, from overlapping files
+    OtherReading   rows that other options have read
 """
 
 from __future__ import annotations
@@ -35,12 +40,14 @@ from allsource.client import Event, InvalidRequest, NewEvent
 from allsource.storage.model.times import as_datetime, read_time
 
 _TRIED = 4
-"""Of many rows and events with equal content, this many at each end are compared with all of the others."""
+"""Limits the comparisons among equal rows and events: only this many first and last ones meet all the
+others."""
 _LOOKED_BACK = 1 << 16
-"""About how many ids are derived for a stream, to find rows with other events between them."""
+"""About how many hashes a stream may cost in the search for a row's earlier predecessor."""
 _RUN = 3
-"""So many different rows without a time, in the order of stored events, are taken for those events."""
+"""If this many consecutive, distinct rows without a time equal consecutive events, they count as stored."""
 _NOT_NAMED = KEYS.keys() - {"stream", "type", "timestamp"}
+"""The keys of an event that no option can name."""
 _Item = TypeVar("_Item")
 
 
@@ -63,7 +70,7 @@ class Other(NamedTuple):
     previous: bytes | None
     """The derived id before it in its stream; None if that may be deleted."""
     content: int | None
-    """None if it is erased."""
+    """The `content_of` the event; None if it is erased."""
     time_us: int
     ids_before: int
     """How many derived ids the stream has before it."""
@@ -72,55 +79,64 @@ class Other(NamedTuple):
 def first_stored(
     rows: Sequence[Row], others: Sequence[Other], ids: Sequence[bytes], *, may_guess: bool, has_lost: bool
 ) -> Row | None:
-    """The first of a stream's missing rows that is among its other events, perhaps as an undeleted copy.
-    `ids` are the stream's derived ids. With `has_lost`, deleted events precede them."""
+    """The first of a stream's missing `rows` that is stored as one of the `others`, perhaps as an undeleted
+    copy.
+
+    `ids` are the stream's derived ids. With `has_lost`, deleted events precede them. With `may_guess`,
+    matching times suffice as evidence.
+    """
     keys = {other.id[:COPY_KEY_BYTES] for other in others}
-    numbers = {
+    stored_rows = {
         number
         for number, each in shifted_ids(rows)
         if each[:COPY_KEY_BYTES] in keys or copy_key(rows[number].item.stream, each) in keys
     }
-    alike: dict[int | None, list[int]] = {None: list(range(len(rows)))}
+    rows_by_content: dict[int | None, list[int]] = {None: list(range(len(rows)))}
     for number, row in enumerate(rows):
-        alike.setdefault(content_of(row.item.event), []).append(number)
-    stored: dict[int | None, list[Other]] = {}
+        rows_by_content.setdefault(content_of(row.item.event), []).append(number)
+    events_by_content: dict[int | None, list[Other]] = {}
     for other in others:
-        stored.setdefault(other.content, []).append(other)
-    pairs: dict[tuple[int, Other], None] = {}
-    for content in stored.keys() & alike.keys():
-        some, events = alike[content], stored[content]
-        for number, other in chain(product(_ends(some), events), product(some, _ends(events))):
+        events_by_content.setdefault(other.content, []).append(other)
+    unproven: dict[tuple[int, Other], None] = {}
+    for content in events_by_content.keys() & rows_by_content.keys():
+        some, events = rows_by_content[content], events_by_content[content]
+        for number, other in chain(
+            product(_first_and_last(some), events), product(some, _first_and_last(events))
+        ):
             if _is_row(other, rows[number], may_guess=may_guess, is_alone=len(others) == 1):
-                numbers.add(number)
-            elif content is not None and len(pairs) < _LOOKED_BACK:
-                pairs[number, other] = None
-    for number, other in pairs:
+                stored_rows.add(number)
+            elif content is not None and len(unproven) < _LOOKED_BACK:
+                unproven[number, other] = None
+    for number, other in unproven:
         # A timer's event, or a row of another input, can lie between an event and the row before it.
-        earlier = ids[max(0, other.ids_before - _LOOKED_BACK // len(pairs)) : other.ids_before]
+        earlier = ids[max(0, other.ids_before - _LOOKED_BACK // len(unproven)) : other.ids_before]
         text = rows[number].derivation.text
         if _has_time_of(other, rows[number], has_lost=has_lost) or any(
             derived_id(previous, text) == other.id for previous in reversed(earlier)
         ):
-            numbers.add(number)
-    return rows[min(numbers)] if numbers else None
+            stored_rows.add(number)
+    return rows[min(stored_rows)] if stored_rows else None
 
 
 def shifted_ids(rows: Sequence[Row]) -> Iterator[tuple[int, bytes]]:
-    """The index of each missing row, with the ids that it had if it began its stream in an earlier input,
-    or followed the last row that is not missing."""
+    """Yield `(index, id)` for the ids that each missing row would have had with another predecessor: as the
+    first row of its stream, or directly after the last stored row."""
     for previous in {NO_ID, *(row.derivation.previous for row in rows[:1])}:
         for number, row in enumerate(rows):
             if previous != row.derivation.previous:
                 yield number, derived_id(previous, row.derivation.text)
 
 
-def _ends(items: list[_Item]) -> list[_Item]:
+def _first_and_last(items: list[_Item]) -> list[_Item]:
     return items if len(items) <= 2 * _TRIED else items[:_TRIED] + items[-_TRIED:]
 
 
 def _is_row(other: Other, row: Row, *, may_guess: bool, is_alone: bool) -> bool:
-    """Whether an event that is erased, or has the row's content, came from this row. If its id cannot tell,
-    and no other event's can, any time that the row can have got is taken for evidence."""
+    """Whether an event that is erased, or has the row's content, came from this row.
+
+    The id can prove that. With `may_guess`, equal content and time suffice. So does any later time, if the
+    event is the only candidate (`is_alone`) and the id before it is deleted.
+    """
     if other.previous is not None and derived_id(other.previous, row.derivation.text) == other.id:
         return True
     if other.previous is None and is_alone:
@@ -129,8 +145,8 @@ def _is_row(other: Other, row: Row, *, may_guess: bool, is_alone: bool) -> bool:
 
 
 def _has_time_of(other: Other, row: Row, *, has_lost: bool) -> bool:
-    """Whether an event with the row's content also has the row's time, in its data or as its own. The
-    latter counts only if the id cannot tell, because the rows may differ in their versions or labels."""
+    """Whether an event with the row's content also has the row's time. It does if its data is the whole
+    row. An equal timestamp counts only after a deletion, which can make the proof by id impossible."""
     derivation = row.derivation
     return derivation.is_dated and (
         derivation.is_wrapped or (has_lost and derivation.time_us == other.time_us)
@@ -138,8 +154,8 @@ def _has_time_of(other: Other, row: Row, *, has_lost: bool) -> bool:
 
 
 class EditedRows:
-    """Finds the events that have the type and the time of one of a stream's missing rows. If an event got
-    a new time, its id shows whether its row had a given time."""
+    """Finds stored events with the type and time of a missing row, which suggests that the row was edited.
+    If an event was stored with a new time, its id is derived again with the row's time."""
 
     def __init__(self, rows: Sequence[Row]) -> None:
         self._by_time: dict[tuple[str, int], Row] = {}
@@ -149,8 +165,9 @@ class EditedRows:
                 self._by_time.setdefault((row.item.event.type, row.derivation.time_us), row)
             ending = row.derivation.text.split(b"\n", 4)[-1]
             endings.setdefault(row.item.event.type, {}).setdefault(ending, row)
-        self._endings = {kind: _ends(list(own.items())) for kind, own in endings.items()}
-        """By type, what follows the metadata in `text_for_id`, for the first and last times."""
+        self._endings = {kind: _first_and_last(list(own.items())) for kind, own in endings.items()}
+        """By type, the last lines of `text_for_id` (version, time and labels) of the first and last
+        rows."""
 
     def older_than(self, event: Event) -> Row | None:
         """A row of the event's type that an import with new times can have stored at the event's time."""
@@ -190,7 +207,7 @@ class UndatedRows:
         self._next = 0
         """The index of the row after the last one that the stream has."""
         self._is_continued = False
-        """Whether another row has followed that last one in an earlier input."""
+        """Whether an earlier input continued with a different row after the last stored one."""
         self._others: list[int] = []
         """The contents of the stream's events with derived ids that the input lacks."""
 
@@ -209,8 +226,9 @@ class UndatedRows:
                 self._is_continued = _follows(event, self._ids[self._next - 1])
 
     def first_in_doubt(self, *, may_guess: bool) -> int | None:
-        """The index of the first missing row at which the input differs from an earlier one with the same
-        beginning, or, with `may_guess`, repeats the events of an earlier one."""
+        """The index of the first suspicious row, or None. That is where the input departs from an earlier
+        one with the same beginning. With `may_guess`, it can also be where the input repeats stored
+        events."""
         if self._is_continued and not self.are_stored:
             return self._next
         if not may_guess:
@@ -224,6 +242,7 @@ class UndatedRows:
 
 
 def _runs(contents: Sequence[int], size: int) -> Iterator[tuple[int, ...]]:
+    """Every window of `size` consecutive values."""
     return zip(*[contents[start:] for start in range(size)], strict=False)
 
 
@@ -243,9 +262,14 @@ def _follows(event: Event, previous: bytes) -> bool:
 
 
 class OtherReading:
-    """Looks for one row among the events of its stream, as other options would have read it. That finds
-    the imports for which there is no `InputMark`, such as those of 0.4. `given` are the row's own fields,
-    and `has_format` says that the present options have a `--time-format`."""
+    """Looks for one row among its stream's events, as other options would have stored it. Call `add` with
+    each event, and then read `is_found`. This detects imports that did not record their options, as those
+    of 0.4.
+
+    A row is stored *wrapped* if the whole row is the event's data, and *unwrapped* if only its field `data`
+    is. `given` are the row's own fields, and `has_format` says that the present options have a
+    `--time-format`.
+    """
 
     def __init__(
         self, item: Stored, record: Record, given: Fields, derivation: Derivation | None, has_format: bool
@@ -260,17 +284,18 @@ class OtherReading:
         self._ids = bytearray(NO_ID)
         """`NO_ID` and the derived ids in the stream."""
         self._is_unwrapped = False
+        """Whether an event was found to be the unwrapped row."""
         self._wrapped: set[bytes] = set()
         """The ids of the events whose data is the whole row."""
         self._tried: dict[tuple[str, int | None], tuple[set[bytes], str]] = {}
-        """By type and schema version: what other options can have derived an id from, and `_unread`."""
+        """Caches the results of `_texts_with` and `_unread`, by type and schema version."""
 
     @property
     def is_found(self) -> bool:
         """Whether one of the events so far is the row in another reading."""
         if self._is_unwrapped or not self._wrapped:
             return self._is_unwrapped
-        # These options give such an id to an equal row of another input.
+        # If the present options can give one of these ids, the event is just an equal row of another input.
         previous = (bytes(self._ids[at : at + 16]) for at in range(0, len(self._ids), 16))
         return self._wrapped.isdisjoint(derived_id(each, self._text) for each in previous)
 
@@ -295,7 +320,7 @@ class OtherReading:
         if (key := (event.type, version_in(event.metadata))) not in self._tried:
             self._tried[key] = self._texts_with(event, self._times(event)), self._unread(event)
         texts, unread = self._tried[key]
-        # Without its year in the row, the event is rather an equal row of another time.
+        # Also try the event's own time, but only if the row contains its year.
         if unread and f"{(moment := as_datetime(event.timestamp_us)):%y}" in unread:
             texts = texts | self._texts_with(event, [_in_json(moment)])
         return event.id in starmap(derived_id, product({NO_ID, bytes(self._ids[-16:])}, texts))
@@ -305,7 +330,8 @@ class OtherReading:
         return list(scalars(self._given).values())
 
     def _texts_with(self, event: Event, times: Iterable[bytes]) -> set[bytes]:
-        """What other options derive the event's id from, if it is the row with one of these times."""
+        """The results of `text_for_id` under other options, if the event is this row with one of these
+        times."""
         given = self._given
         named = {key: given[key] for key in ("data", "metadata", "version") if key in given}
         named |= {"stream": json.dumps(event.stream).encode(), "type": json.dumps(event.type).encode()}
@@ -326,7 +352,8 @@ class OtherReading:
         return texts - {self._text}
 
     def _unexplained(self, event: Event) -> list[str]:
-        """The row's outer values that the event has no place for, except as its time."""
+        """The row's top-level values that the event does not contain. One of them may have been its
+        time."""
         used = {event.stream, event.type, str(version_in(event.metadata)), "", "null"}
         texts = (text_of_value(raw) for key, raw in self._given.items() if key not in _NOT_NAMED)
         return [text for text in texts if text not in used]
@@ -337,7 +364,7 @@ class OtherReading:
         yield from values
         if not unexplained:
             yield b"null"  # any other field would have made the whole row the data
-        # Otherwise the same options can have read such a time in another row, as 02.01. for 01.02.
+        # With a format, a guess could match a different row under the same options, as 02.01. for 01.02.
         if self._is_wrapped or not (unexplained and self._has_format):
             yield from map(_in_json, possible_times(list(map(text_of_value, values))))
         clocks = [value for value in values if CLOCK.fullmatch(text_of_value(value).strip())][:_TRIED]

@@ -1,7 +1,12 @@
-"""Rejects an input whose rows resemble events that an earlier import has stored under other ids.
+"""Rejects an input whose rows resemble events that an earlier import has stored under other ids (rule 140).
 
-If a stream lacks a row, but has or had events that could be that row under another id (`repeats`), a second
-pass over the input collects that stream's rows in a temporary file.
+This module reads the input and the cluster, and leaves the comparisons to its neighbours. It has three
+steps:
+
+1. `add` remembers the *doubtful* rows: those that an earlier import can have stored.
+2. `check_options` looks for a changed `--id`, `--encoding` or other option.
+3. `check_rows` reads the streams of the doubtful rows. A stream is *suspect* if it lacks a row, and has or
+   had imported events that match no row. Its rows are then read again, and compared with those events.
 """
 
 from __future__ import annotations
@@ -124,6 +129,7 @@ _SAMPLES = 100
 """Options apply to all rows, so the first rows of this many streams show whether they have changed."""
 _DOUBTFUL = struct.Struct("<16s4q")
 Batches = Callable[[], Iterable[Iterable[Record]]]
+"""Reads the input from its beginning, as batches of records."""
 
 
 class _Doubtful(NamedTuple):
@@ -141,11 +147,11 @@ class _Doubtful(NamedTuple):
 
 
 class _Search(NamedTuple):
-    """What a stream has of its doubtful events."""
+    """The result of searching a stream for its doubtful rows."""
 
     missing: list[_Doubtful]
     others: list[Other]
-    """Those that are erased, or have the content of a missing event."""
+    """The unmatched events that are erased, or have the content of a missing row."""
     may_be_lost: bool
     """Whether the first missing events may be deleted ones."""
     ids: Sequence[bytes] = ()
@@ -166,9 +172,11 @@ class _Search(NamedTuple):
 
 
 class ResemblingRows:
-    """Takes all rows with `add`. `check_options` and then `check_rows` raise `InvalidRequest`. `new_reader`
-    returns a reader for each further pass. With `new_events`, an event counts as imported only if that is
-    certain."""
+    """The check of one input. Its `check_` methods raise `InvalidRequest`.
+
+    `new_reader` returns a reader for each further pass. `is_unused` says that the cluster has never had an
+    event. With `new_events`, a row counts as imported only if that is certain.
+    """
 
     def __init__(
         self,
@@ -186,7 +194,7 @@ class ResemblingRows:
         self._forgotten = forgotten
         self._rows_count = 0
         self._streams: set[str] = set()
-        """Those of the rows, unless the cluster is unused."""
+        """The streams of the rows. Empty if the cluster is unused."""
         self._may_be_imported = not is_unused
         self._is_sorted = is_sorted
         self._new_events = new_events
@@ -201,14 +209,15 @@ class ResemblingRows:
         self._undated: dict[str, bytearray] = {}
         """The same for the rows that have a derived id and no time."""
         self._samples: dict[str, OtherReading] = {}
+        """By stream, the search for its first row under other options."""
         self._suspects: dict[str, list[int]] = {}
         """By stream, the offsets of its rows in the temporary file."""
 
     def add(
         self, item: Stored, reader: EventReader, record: Record, fields: Fields, *, is_passed: bool | None
     ) -> None:
-        """Take the row that the reader has just read. `is_passed` says whether its partition has reached
-        its time, and is None if it gets a new time."""
+        """Remember the row that `reader` has just read. `is_passed` says whether its partition has an event
+        of the row's time or later, and is None if the row gets a new time."""
         derivation = reader.derivation
         self._rows_count += 1
         self._mark.note(record, item.stream, derivation)
@@ -218,7 +227,8 @@ class ResemblingRows:
             self._samples[item.stream] = OtherReading(
                 item, record, fields, derivation, reader.has_time_format
             )
-        if is_reserved(item.stream):  # that name may change, and so its partition
+        # A stream with a reserved name may be renamed, so it cannot be looked up.
+        if is_reserved(item.stream):
             return
         self._streams.add(item.stream)
         self._id_changes.sample(item, fields)
@@ -233,8 +243,8 @@ class ResemblingRows:
     async def check_options(
         self, destination: Destination, again: Batches, complete: Set[str], *, is_whole: bool
     ) -> None:
-        """Look for signs of other options, after the whole input or else its beginning. `again` yields it
-        for each further pass. The `complete` streams have all their rows, and are not read again."""
+        """Look for signs that other options have read this input. The `complete` streams have all their
+        rows, and are skipped. `is_whole` is false if only the beginning of a pipe was added."""
         self._mark.checked_rows, self._mark.is_unchecked = self._rows_count, not is_whole
         self._has_stored_rows = not complete.isdisjoint(self._doubtful)
         for stream in complete:
@@ -263,7 +273,8 @@ class ResemblingRows:
         return [_refusal(item, warning).message for warning, item in self._warnings.items()]
 
     async def _note_forgotten(self, destination: Destination, again: Batches) -> None:
-        """Read the input once more if one of its streams has lost events."""
+        """Pass the rows of streams with deleted events to `Forgotten`, which takes another pass over the
+        input."""
         forgotten, reader, number = self._forgotten, self._new_reader(), 0
         count = destination.partitions
         used = {partition_of(each, count) for each in self._streams}
@@ -277,7 +288,8 @@ class ResemblingRows:
                 forgotten.add(item, number, time_us, is_derived=derivation is not None)
 
     async def _search(self, destination: Destination, stream: str) -> _Search:
-        """If the stream is deleted forever, or the user cannot read it, the cluster decides later."""
+        """Search a stream for its doubtful rows. The result is empty if the stream is deleted forever or
+        unreadable."""
         doubtful = _unpacked(self._doubtful[stream])
         with suppress(AccessDenied):
             if (head := await destination.head(stream)) is not None:
@@ -316,8 +328,9 @@ class ResemblingRows:
                 pickle.dump(Row(item, derivation), file)
 
     async def _earlier_streams(self, destination: Destination, *, is_marked: bool) -> dict[str, list[str]]:
-        """For each stream, those in which other options may have stored its rows. Without a mark that says
-        so, only a new name that is not ASCII is a reason to list the cluster's streams."""
+        """For each stream, the streams in which other options may have stored its rows. Listing the
+        cluster's streams is costly, so it needs a reason: other recorded options (`is_marked`), or a new
+        name that is not ASCII."""
         if not (is_marked or await _is_one_new(destination, [*filterfalse(str.isascii, self._streams)])):
             return {}
         names = StreamNames(self._streams, self._mark.codec, is_any_codec=is_marked)
@@ -363,10 +376,12 @@ class ResemblingRows:
             if (row := pickle.load(file)).item.event.id in missing:
                 rows.append(row)
         may_guess = self._is_sorted and not self._new_events
-        again = first_stored(rows, search.others, search.ids, may_guess=may_guess, has_lost=search.has_lost)
-        if again is not None and (search.may_be_lost or again is rows[0] or not self._is_sorted):
-            raise _refusal(again.item, _CHANGED_IDS)
-        if again is not None:
+        stored_row = first_stored(
+            rows, search.others, search.ids, may_guess=may_guess, has_lost=search.has_lost
+        )
+        if stored_row is not None and (search.may_be_lost or stored_row is rows[0] or not self._is_sorted):
+            raise _refusal(stored_row.item, _CHANGED_IDS)
+        if stored_row is not None:
             raise _refusal(rows[0].item, _LATE_EVENT)
         if search.may_be_lost:
             with suppress(AccessDenied):  # the append reports that with its line
@@ -377,8 +392,9 @@ class ResemblingRows:
     async def _check_edits(
         self, destination: Destination, stream: str, rows: EditedRows, unmatched: Collection[bytes]
     ) -> None:
-        """Raise `InvalidRequest` if one of these events may be a row that was edited since. A new file with
-        the same fields may begin at the time of a stored event, as is usual if times are dates."""
+        """Raise `InvalidRequest` if an `unmatched` event has the type and time of a missing row, which may
+        have been edited. Only warn if a new file with the same fields begins at that time, as is usual if
+        times are dates."""
         if (head := await destination.head(stream)) is None:
             return
         previous = NO_ID
@@ -396,6 +412,7 @@ class ResemblingRows:
 
 
 async def _is_one_new(destination: Destination, streams: Sequence[str]) -> bool:
+    """Whether any of these streams has no events."""
     new: list[str] = []
 
     async def look(stream: str) -> None:
@@ -408,7 +425,7 @@ async def _is_one_new(destination: Destination, streams: Sequence[str]) -> bool:
 
 
 def _time_of(item: Stored, reader: EventReader, record: Record, fields: Fields) -> int:
-    """0 if the row has no time, which is valid with new times."""
+    """The row's time, or 0 if it has none."""
     if reader.is_undated:
         return 0
     with suppress(InvalidRequest):
@@ -475,10 +492,12 @@ async def _check_options(destination: Destination, sample: OtherReading) -> None
 
 
 async def _check_deleted(destination: Destination, rows: list[Row], *, is_sorted: bool) -> None:
-    """Raise `InvalidRequest` if the stream has lost one of these rows, and the import would not skip it.
+    """Raise `InvalidRequest` if one of these rows may be deleted, but the import would store it again.
 
-    Of a deleted part, the cluster remembers the first id, the number of events and the time. If a late
-    row was sorted in among those events, the last of them follows that number of rows, and is not newer."""
+    The import skips as many rows as each deleted part had, from the part's first id on. The remaining rows
+    are suspicious in two cases. The cluster may know one by the id that it had in another order. Or sorting
+    may have inserted a row into the last part, and pushed a deleted row out of its count.
+    """
     start, last = 0, None
     parts = await destination.parts_from([row.item for row in rows])
     while start < len(rows) and (part := parts.get(rows[start].item.event.id)) is not None:
@@ -496,6 +515,8 @@ async def _check_deleted(destination: Destination, rows: list[Row], *, is_sorted
 
 
 async def _search(destination: Destination, stream: str, head: Head, doubtful: list[_Doubtful]) -> _Search:
+    """Read a stream, and match its events with the doubtful rows. After a deletion, rows before a stored
+    one do not count as missing."""
     wanted = {each.id: index for index, each in enumerate(doubtful)}
     found: set[int] = set()
     others: list[Other] = []

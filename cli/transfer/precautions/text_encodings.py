@@ -1,4 +1,9 @@
-"""Relates the readings of one input under several values of `--encoding`. Pure."""
+"""Finds out whether two texts can be the same bytes, read with different values of `--encoding`. Pure.
+
+For example, UTF-8 reads `Müller` where windows-1252 reads `MÃ¼ller`. An import with the other encoding
+would store the same rows in a second stream (rule 140). The functions encode texts back to bytes, and
+compare those. They try the common codecs, or all of Python's with `is_any_codec`.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +17,11 @@ from functools import cache
 from itertools import takewhile
 
 SPACE_BYTES = b"\x85\x9a\xa0\xc2\xca\xff"
-"""The bytes of the spaces that a cell loses at its ends, although they are letters in other encodings: in
-UTF-8, and in the encodings of ISO, Windows, DOS, Mac OS and KOI8. Marks are named without these."""
+"""Bytes that are spaces in one encoding (UTF-8, ISO, Windows, DOS, Mac OS or KOI8), and letters in another.
+A cell is stripped, so it keeps them only under some encodings. The names of stored marks depend on this
+value."""
 END_BYTES = SPACE_BYTES + b" \x40\x80\x81\xa1\xe3"
-"""These, and the bytes of the ideographic space."""
+"""The bytes to ignore at the ends of a name: also those of the ASCII and the ideographic space."""
 _NOT_ASCII = re.compile(r"[^\x00-\x7f]")
 _COMMON = (
     *("utf-8", "cp437", "cp850", "cp852", "cp866", "cp874", "koi8-r", "koi8-u", "mac-roman"),
@@ -33,23 +39,24 @@ def codec_of(encoding: str | None) -> str:
 
 
 def in_codec(text: bytes, codec: str) -> bytes:
-    """UTF-8 text in the bytes that this codec has read it from."""
+    """Convert UTF-8 text back to the bytes from which this codec has read it."""
     return text if codec == "utf-8" else text.decode(errors="replace").encode(codec, "backslashreplace")
 
 
 def differ_in_one_letter(name: str, other: str) -> bool:
-    """Whether one letter in place of another is the whole difference. Some codec relates many such pairs of
-    correct names."""
+    """Whether the names differ only by replacing one letter with another. Two correct names of that kind
+    often share their bytes under some pair of codecs, so a match is weak evidence."""
     changes = {one + two for one, two in zip(name, other, strict=False) if one != two}
     return len(name) == len(other) and len(changes) == 1 and changes.pop().isalpha()
 
 
 def origins(text: str, *, is_any_codec: bool) -> set[bytes]:
-    """The bytes from which a common codec, or any, can have read a text."""
+    """The byte strings that some codec decodes to this text."""
     return _encoded(text, lambda character: _codecs_with(character, is_any_codec))
 
 
 def _encoded(text: str, codecs_with: Callable[[str], list[str]]) -> set[bytes]:
+    """The text in each codec that `codecs_with` returns for its first non-ASCII character."""
     if (found := _NOT_ASCII.search(text)) is None:
         return {text.encode()}
     encoded = set()
@@ -70,7 +77,7 @@ def _codecs(is_any_codec: bool) -> Sequence[str]:
 
 @cache
 def _all_codecs() -> list[str]:
-    """Those that can read a header in ASCII."""
+    """All of Python's text codecs that are compatible with ASCII."""
     names = set()
     for module in pkgutil.iter_modules(encodings.__path__):
         with suppress(LookupError, UnicodeError):  # not a codec for text, or not on this platform
@@ -80,7 +87,7 @@ def _all_codecs() -> list[str]:
 
 
 class StreamNames:
-    """The stream names of an input, which this codec reads. Another reading has a common codec, or any."""
+    """The stream names of an input, as `codec` reads them, indexed by their bytes."""
 
     def __init__(self, names: Iterable[str], codec: str, *, is_any_codec: bool) -> None:
         self._is_any_codec = is_any_codec
@@ -94,7 +101,7 @@ class StreamNames:
 
     @property
     def prefixes(self) -> set[str]:
-        """The beginning of each name that is the same in every reading."""
+        """The ASCII beginning of each name, which every codec reads alike."""
         return {_NOT_ASCII.split(name, maxsplit=1)[0] for name in self._names}
 
     @property
@@ -104,7 +111,8 @@ class StreamNames:
         return "".join(one for one, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
 
     def read_as(self, other: str) -> set[str]:
-        """The names for whose bytes another codec reads this name, which the input does not have."""
+        """The input's names that another codec would read as `other`. Empty if the input has `other`
+        itself."""
         if other in self._names:
             return set()
         return {
@@ -115,7 +123,7 @@ class StreamNames:
         }
 
     def _codecs_fitting(self, character: str) -> list[str]:
-        """The codecs that read this character from bytes which the names have."""
+        """The codecs that encode this character using only bytes that occur in the names."""
         if character not in self._fitting:
             able = _codecs_with(character, self._is_any_codec)
             self._fitting[character] = [
@@ -124,6 +132,6 @@ class StreamNames:
         return self._fitting[character]
 
     def _loses_spaces(self, name: str, other: str) -> bool:
-        """Whether the other codec has taken the ends of the name for spaces."""
+        """Whether some codec reads the bytes of `name` as `other`, once spaces are stripped."""
         raw = in_codec(name.encode(), self._codec)
         return any(raw.decode(codec, "replace").strip() == other for codec in _codecs(self._is_any_codec))

@@ -1,15 +1,16 @@
-"""Decides which events of a stream are copies of those that an import's input has or deletes. Pure.
+"""Decides which events of a destination stream are *copies*: imported from the source (rule 138). Pure.
 
-A new export names a deleted append only by its first id, its count and its types (`DeletedPart`). The
-import of an earlier file may have stored all of its events, or only some, and the stream's own events may
-follow them. An event after the first one is a copy if all of these hold:
+An event is a copy if the input has its id. But an export names a deleted append only by its first id, its
+count and its types. An earlier import may have stored all events of that append or only some, and the
+destination's own events may follow them. So an event after the append's first is a copy only if all of
+these hold:
 
 1. It directly follows a copy from that append, and fits the append's count and types.
-2. It belongs with that copy: they have one timestamp here, or their ids were generated in a row.
-3. The source has deleted it: the input would otherwise have it, or the source has deleted the whole stream
-   since the append, or it precedes an event that is deleted or is the first to stay.
+2. It was written with that copy: they share a timestamp, or their ids were generated consecutively.
+3. The source has deleted it. That is certain if the input would otherwise list it, if the source has
+   deleted the whole stream since, or if it precedes a copy that is deleted or is the first to stay.
 
-If only the third is unknown, the event is in doubt. Any other event stays.
+If only condition 3 is unknown, the event is *in doubt*. Any other event stays.
 """
 
 from __future__ import annotations
@@ -26,32 +27,36 @@ COPY_KEY_BYTES = 10
 
 
 class Doubt(NamedTuple):
-    """The versions here of a deleted append's first event, and of the last one that may belong to it."""
+    """The destination's versions of a deleted append's first event, and of the last event that may belong
+    to it."""
 
     first: int
     last: int
 
 
-class _Run(NamedTuple):
-    """The copies of a part so far, and the last of them whose id is known."""
+class _PartMatch(NamedTuple):
+    """The consecutive events that match a deleted `part` so far. `id` and `timestamp_us` are those of the
+    last one whose id is known."""
 
     part: DeletedPart
     events: int
     id: bytes
     timestamp_us: int
     steps: int = 1
-    """How many events of the append lie between that id and the next event, plus one."""
+    """The distance, in events, from the event with `id` to the next one to match."""
     first: int = 0
-    """The version here of the first event; 0 if it is deleted or erased, so that it raises no doubt."""
+    """The destination's version of the first event; 0 if it is deleted or erased, and so raises no
+    doubt."""
 
     def continues_with(self, event: Event) -> bool:
+        """Whether the event meets conditions 1 and 2."""
         if self.events >= self.part.events or event.type not in self.part.types:
             return False
-        return event.timestamp_us == self.timestamp_us or self._has_generated(event.id)
+        return event.timestamp_us == self.timestamp_us or self._is_next_generated_id(event.id)
 
-    def _has_generated(self, later: bytes) -> bool:
-        """Whether `new_event_id` returned this id next. It counts in the eighth byte, and takes a new time
-        when that overflows."""
+    def _is_next_generated_id(self, later: bytes) -> bool:
+        """Whether `new_event_id` can have returned `later` for the next event. It makes UUIDs of version 7,
+        counts in their eighth byte, and takes a new time when that byte overflows."""
         overflows, counter = divmod(self.id[7] + self.steps, 256)
         if not (self.id[6] >> 4 == later[6] >> 4 == 7 and later[7] == counter):
             return False
@@ -61,9 +66,12 @@ class _Run(NamedTuple):
 
 
 class DeletedCopies:
-    """Takes a stream's events in order. `versions` are those of the input's events, by id or copy key.
-    The input has every event of the `complete_types` that the source still has. Earlier removals have dealt
-    with the versions below `since`."""
+    """Identifies the copies in one stream. Call `add` with its events in order, and then read `originals`.
+
+    `state` and `parts` say what the source has deleted. `versions` maps the id or copy key of each input
+    event to its version in the source. For the `complete_types`, the input lists every event that is not
+    deleted. Earlier deletion lines have covered the versions below `since`.
+    """
 
     def __init__(
         self,
@@ -74,64 +82,70 @@ class DeletedCopies:
         since: int,
     ) -> None:
         self.originals: dict[int, int] = {}
-        """For each identified event, its version in the source. If an earlier filter has dropped events of
-        a deleted append, that can be a lower version of the same append."""
+        """Maps each copy's version in the destination to its version in the source. If an earlier filter
+        has dropped events of a deleted append, that can be a lower version of the same append."""
         self.doubt: Doubt | None = None
         """The first events that may or may not be deleted ones."""
         self._state, self._versions, self._since = state, versions, since
         self._parts = {part.first_id: part for part in parts}
         self._complete_types = complete_types
-        self._run: _Run | None = None
+        self._match: _PartMatch | None = None
         self._unsure: dict[int, int] = {}
-        """The `originals` for which the third condition is unknown so far."""
+        """Like `originals`, for the events whose condition 3 is still unknown."""
         self._other_types: set[str] = set()
-        """The types of the other events with data."""
+        """The types of the unerased events that match nothing."""
         self._unsure_types: set[str] = set()
-        self._is_in_front = True
+        self._are_all_deleted = True
+        """Whether the source has deleted every copy that was identified so far."""
 
     def begin_within(self, part: DeletedPart, version: int, timestamp_us: int) -> None:
-        """The stream begins at this version of a part, whose first event was stored at this time, or 0."""
+        """Start in the middle of a part, because the destination has truncated the stream before `version`.
+        `timestamp_us` is when it stored the part's first event, or 0."""
         before = version - part.first_version
-        self._run = _Run(part, before, part.first_id, timestamp_us, before)
+        self._match = _PartMatch(part, before, part.first_id, timestamp_us, before)
 
     def add(self, event: Event) -> None:
         """Take the stream's next event."""
-        run, part = self._run, self._parts.get(event.id)
+        match, part = self._match, self._parts.get(event.id)
         original = self._versions.get(event.id) or self._versions.get(event.id[:COPY_KEY_BYTES])
-        self._run = None
+        self._match = None
         if part is not None:
-            self._run = _Run(
+            self._match = _PartMatch(
                 part, 1, event.id, event.timestamp_us, first=event.version * (not event.erased)
             )
             self._identify(event.version, original or part.first_version)
         elif original:
             self._identify(event.version, original)
-        elif run is not None and run.continues_with(event):
-            self._run = _Run(run.part, run.events + 1, event.id, event.timestamp_us, first=run.first)
-            self._follow(run, event)
+        elif match is not None and match.continues_with(event):
+            self._match = _PartMatch(
+                match.part, match.events + 1, event.id, event.timestamp_us, first=match.first
+            )
+            self._follow(match, event)
         elif not event.erased:
             self._other_types.add(event.type)
 
     def _identify(self, version: int, original: int) -> None:
-        # A copy that `--undelete` has made follows newer events.
+        """Record a certain copy. This can prove condition 3 for the unsure events before it."""
+        # An undeleted copy is out of order, and proves nothing about the events before it.
         is_newer = original > next(reversed(self._unsure.values()), original)
-        if is_newer and original <= self._state.first_version and self._is_in_front:
+        if is_newer and original <= self._state.first_version and self._are_all_deleted:
             self.originals |= self._unsure
             self._unsure, self._unsure_types, self.doubt = {}, set(), None
         self.originals[version] = original
-        self._is_in_front &= original < self._state.first_version
+        self._are_all_deleted &= original < self._state.first_version
 
-    def _follow(self, run: _Run, event: Event) -> None:
-        original, state = run.part.first_version + run.events, self._state
-        if event.type in self._complete_types or run.part.last_version <= state.deleted_at:
+    def _follow(self, match: _PartMatch, event: Event) -> None:
+        """Record an event that meets conditions 1 and 2, as a copy or as unsure."""
+        original, state = match.part.first_version + match.events, self._state
+        if event.type in self._complete_types or match.part.last_version <= state.deleted_at:
             self._identify(event.version, original)
             return
         self._unsure[event.version] = original
         if event.erased:
             return
         self._unsure_types.add(event.type)
-        if run.first and (self.doubt is None or self.doubt.first == run.first):
-            self.doubt = Doubt(run.first, event.version)
+        if match.first and (self.doubt is None or self.doubt.first == match.first):
+            self.doubt = Doubt(match.first, event.version)
 
     @property
     def may_keep_erased(self) -> bool:

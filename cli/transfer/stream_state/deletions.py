@@ -1,22 +1,18 @@
 """Applies the deletions of an import's input to the cluster (rule 138).
 
-An export names deleted events by their versions in the source. But a version does not identify an event
-here: a stream of the same name may have events of its own, and `--behind`, `--undelete` or a filtered
-input store the imported events at other versions. Deleting by version could then destroy data that has no
-other copy. So the import removes an event only after event ids have shown that it is the input's
-(`deleted_copies`). In doubt, it keeps the event and stops or warns. The user can still delete it later.
+An export names deleted events by their versions in the source. In the destination, a version may hold
+another event: the stream may have events of its own, and `--behind`, `--undelete` or a filter shift the
+imported ones. So the import first identifies the *copies* of the source's events by their ids:
 
-The work has two steps, because the ids precede the deletion in the input and the check needs the cluster.
-`InputStreams` collects the ids while the input is read, and attaches them to each `Removal`. `Removing`
-then compares them with the stream. If events keep their versions, few ids are needed to show that the
-stream is the source's. Otherwise it reads the whole stream, and maps each event to its original version.
+1. While the input is read, `InputStreams` collects each stream's ids, and attaches them to the stream's
+   next deletion, a `Removal`.
+2. `Removing` compares those ids with the stream. If events keep their versions, a few ids show that the
+   stream is the source's. Otherwise it reads the whole stream, and maps each event to its original version.
+3. `Removing` sends the commands that the stream still needs, with an expected version. A repeated import
+   therefore sends only what is missing, and a concurrent append only causes another attempt.
 
-The commands are derived from the stream's present state, and expect its version. A repeated import
-therefore sends only what is missing, and a concurrent append only causes another attempt. What a later
-import cannot see in the stream, such as events that were kept on purpose, is stored in a `stream_mark`.
-
-An export omits deleted events, so a deletion may have to skip versions that this cluster never had. It
-then carries the ids of those events (`deleted_parts`), or a retry of their append would store them again.
+An export omits deleted events, which leaves a *gap* in a stream's versions. A command then skips those
+versions (rule 106), and carries the ids of their events (rule 134).
 """
 
 from __future__ import annotations
@@ -96,11 +92,13 @@ def copy_key(stream: str, event_id: bytes) -> bytes:
 
 
 async def stream_mark(destination: Destination, kind: _MarkKind, stream: str) -> Mark:
-    """A mark in which an import records a version of the stream for later ones:
+    """Read a mark in which imports record a version of the stream for later imports:
 
-    - `kept`, `spared`: the last that `--behind` has kept or `--undelete` has spared, although the input
-      deletes it. A kept event is not a copy, which an import without `--behind` must know.
-    - `erased`: the last deleted one that an imported erasure may concern (`ERASURE_MARKS`).
+    - `kept`: the last event of the stream's own that `--behind` has kept at a version which the input
+      deletes. An import without `--behind` must not take that event for a copy.
+    - `spared`: the version at which the input deletes the stream, if `--undelete` has skipped that
+      deletion.
+    - `erased`: the last deleted version that an imported erasure may cover.
     """
     name = f"import:{kind}/{blake2b(stream.encode(), digest_size=12).hexdigest()}"
     with suppress(AccessDenied):
@@ -109,7 +107,7 @@ async def stream_mark(destination: Destination, kind: _MarkKind, stream: str) ->
 
 
 class DeletedLine(NamedTuple):
-    """Deleted events that the input has in their place."""
+    """A line of an export that identifies a deleted part of a stream."""
 
     stream: str
     part: DeletedPart
@@ -124,15 +122,16 @@ class Removal(NamedTuple):
     timestamp_us: int = 0
     """The time to store it with; 0 for the time of the import."""
     is_inferred: bool = False
-    """Whether only a gap in the stream's versions says so."""
+    """Whether it is inferred from a gap in the stream's versions, and not read from a deletion line."""
     earlier: bytes = b""
-    """The stream's preceding events in the input (`InputStreams`)."""
+    """The stream's events before this removal in the input, packed as `_EVENT`."""
     parts: Sequence[DeletedPart] = ()
     """Those of its deleted events that the input knows only by an id, in ascending order."""
     deleted_us: int = 0
     """When the source deleted the events, if that is known and the import keeps the times."""
     later: bytes | bytearray = b""
-    """After a gap, the stream's events up to the end of the section. It grows while the gap is held."""
+    """For a gap, the stream's events from there to the end of the section. It grows until the section
+    ends."""
     complete_types: frozenset[str] = frozenset()
     """The types of the `parts` of which the input has every event that is not deleted."""
     since: int = 1
@@ -159,11 +158,11 @@ class Removal(NamedTuple):
 
 
 class InputStreams:
-    """Remembers the events of the input that a later deletion may concern. Pure.
+    """Remembers the ids of the input's events, for the deletions that follow them. Pure.
 
-    If events keep their versions, the last one identifies its stream. Otherwise (`keeps_all`) each takes 24
-    bytes. `has_all` says whether the input has every event of a type that is not deleted. With `undelete`,
-    deleted events stay in the cluster, where a later line may erase them.
+    If events keep their versions, each stream's last id suffices. With `keeps_all`, every id is remembered.
+    `has_all(type)` says whether the input lists every remaining event of that type. With `undelete`, the
+    ids of deleted events are remembered too, because those events stay and a later line may erase them.
     """
 
     def __init__(self, has_all: Callable[[str], bool], *, keeps_all: bool, undelete: bool) -> None:
@@ -192,7 +191,7 @@ class InputStreams:
             self._later[stream].extend(_EVENT.pack(version, event_id))
 
     def section_end(self) -> None:
-        """The gaps so far are no longer held."""
+        """Stop collecting `later` events for the gaps so far."""
         self._later.clear()
 
     def add_deleted(self, line: DeletedLine) -> None:
@@ -200,7 +199,8 @@ class InputStreams:
         self._deleted.setdefault(line.stream, []).append(line.part)
 
     def _deleted_before(self, stream: str, first: int) -> list[DeletedPart]:
-        """A part is cut if the source has deleted its other events after the export had read them."""
+        """Remove and return the stream's deleted parts below version `first`. A part is shortened if it
+        overlaps the next one or `first`, as happens if the source deleted events during the export."""
         parts = sorted(self._deleted.pop(stream, ()))
         if later := [part for part in parts if part.first_version >= first]:
             self._deleted[stream] = later
@@ -213,10 +213,12 @@ class InputStreams:
         ]
 
     def remove(self, removal: Removal) -> Removal:
-        """Take the next deletion of a stream. Returns it with what identifies its events.
+        """Return a stream's next deletion with the ids that identify its events.
 
-        If the parts show that a later line deletes more, only the erasures apply now. That line may need
-        an append's first event, which this one would delete, to identify the others."""
+        If the deleted parts extend beyond this deletion, a later line will delete more. Only the erasures
+        apply now, and the rest is deferred: deleting a part's first event would make its other events
+        unidentifiable.
+        """
         stream, state = removal.stream, removal.state
         self._deferred.pop(stream, None)
         since, parts = self._first_versions.get(stream, 1), self._deleted.get(stream)
@@ -226,7 +228,7 @@ class InputStreams:
         return self._completed(removal)
 
     def end(self) -> list[Removal]:
-        """The deletions that have waited for a line which the input lacks."""
+        """At the end of the input, the deferred deletions that no later line has replaced."""
         deferred, self._deferred = self._deferred, {}
         return list(map(self._completed, deferred.values()))
 
@@ -254,8 +256,12 @@ class InputStreams:
 
 
 class Removing:
-    """Applies removals. `whole`: the input has every version of its streams. `renumbers`: its events may
-    be stored at other versions. With `undelete`, it deletes only snapshots, and streams forever."""
+    """Applies removals to the cluster.
+
+    With `whole`, the input has every version of its streams. With `renumbers`, its events may be stored at
+    other versions. With `undelete`, deletions are *spared* (skipped), unless they are forever or concern
+    snapshots.
+    """
 
     def __init__(self, destination: Destination, *, whole: bool, renumbers: bool, undelete: bool) -> None:
         self._destination = destination
@@ -272,7 +278,8 @@ class Removing:
         """The same for erased events, according to the stream's last removal."""
         self._not_recorded: set[str] = set()
         self._unmatched: dict[str, int] = {}
-        """The last deleted version of each stream that lacks events which its last removal erases."""
+        """For each stream in which an imported erasure has not found all its events, the last deleted
+        version."""
         self._erased: dict[str, DeletionState] = {}
         """By stream, all erasures of the input so far."""
 
@@ -287,21 +294,21 @@ class Removing:
             yield _IDS_LEFT_OUT.format(pluralize(len(streams), "stream"), min(streams), why)
 
     async def apply(self, removal: Removal, *, is_repeated: bool = False) -> bool:
-        """Returns whether the cluster changed. `is_repeated`: an earlier import has applied it. Raises
-        `StreamMismatch` or the cluster's error, with the line."""
+        """Apply a removal, and return whether the cluster changed. With `is_repeated`, an earlier import
+        has applied it. Raises `StreamMismatch` or the cluster's error, with the line."""
         has_changed = False
         if removal.state.deleted_at and self._spares(removal):
             self.spared[removal.stream] = removal
         while (head := await self._destination.head(removal.stream)) is not None:
             try:
-                lacking = removal.parts
+                unsent_parts = removal.parts
                 for command in await self._commands(removal, head, is_repeated=is_repeated):
                     await self._run(command, head, removal)
                     has_changed = True
                     if command.skip_to:
-                        lacking = [part for part in lacking if part.first_version <= head.version]
-                if lacking and not is_repeated:
-                    await self._check_known(removal.stream, lacking[-1])
+                        unsent_parts = [part for part in unsent_parts if part.first_version <= head.version]
+                if unsent_parts and not is_repeated:
+                    await self._check_known(removal.stream, unsent_parts[-1])
                 break
             except WrongExpectedVersion:  # somebody has appended
                 continue
@@ -310,7 +317,8 @@ class Removing:
         return has_changed
 
     async def _run(self, command: Deletion, head: Head, removal: Removal) -> None:
-        """Run a command. If it skips too many parts for one request, truncations skip the first ones."""
+        """Send a command with the ids of the parts that it skips. If they exceed one request, preceding
+        truncations carry the first ones."""
         if command.operation == "delete" and not command.forever:
             command = await self._sparing_timers(command, head, removal)
         skipped = [part for part in removal.parts if head.version < part.first_version <= command.skip_to]
@@ -323,8 +331,11 @@ class Removing:
         await self._send(command, head, removal, last)
 
     async def _sparing_timers(self, command: Deletion, head: Head, removal: Removal) -> Deletion:
-        """If an earlier import has set timers that follow this deletion in the source, cancel the others,
-        and return the truncation that leaves the stream deleted."""
+        """The command to send for the deletion of a whole stream, which would cancel all its timers.
+
+        An earlier import may have set timers that the source set after this deletion. To keep them, cancel
+        the other timers one by one, and return a truncation that leaves the stream deleted.
+        """
         stream, destination = command.stream, self._destination
         pending = await destination.timers(stream)
         others = {name for name, timer in pending.items() if timer.event.id not in removal.later_timers}
@@ -345,6 +356,8 @@ class Removing:
     async def _send(
         self, command: Deletion, head: Head, removal: Removal, parts: Sequence[DeletedPart]
     ) -> None:
+        """Send one command with these deleted parts, and with the start of their window (rule 134). An
+        older node gets the command alone."""
         time_us, from_us = removal.timestamp_us, 0
         if time_us and command.operation != "erase":  # the record is dated by the events around it
             now_us = time.time_ns() // 1000
@@ -358,7 +371,7 @@ class Removing:
             self._left_out[command.stream] = _TOO_OLD
 
     async def _check_known(self, stream: str, part: DeletedPart) -> None:
-        """Note a part that no command has taken along, unless an earlier import has stored it."""
+        """Prepare a warning if the cluster lacks the id of a deleted part that no command has carried."""
         with suppress(AccessDenied):
             if await self._destination.first_known(stream, [part.first_id]) is not None:
                 return
@@ -370,10 +383,11 @@ class Removing:
         if removal.state.erased:
             self._unmatched[removal.stream] = head.first_version - 1
         if not head.has_events:
-            return await self._at_versions(removal, head, 0) if self._whole else []
+            return await self._commands_by_version(removal, head, 0) if self._whole else []
         if self._renumbers:
-            return await self._by_ids(removal, head, is_repeated=is_repeated)
+            return await self._commands_by_id(removal, head, is_repeated=is_repeated)
         state = removal.state
+        # The events keep their versions. If the stream extends past a gap, it must continue like the input.
         spans_gap = removal.is_inferred and head.version >= state.first_version
         if spans_gap and not await self._has(removal.stream, state.first_version, removal.id_after_gap):
             return []  # the event after the gap is compared next
@@ -384,7 +398,8 @@ class Removing:
             if head.first_version <= part.last_version and part.first_version <= last_deleted
         ]
         uncut = [part for part in parts if head.first_version <= part.first_version]
-        # `--behind` can store an event at its original version after the stream's own ones.
+        # The events to delete are the stream's own if an earlier import has kept them. Matching ids after
+        # them prove nothing, because `--behind` can store an event at its original version by chance.
         was_kept = head.first_version <= last_deleted and is_repeated
         if head.first_version <= last_deleted and (removal.is_inferred or not removal.earlier):
             kept = await stream_mark(self._destination, "kept", removal.stream)
@@ -393,15 +408,16 @@ class Removing:
             raise _other_events(removal.stream, head, last_deleted)
         if spans_gap:
             return []  # a deletion line follows
+        # Find the version up to which ids show that the stream is the source's.
         version, event_id = next(removal.earlier_events(), (0, b""))
         is_in_place = await self._has(removal.stream, max(version, head.first_version), event_id)
-        known = version if is_in_place else 0
-        is_listed = bool(parts) and known < last_deleted <= parts[-1].last_version
+        verified_version = version if is_in_place else 0
+        is_listed = bool(parts) and verified_version < last_deleted <= parts[-1].last_version
         if is_listed and (parts == uncut or await self._has_in_place(removal, head, parts, last_deleted)):
-            known = last_deleted
-        if max(last_deleted, version) >= max(known + 1, head.first_version):
+            verified_version = last_deleted
+        if max(last_deleted, version) >= max(verified_version + 1, head.first_version):
             raise _other_events(removal.stream, head, last_deleted)
-        return await self._at_versions(removal, head, known)
+        return await self._commands_by_version(removal, head, verified_version)
 
     async def _has(self, stream: str, version: int, event_id: bytes) -> bool:
         existing, _ = await self._destination.read(stream, version, 1)
@@ -410,8 +426,8 @@ class Removing:
     async def _has_in_place(
         self, removal: Removal, head: Head, parts: Sequence[DeletedPart], version: int
     ) -> bool:
-        """Whether the import of an earlier file has stored these parts in their places, as far as they lie
-        between the stream's beginning and this version."""
+        """Whether the stream has copies of these parts at their original versions. Only its readable events
+        up to `version` are compared."""
         if not parts:
             return True
         copies, start = removal.copies(), max(parts[0].first_version, head.first_version)
@@ -438,8 +454,9 @@ class Removing:
         stored = await destination.parts_from([Stored(later.stream, 0, first, place, labels=later.labels)])
         return stored[first.id].timestamp_us if stored else 0
 
-    async def _at_versions(self, removal: Removal, head: Head, known: int) -> list[Deletion]:
-        """The commands for a stream that has the input's events, up to version `known`, in their places."""
+    async def _commands_by_version(self, removal: Removal, head: Head, known: int) -> list[Deletion]:
+        """The commands for a stream whose events up to version `known` are copies at their original
+        versions."""
         stream, state = removal.stream, removal.state
         first, deleted_at = state.first_version, state.deleted_at
         clipped = ((max(low, head.first_version), min(high, known)) for low, high in state.erased)
@@ -459,9 +476,9 @@ class Removing:
         return commands
 
     async def erase_deleted(self, removal: Removal, state: DeletionState, erased: DeletionState) -> bool:
-        """After `apply`, erase the input's erased versions that the cluster has only deleted, or else
-        `--undelete` could bring their data back from an older file. `state` and `erased` are the cluster's.
-        Returns whether it changed."""
+        """After `apply`, erase the versions that the input erases but the cluster has only deleted.
+        Otherwise `--undelete` could bring their data back from an older file. `state` and `erased` are the
+        stream's deletions and erasures in the cluster. Returns whether the cluster changed."""
         stream, last = removal.stream, state.first_version - 1
         if removal.state.erased:
             self._erased[stream] = self._erased.get(stream, INTACT).with_erased(removal.state.erased)
@@ -480,12 +497,14 @@ class Removing:
             return True
         return False
 
-    async def _by_ids(self, removal: Removal, head: Head, *, is_repeated: bool) -> list[Deletion]:
-        """The commands for a stream in which the input's events may be anywhere."""
+    async def _commands_by_id(self, removal: Removal, head: Head, *, is_repeated: bool) -> list[Deletion]:
+        """The commands for a stream whose copies may have any versions. Deleted copies at the start of the
+        stream are truncated. Those after an event that must stay can only be erased."""
         stream, state = removal.stream, removal.state
         originals = await self._originals(removal, head, is_repeated=is_repeated)
         if not state.erased or _covers(originals.values(), state.erased):
             self._unmatched.pop(stream, None)
+        # Record the last own event that stays although the input deletes its version.
         deleted = range(min(head.version, state.first_version - 1), head.first_version - 1, -1)
         if (
             self._whole
@@ -498,7 +517,7 @@ class Removing:
             return []
         in_place = len(originals) == head.version + 1 - head.first_version
         if self._whole and in_place and all(map(int.__eq__, originals, originals.values())):
-            return await self._at_versions(removal, head, head.version)
+            return await self._commands_by_version(removal, head, head.version)
         first = 1 if self._spares(removal) else state.first_version
         before = head.first_version
         while originals.get(before, first) < first:
@@ -521,8 +540,8 @@ class Removing:
         return commands
 
     async def _originals(self, removal: Removal, head: Head, *, is_repeated: bool) -> dict[int, int]:
-        """For the stream's events that the input has or deletes, their versions in the source. Raises
-        `StreamMismatch` if the input does not decide that."""
+        """Map the version of each copy in the stream to its version in the source. Raises `StreamMismatch`
+        if an event is in doubt."""
         if not (removal.earlier or removal.state.erased) and removal.since >= removal.state.first_version:
             return {}
         copies = removal.copies()
@@ -540,8 +559,8 @@ class Removing:
         return copies.originals
 
     async def record_spared(self, streams: Iterable[str]) -> None:
-        """Record that the imported timers of these streams follow their `spared` deletions. An older file
-        can have such a deletion without the timers."""
+        """Set the `spared` mark of these streams, whose timers the import has set. An older file may have
+        the same deletion without the timers, and must not cancel them."""
         for stream in self.spared.keys() & streams:
             await self._record("spared", self.spared[stream], self.spared[stream].state.deleted_at)
 

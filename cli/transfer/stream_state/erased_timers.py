@@ -1,9 +1,11 @@
-"""Makes the copies of timers that the source has erased count as deleted data (rules 126 and 139).
+"""Applies an export's timer barriers, so that erased timers also count as deleted data here (rules 126 and
+139).
 
-An import ends such a copy like a cancelled one, without a deletion record. Purges and the checks of
-checkpoints and backups use those records, so a timer barrier follows. An export names the newest record
-of each partition that calls for one. A mark says which of them was applied last, so an interrupted import
-stores the barrier when it is repeated, and later imports do not extend it to timers that end afterwards.
+If the source has erased a timer, an import merely cancels its copy, which writes no deletion record. Purges
+and the checks of backups look only at deletion records, so the import writes a barrier afterwards.
+
+A mark records the last barrier that was applied from each source partition. A repeated import thus writes a
+barrier that an interrupted one has missed, but does not write the same barrier again.
 """
 
 from __future__ import annotations
@@ -38,18 +40,20 @@ async def erasing_ended(
     keep_times: bool,
     partial: bool,
 ) -> AsyncIterator[None]:
-    """Apply an export's new barriers after the block, which imports its timers. A `partial` input may not
-    end all copies, so its barriers stay new."""
+    """Wrap the import of an export's timers, and write the export's new barriers after it. A `partial`
+    input may leave some copies pending, so its barriers are not recorded as applied."""
     count = destination.partitions
     marks = await _new_marks(destination, header, barriers) if header else {}
-    reached = (
+    # With another number of partitions, the streams of a source partition can be anywhere.
+    affected = (
         range(count) if marks and header and header.partitions != count else {at % count for at in marks}
     )
-    needed = [partition for partition in reached if await _has_had_timers(destination, partition)]
+    needed = [partition for partition in affected if await _has_had_timers(destination, partition)]
     yield
     try:
         for partition in needed:
             request = deletion_request(timer_barrier(partition, count), new_event_id(), count)
+            # The timestamp 1 does not advance the partition's time.
             request = request._replace(timestamp_us=1 if keep_times else None)
             with suppress(NotFound):  # no timer has changed since the last barrier
                 await destination.retrying(destination.client._append_reserved, request, CALL_S)
@@ -69,6 +73,7 @@ async def _new_marks(
     key = key_of(header.cluster_id, founding_digest(header.export), sorted(header.events.items())).hex()
     marks = {}
     for source, (timestamp_us, version, is_settled) in barriers.items():
+        # A barrier counts as newer once it is settled: the export has then read the timers after it.
         new = Mark(f"import:barrier/{key}/{source}", 2 * version + is_settled, timestamp_us)
         with suppress(AccessDenied):
             old = await destination.mark(source % destination.partitions, new.name)
@@ -79,7 +84,7 @@ async def _new_marks(
 
 
 async def _has_had_timers(destination: Destination, partition: int) -> bool:
-    """True if that is unknown."""
+    """Whether a stream of the partition remembers a timer. True if the cluster does not say."""
 
     async def read() -> bool:
         async for page in timer_pages(destination.client, ReadTimers(partition, fired_after=0)):

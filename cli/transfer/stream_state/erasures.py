@@ -1,6 +1,7 @@
-"""What a cluster knows of the erasures that may concern a stream's deleted events.
+"""Tells `import --undelete` whether a stream's deleted events may be covered by an erasure.
 
-An erasure does not reach the events that are deleted already, so `--undelete` could bring their data back.
+An erasure that finds its events by label or by id misses those that are already deleted. Undeleting them
+from a file would bring back data that was meant to be erased.
 """
 
 from __future__ import annotations
@@ -15,39 +16,51 @@ from allsource.storage.model.partition import partition_of
 
 
 class Erasures:
+    """Reads and caches the cluster's evidence of erasures: deletion records, and marks."""
+
     def __init__(self, destination: Destination) -> None:
         self._destination = destination
-        self._imported: dict[str, bool] = {}
-        self._missed: dict[int, dict[str, int]] = {}
-        self._recorded: dict[int, set[str]] = {}
+        self._has_imported_erasure: dict[str, bool] = {}
+        self._deleted_counts: dict[int, dict[str, int]] = {}
+        """The results of `missed_by_label`, by partition and stream."""
+        self._erased_streams: dict[int, set[str]] = {}
+        """By partition, the streams with an erasure in their deletion records."""
 
     async def may_concern(self, stream: str) -> bool:
-        """Whether any erasure can concern the stream, whatever its versions."""
+        """Whether any erasure may cover an event of the stream. True if the user may not find out."""
         with suppress(AccessDenied):
-            if (partition := partition_of(stream, self._destination.partitions)) not in self._recorded:
+            if (
+                partition := partition_of(stream, self._destination.partitions)
+            ) not in self._erased_streams:
                 records = (await self._destination.records(partition)).records
-                self._recorded[partition] = {
+                self._erased_streams[partition] = {
                     each.stream for each in records if each.state.erased or each.erased_deleted
                 }
-            is_recorded = stream in self._recorded[partition]
+            is_recorded = stream in self._erased_streams[partition]
             return bool(is_recorded or await self._last_by_label_us() or await self.is_imported(stream))
         return True
 
     async def is_imported(self, stream: str) -> bool:
         """Whether an import has applied an erasure that may concern the stream's deleted events."""
-        if stream not in self._imported:
-            self._imported[stream] = bool((await stream_mark(self._destination, "erased", stream)).position)
-        return self._imported[stream]
+        if stream not in self._has_imported_erasure:
+            self._has_imported_erasure[stream] = bool(
+                (await stream_mark(self._destination, "erased", stream)).position
+            )
+        return self._has_imported_erasure[stream]
 
     async def missed_by_label(self, stream: str) -> int:
-        """At most how many events the stream had lost at the last erasure by label."""
-        if (partition := partition_of(stream, self._destination.partitions)) not in self._missed:
-            self._missed[partition] = {}
+        """An upper bound for how many of the stream's first events were already deleted at the last erasure
+        by label."""
+        if (partition := partition_of(stream, self._destination.partitions)) not in self._deleted_counts:
+            self._deleted_counts[partition] = {}
             with suppress(AccessDenied):  # the report warns of undeleted labels
                 if erased_us := await self._last_by_label_us():
                     until_us = max(erased_us, await self._destination.window_start_us())
-                    self._missed[partition] = await self._destination.lost_until(partition, until_us)
-        return self._missed[partition].get(stream, 0)
+                    self._deleted_counts[partition] = await self._destination.lost_until(
+                        partition, until_us
+                    )
+        return self._deleted_counts[partition].get(stream, 0)
 
     async def _last_by_label_us(self) -> int:
+        """The time of the cluster's last erasure by label, or 0."""
         return (await self._destination.mark(0, LABEL_ERASURE_MARK)).position

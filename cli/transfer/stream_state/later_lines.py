@@ -1,8 +1,10 @@
-"""Lets the later lines of an import's input affect the earlier ones.
+"""Looks ahead in an import's input, because a later line can change how an earlier one must be stored.
 
-A continued export has an event's data before the line that erases it. If the import stored that data first,
-subscribers would get it. And a timer that is listed after a deletion must survive that deletion, which an
-earlier import may have left out. For `--undelete`, the erasure of an event's copy also covers that event.
+- An event is stored without its data if a later line erases it. Otherwise subscribers would get the data
+  before the erasure is imported.
+- For `--undelete`, an event also counts as erased if an undeleted copy of it is erased.
+- A deletion must not cancel the timers that are listed after it, which an earlier import may already have
+  set.
 """
 
 from __future__ import annotations
@@ -24,8 +26,12 @@ _KEY_WITHIN = 128
 
 
 class LaterLines:
-    """Sees the input in one or more passes. A line affects only its own export, because versions mean
-    nothing in another one."""
+    """Pass the input through `noting`, once or repeatedly, and then pass the items to store through
+    `applied`.
+
+    An input may have several exports, and a line affects only its own. With `notes_events`, event lines are
+    searched for undeleted copies.
+    """
 
     def __init__(self, *, notes_events: bool) -> None:
         self._notes_events = notes_events
@@ -39,7 +45,7 @@ class LaterLines:
         """For the same streams, the last line of each timer, by the id of its event."""
 
     def noting(self, records: Iterable[Record]) -> Iterator[Record]:
-        """Yield the records. Their reader reports the invalid ones."""
+        """Yield the records unchanged, and remember what they say. Invalid ones are left to the caller."""
         for record in records:
             if not record.text.startswith(b'{"id":'):
                 with suppress(InvalidRequest):
@@ -51,13 +57,16 @@ class LaterLines:
     def _note_event(self, place: Place, stream: str, version: int, event_id: bytes) -> None:
         key = self._key(stream, place)
         self._last_versions[key] = max(version, self._last_versions.get(key, 0))
+        # The id of an undeleted copy is a UUID of version 8: the copy key, and then a version up to its
+        # own.
         if event_id[6] >> 4 == 8 and int.from_bytes(event_id[COPY_KEY_BYTES:]) <= version:
             self._copies.setdefault(key, {}).setdefault(event_id[:COPY_KEY_BYTES], set()).add(
                 (version, event_id)
             )
 
     def has_erased_copy(self, item: Stored, erased: DeletionState) -> bool:
-        """Whether the export has a later copy of this event's data at one of these erased versions."""
+        """Whether the export has an undeleted copy of this event, or a copy of a copy, at an `erased`
+        version."""
         copies = self._copies.get(self._key(item.stream, item.place))
         pending = {(item.version, item.event.id)}
         while copies and pending:
@@ -73,6 +82,7 @@ class LaterLines:
         return self._last_versions.get(self._key(item.stream, item.place), item.version)
 
     def _note(self, record: Record) -> None:
+        """Remember a header, a deletion or a timer."""
         text, place = record
         start = text[:_KEY_WITHIN]
         if b'"allsource_export"' in start and place not in self._headers and header_in(text):
@@ -89,10 +99,12 @@ class LaterLines:
                 places[timer.event.id] = max(place, places.get(timer.event.id, place))
 
     def _key(self, stream: str, place: Place) -> tuple[int, str]:
+        """The number of the export that contains this line, and the stream."""
         return bisect_right(self._headers, place), stream
 
     def applied(self, items: list[Stored | Removal]) -> list[Stored | Removal]:
-        """The items as they are to be stored."""
+        """The items to store: events without erased data, and deletions with the timers that they must
+        spare."""
         return list(map(self._applied, items)) if self._erased else items
 
     def _applied(self, item: Stored | Removal) -> Stored | Removal:

@@ -1,8 +1,9 @@
-"""Ends the pending copies of timers that the history of a stream does not pair with their originals.
+"""Cancels imported timers whose originals have ended, where the cluster cannot match the two (rule 139).
 
-Release 0.4 keeps no history, and its exports have none. The id of a copy's event derives from that of the
-original's event, though. The import has that id if the original has fired, or if an earlier run of the
-export lists it. The cluster pairs the other cancelled ones by their due times, if the source knows those.
+An imported timer is a *copy* of an *original* in the source. Normally the stream's timer history pairs
+them, but release 0.4 keeps and exports no history. This module pairs them by event id instead: a copy's id
+is derived from its original's. The import knows the original's id if that timer has fired, or if an earlier
+run of the export lists it.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from allsource.storage.model.timer_state.timer_records import (
 from allsource.storage.model.timers import HISTORY_MAX, KEY_BYTES, FiredTimers, timers_of
 
 _REVISIONS = range(4096)
-"""A copy that release 0.4 has set is recognized if its stream's timers had changed less often before."""
+"""Release 0.4 hashed the revision of the stream's timer record into a copy's id. These revisions are
+tried."""
 
 
 class Original(NamedTuple):
@@ -59,8 +61,12 @@ async def cancel_copies(client: Client, stream: str, originals: Iterable[Origina
 
 
 async def end_fired(client: Client, source: FiredTimers, pending: Sequence[PendingTimer]) -> FiredTimers:
-    """Cancel those of a stream's timers whose originals have fired. Returns `source` with these originals,
-    so that its import marks their names as fired."""
+    """Cancel each `pending` timer whose original has fired.
+
+    `source` is what the source remembers of the stream's timers: `keys` has the digests of the fired names,
+    and `ended` identifies past timers. Returns it with the originals added to `ended`, so that importing it
+    marks their names as fired.
+    """
     listed, new = {setting[:KEY_BYTES] for setting in source.ended}, []
     for timer in pending:
         key = key_of(timer.name)
@@ -74,8 +80,9 @@ async def end_fired(client: Client, source: FiredTimers, pending: Sequence[Pendi
 
 
 async def possible_copies(client: Client, partitions: int, timers: Sequence[PendingTimer]) -> list[str]:
-    """The names of those of a stream's timers that are still pending, and that an import or release 0.4 may
-    have set. A page's history omits both."""
+    """The names of these timers of one stream that are still pending and may be copies. The history that
+    the cluster reports omits what an import or release 0.4 has set, so a timer that it lists is not a
+    copy."""
     stream = timers[0].stream
     with suppress(UpgradeRequired):
         page = await read_timer_record(client, stream, partitions)
@@ -88,7 +95,8 @@ async def possible_copies(client: Client, partitions: int, timers: Sequence[Pend
 
 
 async def _fired_original(client: Client, copy: PendingTimer) -> bytes:
-    """The id of the stream's event from which the timer was copied, or empty."""
+    """The id of the event that the timer's original appended when it fired; empty if the stream has
+    none."""
     with suppress(NotFound, StreamDeleted):
         async for event in client.stream(copy.stream, types=[copy.event.type]):
             if event.id[:6] == copy.event.id[:6] and Original(

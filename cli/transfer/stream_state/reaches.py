@@ -1,11 +1,14 @@
-"""Tells the new cluster up to which event each consumer group has cancelled or replaced a timer.
+"""Carries *reaches* through an export, so that a group repeats no change of a timer after the import
+(rule 124).
 
-A stream's record knows that event by its time and position (`timer_state.timer_causes`), and an import
-changes both. So the export names the event, and the import looks it up. A group gets the events of a
-partition in order, so an event that was deleted or is not selected can be replaced by the one before it.
+A reach is the last event up to which a consumer group has cancelled or replaced the timers of one name. A
+timer record identifies that event by its time and position, and an import changes both. So:
 
-The named event is the last one with its timestamp. Events that shared a timestamp may go to several
-partitions, and `causes` stores that one after the others.
+1. `ExportedEvents` converts each reach to the stream, version and id of the last exported event up to its
+   time. That may be an earlier event, which is safe because a group handles a partition in order.
+2. `ImportedEvents` looks that event up in the destination, and converts it back to a time and position.
+
+Of several events with one timestamp, the export names the last, and `importer.causes` stores it last.
 """
 
 from __future__ import annotations
@@ -60,14 +63,15 @@ class ExportedEvents:
         self._searches: defaultdict[int, _Search] = defaultdict(_Search)
 
     def lacks_event_of(self, reaches: bytes) -> bool:
-        """Whether one of these events was appended after the export's end."""
+        """Whether one of these packed reaches refers to an event after the export's end."""
         return any(
             each.position > self._positions.get(each.event_partition, each.position)
             for each in reaches_in(reaches)
         )
 
     async def exported(self, reaches: bytes) -> tuple[ExportedReach, ...]:
-        """The lines' form of a stream's `reaches`. Those that reach no exported event are left out."""
+        """Convert a stream's packed reaches for the export. A reach before all exported events is left
+        out."""
         found = []
         for reach in reaches_in(reaches):
             is_for_all = reach.partition == ALL_PARTITIONS
@@ -125,7 +129,7 @@ class ImportedEvents:
         self._found: dict[tuple[str, UUID], tuple[int, bytes]] = {}
 
     async def find(self, exported: Iterable[ExportedReach]) -> None:
-        """Look up their events. A stream whose versions differ from the source's is read once."""
+        """Look up the events that these reaches name."""
         wanted: dict[str, dict[UUID, int]] = {}
         for each in exported:
             wanted.setdefault(each.stream, {})[each.id] = each.version
@@ -137,6 +141,8 @@ class ImportedEvents:
         await for_each(wanted, find_in)
 
     async def _find_in(self, stream: str, versions: dict[UUID, int]) -> None:
+        """Look for each id at its original version. After the first miss, scan the whole stream once."""
+
         def take(events: Iterable[Event]) -> None:
             for event in events:
                 if versions.pop(event.uuid, None) is not None:
@@ -155,11 +161,11 @@ class ImportedEvents:
                     return
 
     def has(self, exported: Collection[ExportedReach]) -> bool:
-        """Whether all their events were found."""
+        """Whether `find` has found the events of all these reaches."""
         return all((each.stream, each.id) in self._found for each in exported)
 
     def reaches(self, exported: Iterable[ExportedReach]) -> bytes:
-        """The `FiredTimers.reaches` for those whose events were found."""
+        """The reaches whose events were found, packed with the destination's times and positions."""
         reaches = []
         for each in exported:
             if found := self._found.get((each.stream, each.id)):

@@ -1,20 +1,17 @@
-"""Carries timers through `export` and `import`.
+"""Carries timers through `export` and `import` (rules 133 and 139).
 
-Each run of `export` ends with a line for every timer that was pending after its last event. These lines
-replace those of earlier runs, so `import` sets only the last ones, and only when all events are stored.
+Each run of `export` ends with two kinds of line:
 
-A repeated import sets nothing twice. A stream remembers the timers that were imported into it. With
-release 0.4, it only recognizes a retry. So each timer has its own append, which stays the same when the
-export grows, unless its stream has more timers than it can remember appends. Each append also cancels the
-timers that it sets, so that the cluster reports those that have fired since.
+- A *timer line* for every pending timer. These lines replace those of earlier runs, so `import` sets only
+  the last ones, after all events. It sets *copies* of the source's *originals*.
+- A line of *ended timers* for every stream whose timer history (rule 123) has changed. With it, the
+  destination ends the copies of originals that have ended, and rejects a late cancellation. The line also
+  has *reaches*: the last events for which groups have changed the timers. A group that handles the imported
+  events again then repeats no change.
 
-A run also has a line for each stream that remembers timers, unless an earlier run has the same state. With
-it, the new cluster rejects a late cancellation, and a consumer group that handles the events again does not
-set those timers again, whether they had ended or were pending. The line also ends the copy of a timer that
-was pending in an earlier export. After a deletion of the stream, the line has no names, so it says when
-that happened (`cleared`), and each copy is set with the value of its own export. The line also says up
-to which events groups have cancelled the stream's timers (`reaches`). By its `edition`, the cluster
-recognizes an export that is older than one that it has imported.
+A repeated import sets nothing twice, because a stream remembers its imported timers. Release 0.4 only
+recognizes the retry of a whole append. So each timer gets an append of its own, which stays the same when
+the export grows.
 """
 
 from __future__ import annotations
@@ -114,19 +111,18 @@ class ExportedTimers(NamedTuple):
     unfinished: list[EventSource]
     """The sources whose cursor lies inside an append that changed timers. They need its other events."""
     ended: list[EndedTimers]
-    """Those that the export lacks."""
+    """The histories that have changed since the previous run."""
     indexes: dict[int, int]
-    """By partition of the `ended` ones, the log index up to which they are complete."""
+    """By partition, the log index up to which `ended` is complete. The next run continues there."""
     changed: dict[int, set[str]]
-    """By partition, the streams of the `ended` ones."""
+    """By partition, the streams that occur in `ended`."""
 
 
 async def pending_at(
     client: Client, selection: Selection, cursor: Cursor, ended_after: Mapping[int, int] | None = None
 ) -> ExportedTimers:
-    """The timers that belong to the events before the cursor. A timer that has fired since is included, and
-    one that a later append has set is not. `ended_after` asks for the ended timers too, and has the
-    `indexes` of earlier runs."""
+    """Read the timers as they were at the cursor, even if they have fired since. To get the ended timers
+    too, pass the `indexes` of the earlier runs as `ended_after`."""
     found = ExportedTimers([], {}, [], [], {}, {})
     reaches: dict[str, tuple[int, bytes]] = {}
 
@@ -169,7 +165,8 @@ async def pending_at(
 async def _add_reaches(
     found: ExportedTimers, reaches: Mapping[str, tuple[int, bytes]], events: ExportedEvents
 ) -> None:
-    """`reaches` has the partition of each stream, and its `FiredTimers.reaches`."""
+    """Fill in the reaches of `found.ended`. `reaches` maps each stream to its partition and its packed
+    reaches."""
 
     async def add(at: int) -> None:
         ended = found.ended[at]
@@ -231,7 +228,8 @@ def _is_selected(timer: PendingTimer, selection: Selection) -> bool:
 async def without_removed(
     client: Client, found: ExportedTimers, streams: set[str], partitions: int
 ) -> ExportedTimers:
-    """The timers, except what a later deletion from one of these streams has cancelled or forgotten."""
+    """Update `found` for these streams, in which a deletion may have removed timers after they were
+    read."""
 
     async def remaining(ended: EndedTimers) -> EndedTimers:
         page = await read_timer_record(client, ended.stream, partitions)
@@ -278,8 +276,8 @@ def _ended_in(record: Record) -> EndedTimers:
 
 
 def _replacing(earlier: FiredTimers | None, ended: EndedTimers) -> FiredTimers:
-    """What to import for a line, given the result for the earlier lines of its stream. The result stays the
-    same while the state does, so that a continued import is a retry."""
+    """Convert a line of ended timers to a request. `earlier` is the result for the stream's previous line.
+    An unchanged state gives an equal request, which the cluster recognizes as a retry."""
     new = FiredTimers(ended.stream, ended.fired, (), 0, ended.history, ended.earlier, cleared=ended.cleared)
     new = new._replace(edition=ended.edition, omitted=ended.omitted, retired=ended.retired)
     if earlier is None:
@@ -329,21 +327,22 @@ class InputTimers:
         self._source = key_of(header.cluster_id, founding_digest(header.export)) if header else b""
         self._partial = partial
         self._newest: dict[str, dict[str, tuple[PendingTimer, Place]]] = {}
-        """By stream and name."""
+        """The timers of the latest run, by stream and name."""
         self._streams: dict[bytes, str] = {}
-        """By the id of a timer's event. A second timer with that id would count as fired with the first."""
+        """The stream of each timer, by the id of its event. Two timers with one id would count as fired
+        together."""
         self._listed: dict[str, set[Original]] = {}
-        """By stream, the timers in the lines of earlier runs, until a later run shows their state."""
+        """By stream, the timers of earlier runs that have not been compared with a later run yet."""
         self._gone: dict[str, set[Original]] = {}
-        """By stream, those that the complete list of a later run lacks."""
+        """By stream, the timers of earlier runs that a later run no longer lists."""
         self._events = 0
         """The number of events before the newest lines."""
         self._lines = 0
         """The number of timer lines in the current section."""
         self._ended: dict[str, tuple[FiredTimers, Place]] = {}
-        """By stream."""
+        """By stream, its latest line of ended timers."""
         self._reaches: dict[str, tuple[ExportedReach, ...]] = {}
-        """By stream."""
+        """By stream, the reaches in that line."""
         self._partitions = header.partitions if header else 0
         self._header = header
         self._barriers: dict[int, Barrier] = {}
@@ -398,6 +397,7 @@ class InputTimers:
         return {Original(timer.name, timer.due_us, timer.event.id) for timer, _ in timers}
 
     def _supersede(self) -> None:
+        """A later run has begun, so move the timers from `_newest` to `_listed`."""
         if self._in_export:
             for stream in self._newest:
                 self._listed.setdefault(stream, set()).update(self._originals(stream))
@@ -414,9 +414,12 @@ class InputTimers:
         return sum(map(len, self._newest.values()))
 
     async def store(self, client: Client, *, keep_times: bool = False, is_unordered: bool = False) -> None:
-        """Cancel the timers that an import of an earlier run has set, store the ended ones, and set the
-        pending ones. With `keep_times`, the ended ones do not advance the time of their partition.
-        `is_unordered` says that the events' times are not in their original order."""
+        """For each stream, cancel the copies whose originals are gone, store the history, and set the
+        pending timers.
+
+        With `keep_times`, storing a history does not advance its partition's time. `is_unordered` says that
+        the events were not stored in their original order.
+        """
         partitions = (
             len((await client.cluster())["partitions"])
             if self._ended or self._gone or self._barriers
@@ -461,6 +464,7 @@ class InputTimers:
         """Set the timers that the input leaves pending in a stream, and count them."""
         left = dict(self._newest.get(stream, {}))
         every = await _not_fired(destination, stream, [timer for timer, _ in left.values()])
+        # One append per timer, unless the stream could not remember that many appends.
         for some in [every] if len(every) > REQUESTS_MAX // 2 else [[timer] for timer in every]:
             try:
                 for timer in await self._set(destination.client, stream, some):
@@ -479,7 +483,8 @@ class InputTimers:
         self.outdated += len(left) - known
 
     async def _unlisted(self, client: Client) -> dict[str, list[PendingTimer]]:
-        """By stream with ended timers, the cluster's pending timers whose names have no line."""
+        """By stream, the cluster's pending timers that have no timer line. Only streams with a line of
+        ended timers count."""
         found: dict[str, list[PendingTimer]] = {}
         if self._ended:
             with suppress(UpgradeRequired):
@@ -503,7 +508,7 @@ class InputTimers:
             note(_UNKNOWN_ORIGIN.format(pluralize(len(found), "pending timer"), *min(found)))
 
     async def _events_of_reaches(self, destination: Destination, *, is_unordered: bool) -> ImportedEvents:
-        """Look them up, and warn of the cancellations that a group may repeat."""
+        """Look up the events that the reaches name, and warn of cancellations that a group may repeat."""
         every, is_same = self._reaches, destination.partitions == self._partitions
         events = ImportedEvents(destination, has_same_partitions=is_same)
         await events.find(each for own in every.values() for each in own)
@@ -522,7 +527,8 @@ class InputTimers:
         return events
 
     def _with_cancelled(self, ended: FiredTimers) -> FiredTimers:
-        """Only a whole export shows that a timer without a line is no longer pending."""
+        """Add the names that are neither fired nor pending as `cancelled`. That needs a whole export, in
+        which no timer line is missing."""
         if self._partial or not self._in_export:
             return ended
         others = {*ended.keys, *map(key_of, self._newest.get(ended.stream, ()))}
@@ -541,7 +547,9 @@ class InputTimers:
             raise at_line(place, error) from None
 
     async def _set(self, client: Client, stream: str, timers: list[PendingTimer]) -> list[PendingTimer]:
-        """Set copies of the timers. Returns those that the cluster has taken as new ones."""
+        """Set copies of the timers, and return those that were new. The append also cancels their names, so
+        that the cluster reports the fired ones. Those and the outdated ones are dropped, and the rest is
+        sent again."""
         names = [timer.name for timer in timers]
         origin = FiredTimers(stream, (), (), 0, (), b"", source=self._source)
         if stream in self._ended:
@@ -552,7 +560,7 @@ class InputTimers:
             try:
                 result = await _append_imported(client, origin, new, names)
             except TimerFired as error:
-                # A timer that is not due yet has only the name of the one that fired.
+                # A timer that is not due cannot have fired. It only shares the name, so it stays.
                 fired, now_us = error.details["names"], time.time_ns() // 1000
                 timers = [each for each in timers if each.name not in fired or each.due_us > now_us]
                 names = [name for name in names if name not in fired]
@@ -568,8 +576,8 @@ class InputTimers:
         return []
 
     async def left_ended(self, destination: Destination, deleted: set[str]) -> dict[str, set[str]]:
-        """For `--undelete`: by stream, the names of the input's timers that are not pending. It has the
-        streams that the cluster or the input has `deleted`."""
+        """For the report of `--undelete`: by `deleted` stream, the names of the input's timers that are not
+        pending."""
         streams = {*self._newest, *self._gone}
         found: dict[str, set[str]] = {}
 
@@ -585,8 +593,8 @@ class InputTimers:
 async def _not_fired(
     destination: Destination, stream: str, timers: list[PendingTimer]
 ) -> list[PendingTimer]:
-    """The timers, except those whose events a later export has brought. That export may be of release 0.4,
-    or may have been imported without its timers."""
+    """The timers whose events the stream does not have yet. A later export can have brought such an event
+    without the timer's history: one of release 0.4, or one imported without timers."""
     now_us = time.time_ns() // 1000
     due = {timer.event.id for timer in timers if timer.due_us <= now_us}
     ids, fired = list(due), set()

@@ -353,7 +353,7 @@ def test_a_dropped_option_is_found_in_rows_that_now_keep_their_uuids(cli):
 def test_rows_with_uuids_are_not_looked_up_by_unused_fields(cli, monkeypatch):
     """Each looked-up id counts towards the user's `events_per_s`."""
     load(cli, table(1), *BY_NO)
-    monkeypatch.setattr(Destination, "_found", lookup := AsyncMock(return_value={}))
+    monkeypatch.setattr(Destination, "_look_up", lookup := AsyncMock(return_value={}))
     load(cli, with_uuids([1, 2]), *NAMES)
     lookup.assert_not_called()
 
