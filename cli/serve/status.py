@@ -90,9 +90,9 @@ class ServerStatus:
             "version": VERSION,
             "read_only": self._service.read_only,
             "warnings": [warning for source in sources for warning in source.warnings()],
-            "retention_holds": self._holds,
+            "retention_holds": self._holds and [hold._asdict() for hold in self._holds],
         }
-        return msgspec.convert(view, DatabaseView, from_attributes=True)
+        return msgspec.convert(view, DatabaseView)
 
     async def probe(self) -> None:
         """Update the readiness and the metrics of the database."""

@@ -136,6 +136,7 @@ async def test_a_locked_partition_delays_only_its_own_appends(own_url, ask):
         assert sorted(body["last_version"] for _, body in await stuck) == list(range(1, 21))
 
 
+@pytest.mark.filterwarnings("ignore:Sending a large body")
 async def test_the_limits_of_its_settings_apply(own_url, ask):
     async with serving(own_url, limits=Limits(event_bytes_max=2 << 20)) as server:
         for size, code in ((3 << 19, 201), (2 << 20, 413)):
@@ -221,10 +222,13 @@ async def test_after_a_move_errors_name_the_cluster(own_url, http, ask):
             await next_message(subscription, "end"),
             (await ask(server, "POST /v1/streams/a/events", EVENT))[1],
             (await ask(server, f"POST /v1/groups/g/members/{joined['member']}/fetch", wait="60s"))[1],
-            (await ask(server, "POST /v1/groups/new/members", {}))[1],
         ]
+        code, late = await ask(server, "POST /v1/groups/new/members", {})
+        if code == 201:  # a member reports a rejection to its first fetch
+            _, late = await ask(server, f"POST /v1/groups/new/members/{late['member']}/fetch", wait="60s")
+        errors.append(late)
         for error in errors:
-            assert error["error"] == "store_moved", errors
+            assert error.get("error") == "store_moved", errors
             assert "shop at db1:7101" in error["message"]
         assert "db1:7101" in (await ask(server, "GET /v1/cluster"))[1]["refuses_writes"]
         assert (await ask(server, "GET /v1/streams/a"))[1]["current_version"] == 1

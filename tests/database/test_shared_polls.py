@@ -3,6 +3,7 @@
 import asyncio
 import random
 import threading
+from contextlib import aclosing
 
 import pytest
 
@@ -34,7 +35,7 @@ def statements(monkeypatch):
 
 async def test_a_long_poll_for_a_stream_of_nodes_fails_no_other(client):
     audit = client._dispatcher.watch(ReadStream("$audit", 1, local=True, waits=True), 32, 60).future
-    async with client.subscribe(stream="a") as events:
+    async with client.subscribe(stream="a") as subscription, aclosing(aiter(subscription)) as events:
         for version in (1, 2, 3):
             event, _ = await asyncio.gather(anext(events), client.append("a", NewEvent.json("T")))
             assert event.version == version
