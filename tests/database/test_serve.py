@@ -100,7 +100,7 @@ async def test_a_worker_joins_again_at_another_server_and_both_report_its_group(
     async with serving(own_url) as first, serving(own_url) as second:
         for _ in range(3):
             await ask(second, "POST /v1/streams/order-1/events", EVENT)
-        members, wanted = "POST /v1/groups/g/members", {"prefixes": ["order-"]}
+        members, wanted = "POST /v1/groups/g/members", {"prefixes": ["order-"], "lease_ms": 120_000}
         member = (await ask(first, members, wanted))[1]["member"]
         assert (await ask(first, f"{members}/{member}/fetch", wait="60s"))[1]["events"]
         assert (await ask(second, f"{members}/{member}/fetch"))[1]["error"] == "member_gone"
@@ -155,6 +155,7 @@ async def check_only_reads(url, http, ask):
             dry_run="true",
         )
         assert preview["effects"][0]["events"] == 1
+        assert (await ask(server, "POST /v1/erasures", {"labels": ["ada"], "dry_run": True}))[0] == 200
         async with http.get(f"{server.base}/v1/subscribe?stream=order-1") as subscription:
             assert (await next_message(subscription))["version"] == 1
         for route, body in {
@@ -211,6 +212,13 @@ async def test_an_outage_gives_503_and_a_subscription_continues(own_url, postgre
 
 
 async def test_after_a_move_errors_name_the_cluster(own_url, http, ask):
+    async def error_of(group, joined):
+        """That of the join, or else the first of the member's fetches."""
+        if "error" in joined:
+            return joined
+        fetch = f"POST /v1/groups/{group}/members/{joined['member']}/fetch"
+        return await until_response(ask, server, fetch, lambda code, _: code != 200)
+
     async with serving(own_url) as server, http.get(f"{server.base}/v1/subscribe?stream=a") as subscription:
         await ask(server, "POST /v1/streams/a/events", EVENT)
         _, joined = await ask(server, "POST /v1/groups/g/members", {"prefixes": ["none"]})
@@ -221,12 +229,9 @@ async def test_after_a_move_errors_name_the_cluster(own_url, http, ask):
         errors = [
             await next_message(subscription, "end"),
             (await ask(server, "POST /v1/streams/a/events", EVENT))[1],
-            (await ask(server, f"POST /v1/groups/g/members/{joined['member']}/fetch", wait="60s"))[1],
+            await error_of("g", joined),
+            await error_of("new", (await ask(server, "POST /v1/groups/new/members", {}))[1]),
         ]
-        code, late = await ask(server, "POST /v1/groups/new/members", {})
-        if code == 201:  # a member reports a rejection to its first fetch
-            _, late = await ask(server, f"POST /v1/groups/new/members/{late['member']}/fetch", wait="60s")
-        errors.append(late)
         for error in errors:
             assert error.get("error") == "store_moved", errors
             assert "shop at db1:7101" in error["message"]
