@@ -1,9 +1,12 @@
-"""The backups at one destination.
+"""Lists, reads, verifies and prunes the backups at one destination.
 
-Several commands can use a destination at once, without a lock. Files never change, so only `prune` can harm
-another command. It removes manifests first and reads the remaining ones afterwards. A backup writes its
-manifest first, and checks afterwards that nothing it depends on is due for removal (`copying`). So at least
-one of the two sees the other.
+A backup is a *manifest* that lists *segments*: immutable files of log entries, which later backups share. A
+file is *archived* if S3 has moved it to cold storage, such as Glacier.
+
+Several commands can use a destination at once, without a lock. The danger is that `prune` removes segments
+on which a new backup builds. So `prune` first removes manifests, and then reads the remaining ones to find
+the unused segments. A backup first writes its manifest, and then checks that its base still exists. At
+least one of the two sees the other.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ class Remains(NamedTuple):
     """What is known about deleted data in the backups that `prune` keeps."""
 
     may_hold_deleted: bool
-    """Whether they may hold the data of a deletion that one of them contains."""
+    """Whether they may still hold events that a deletion record in one of them has deleted."""
     clean_before_us: int
     """They hold no data that was deleted before this time. 0 if there is no such time."""
 
@@ -111,13 +114,14 @@ class Archive:
         return sorted(folders.items())
 
     def lost(self) -> list[str]:
-        """The ids of backups after all known ones that have segments but no manifest."""
+        """The ids of backups whose manifests are lost: they have segments, and are newer than every
+        manifest."""
         ids = {match[1] for name in self.store.sizes(SEGMENTS) if (match := _SEGMENT.fullmatch(name))}
         newest = max((_number(backup_id) for backup_id, _ in self.history()), default=0)
         return sorted(backup_id for backup_id in ids if _number(backup_id) > newest)
 
     def manifest(self, backup_id: str, folder: str = BACKUPS) -> Manifest:
-        """Raises `Corrupt`."""
+        """Read a manifest. Raises `Corrupt`."""
         name = f"{folder}/{backup_id}.json"
         return self._read(name, partial(decode_manifest, name))
 
@@ -184,8 +188,8 @@ class Archive:
     # -- pruning
 
     def plan_pruning(self, keep: int) -> Pruning:
-        """What keeping only the newest `keep` backups removes. Raises `Corrupt` if one of those lacks a
-        file. An unfinished backup goes once a later one is complete."""
+        """Plan to remove all but the newest `keep` backups, and the unfinished ones before the newest.
+        Raises `Corrupt` if a kept backup lacks a file."""
         ids = self.complete()
         for backup_id in ids[-keep:]:
             advice = "nothing was removed. Take a backup with --full, and keep only that"
@@ -216,7 +220,7 @@ class Archive:
             )
 
     def retained(self, removing: Collection[str] = ()) -> Retained:
-        """What the store keeps of removed segments, and would keep if these were removed too."""
+        """What a versioned bucket keeps of removed segments, and would keep of the files in `removing`."""
         retained = self.store.retained(SEGMENTS, removing)
         return retained._replace(
             versions=[version for version in retained.versions if _SEGMENT.fullmatch(version.name)]
@@ -243,7 +247,8 @@ class Archive:
             )
 
     def remains(self, plan: Pruning) -> Remains:
-        """Judge the files that a plan keeps, before or after it is carried out. This reads no segment."""
+        """Whether the files that a plan keeps may hold deleted data. It works before or after pruning, and
+        reads only manifests."""
         sizes, removed = self.store.sizes(SEGMENTS), {*plan.backups, *plan.unfinished}
         kept: list[Manifest] = []
         taken_us = 0
@@ -256,17 +261,20 @@ class Archive:
         if taken_us > time.time_ns() // 1000:  # a clock was ahead, so the backup may precede any deletion
             return Remains(True, 0)
         segments = {segment.name: segment for manifest in kept for segment in manifest.segments()}
+        # Nothing is known about the segments that an unfinished backup has not listed yet.
         unlisted = any(map(_SEGMENT.fullmatch, sizes.keys() - segments.keys() - plan.files.keys()))
-        if unlisted and any(
-            any(segment.deletion) for segment in segments.values()
-        ):  # of an unfinished backup
+        if unlisted and any(any(segment.deletion) for segment in segments.values()):
             return Remains(True, 0)
         since_us = deleted_since(kept)
         return Remains(False, taken_us) if since_us is None else Remains(True, min(since_us, taken_us))
 
     def _unused(self, backups: Collection[str], unfinished: Collection[str]) -> dict[str, int]:
-        """The segments that nothing needs but these manifests. The order of the listings matters: a backup
-        creates its unfinished manifest, then segments, then its manifest, and then removes the first."""
+        """The segments, with their sizes, that are unused once these manifests are removed.
+
+        A running backup writes its unfinished manifest, its segments and its final manifest, and then
+        removes the unfinished one. Listing segments, unfinished and final manifests in this order cannot
+        miss a segment's owner.
+        """
         sizes = self.store.sizes(SEGMENTS)
         running = [backup_id for backup_id in self.ids(UNFINISHED) if backup_id not in unfinished]
         used: set[str] = set()
@@ -275,7 +283,7 @@ class Archive:
                 used.update(segment.name for segment in self.manifest(backup_id, UNFINISHED).segments())
         for backup_id in self.ids():
             if backup_id not in backups:
-                with suppress(FileNotFoundError):  # a backup that was overtaken removes its manifest
+                with suppress(FileNotFoundError):  # withdrawn, because a later backup finished first
                     used.update(segment.name for segment in self.manifest(backup_id).segments())
         return {
             name: size

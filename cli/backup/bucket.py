@@ -48,7 +48,7 @@ class Bucket:
         return self._client.download(self._prefix + name)
 
     def write(self, name: str, content: bytes) -> None:
-        """The store verifies the checksum. A bucket with Object Lock also requires one."""
+        """Upload a file with a checksum, which the store verifies, and Object Lock requires."""
         digest = b64encode(md5(content, usedforsecurity=False).digest()).decode()
         checksum = {"ContentMD5": digest} if self._takes_md5 else {"ChecksumAlgorithm": "CRC32"}
         self._client.call("put_object", Key=self._prefix + name, Body=content, **checksum)
@@ -80,8 +80,11 @@ class Bucket:
             return {name: state for name, state in states if state is not None}
 
     def _archival(self, name: str, storage_class: str) -> Archival | None:
-        """A listing shows neither the tier of Intelligent-Tiering nor a restored copy. And MinIO lists the
-        name of a remote tier as the class, which may be GLACIER although the object is readable."""
+        """Probe whether an object is in cold storage; None if it is permanently readable, or gone.
+
+        The class in a listing is not enough. It shows neither the tier of Intelligent-Tiering nor a
+        restored copy, and MinIO may list a readable object as GLACIER.
+        """
         key = self._prefix + name
         try:
             if storage_class == _TIERED:  # a GET would move the object to the most expensive tier
@@ -100,6 +103,7 @@ class Bucket:
     # -- what outlives a removal
 
     def retained(self, folder: str, removing: Collection[str]) -> Retained:
+        """The old versions and unfinished uploads in a folder, in which removed data can survive."""
         versions, uploads, unknown = list[Version](), 0, list[str]()
         try:
             versions = self._versions(folder, removing)
@@ -113,7 +117,8 @@ class Bucket:
         return Retained(versions, uploads, [*unknown, *[_SOFT_DELETE] * self._is_google])
 
     def _uploads(self, folder: str) -> int:
-        """The number of unfinished multipart uploads, as of a program that began to copy a backup here."""
+        """The number of unfinished multipart uploads. Another program can leave them, when it copies
+        backups here."""
         prefix = f"{self._prefix}{folder}/"
         markers = {"NextKeyMarker": "KeyMarker", "NextUploadIdMarker": "UploadIdMarker"}
         try:  # MinIO takes a prefix for a whole key, and would list nothing
@@ -123,7 +128,8 @@ class Bucket:
         return sum(upload["Key"].startswith(prefix) for page in pages for upload in page.get("Uploads", ()))
 
     def _versions(self, folder: str, removing: Collection[str]) -> list[Version]:
-        """The versions of the files that are gone, and those that `removing` files would leave."""
+        """The versions that remain of removed files, and those that would remain of the files in
+        `removing`."""
         markers = {"NextKeyMarker": "KeyMarker", "NextVersionIdMarker": "VersionIdMarker"}
         versions = [
             Version(self._name(item), item.get("VersionId", ""), item["Size"])
@@ -133,7 +139,8 @@ class Bucket:
         present = self.sizes(folder)  # afterwards, so that a new file does not count as gone
         gone = [version for version in versions if version.name not in present]
         going = [version for version in versions if version.name in present and version.name in removing]
-        # Only an enabled versioning keeps the version that was written without it.
+        # An object written without versioning has the id "null". It survives removal only if versioning is
+        # enabled now.
         numbered = [version for version in going if version.id not in ("", "null")]
         return gone + (going if numbered == going or self._versioning() == "Enabled" else numbered)
 

@@ -1,4 +1,8 @@
-"""`allsource backup` and its subcommands."""
+"""`allsource backup` and its subcommands.
+
+A backup is a manifest that lists immutable files of log entries, its segments. A *chain* is a full backup
+and the incremental ones that build on it. A file is *archived* if S3 has moved it to cold storage.
+"""
 
 from __future__ import annotations
 
@@ -203,7 +207,8 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
     with showing("verified", "positions") as line:
         findings = archive.verify([wanted] if wanted else ids, line.passed)
     intact = [backup_id for backup_id, result in findings.items() if not any(result)]
-    for backup_id in intact[-1:]:  # it may have been read from temporary copies
+    # An archived file may have been readable only through a temporary copy.
+    for backup_id in intact[-1:]:
         _warn_of_archived(f"backup {backup_id}", archive.archived(archive.manifest(backup_id).segments()))
     for backup_id in archive.lost() if wanted is None else ():
         findings[backup_id] = Findings([f"{BACKUPS}/{backup_id}.json is missing"], [])
@@ -313,7 +318,9 @@ class _Pruned(NamedTuple):
     purged: int
     """The number of noncurrent versions removed."""
     retained: Retained
+    """What the bucket keeps of removed files: old versions and unfinished uploads."""
     in_backups: Remains
+    """The deleted data in the kept backups."""
 
     @property
     def remains(self) -> Remains:
@@ -353,6 +360,7 @@ class _Pruned(NamedTuple):
 
 
 def _preview(archive: Archive, plan: Pruning, *, purge_versions: bool) -> _Pruned:
+    """The outcome that a plan would have."""
     retained = archive.retained(plan.files)
     staying = [version for version in retained.versions if not (purge_versions and version.id)]
     purged = len(retained.versions) - len(staying)

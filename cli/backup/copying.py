@@ -1,9 +1,11 @@
-"""Takes a backup: copies each partition's log from its leader, up to a consistent cut.
+"""Takes a backup: copies each partition's log from its leader into segment files, up to a consistent cut.
 
-The copy proceeds in rounds. Each round finds a cut, and extends every log to it. The backup is complete
-after a round in which every leader answered and no copied record was scavenged as of an index after the
-cut. Such a record may lack a mark or an event because of a later record, which the copy must then include
-(rule 119). A failed node, an interrupted command and an incremental backup are all just another round.
+The copy proceeds in rounds. Each round finds a cut, and extends every log to it. Another round is needed if
+a leader has failed, or if a copied entry may have been scavenged because of a record after the cut
+(rule 119).
+
+An incremental backup, and one that resumes an interrupted command, simply start with the segments of the
+newest manifest. A *chain* is a full backup and those that build on it.
 """
 
 from __future__ import annotations
@@ -112,8 +114,9 @@ async def _connect(target: Target, stack: AsyncExitStack) -> tuple[_Nodes, Manif
 
 
 def _begin(archive: Archive, empty: Manifest, *, full: bool, allow_archived: bool) -> tuple[Manifest, str]:
-    """Store the unfinished manifest of a new backup, which continues the newest one unless `full` or that
-    one is archived. Also returns the id of that one if it is unfinished."""
+    """Store the unfinished manifest of a new backup. It builds on the newest backup, unless `full` is set
+    or that backup is in cold storage. Returns the manifest, and the id of the unfinished backup that it
+    resumes, if any."""
     _check_same_cluster(archive, empty, warns=True)
     while True:
         history = archive.history()
@@ -144,13 +147,16 @@ def _begin(archive: Archive, empty: Manifest, *, full: bool, allow_archived: boo
             continue
         manifest.chain, manifest.logs = base.chain, base.logs
         archive.save(manifest, UNFINISHED)
-        if base.id in dict(archive.history()):  # so a `prune` that removes it sees this manifest
+        # If the base still exists, a `prune` that removes it will see the new manifest, and keep the
+        # segments.
+        if base.id in dict(archive.history()):
             return manifest, base.id if history[-1][1] == UNFINISHED else ""
         archive.discard(backup_id, UNFINISHED)
 
 
 def _finish(archive: Archive, manifest: Manifest, resumed: str) -> Manifest:
-    """Make the backup complete, and return it or the one that has overtaken it."""
+    """Store the final manifest, and return it. If a later backup has finished first, withdraw this one and
+    return that one, because `prune` may have removed this one's segments."""
     _check_same_cluster(archive, manifest)
     if _newest(archive) < manifest.id:
         try:
@@ -159,7 +165,7 @@ def _finish(archive: Archive, manifest: Manifest, resumed: str) -> Manifest:
         except Corrupt:
             if _newest(archive) < manifest.id:
                 raise
-    if _newest(archive) > manifest.id:  # so `prune` may have removed this one's segments
+    if _newest(archive) > manifest.id:
         archive.discard(manifest.id, BACKUPS)
         later = _newest_manifest(archive)
     else:
@@ -176,7 +182,7 @@ def _newest(archive: Archive) -> str:
 
 
 def _newest_manifest(archive: Archive) -> Manifest:
-    """A backup can be overtaken and removed between the listing and the read."""
+    """Read the newest manifest, and retry if it is withdrawn between the listing and the read."""
     while True:
         newest = _newest(archive)
         try:
@@ -187,6 +193,7 @@ def _newest_manifest(archive: Archive) -> Manifest:
 
 
 def _check_same_cluster(archive: Archive, manifest: Manifest, *, warns: bool = False) -> None:
+    """Raise `InvalidRequest` if the newest readable backup at the destination is of another cluster."""
     is_archived = False
     for backup_id in reversed(archive.ids()):
         try:
@@ -255,7 +262,7 @@ class _Nodes:
             raise _NodeFailed(f"{node} sent a damaged page of partition {partition}: {error}") from None
 
     async def report(self, age_s: float) -> None:
-        """Tell the nodes that a backup is complete, for their metric. It is complete even if that fails."""
+        """Tell the nodes that a backup is complete (rule 118). A failure is ignored."""
         asked = [self._ask(node, "/done", {"age_s": age_s}) for node in self._addresses]
         await asyncio.gather(*asked, return_exceptions=True)
 
@@ -352,10 +359,11 @@ class _Copy:
                 return False
 
     async def _copy_log(self, partition: int, last: int, node: str) -> bool:
-        """Extend one log to the index `last`. Returns whether no copied record rests on a later one.
+        """Extend one log to the index `last`. Returns False if a copied entry may have been scavenged
+        because of a record after `last`.
 
-        `node` led the partition at the cut. So what it received in scavenged form was scavenged before
-        the cut, and only its own scavenging can be newer.
+        Only the scavenging by `node` itself matters. It was the leader at the cut, so any entry that it
+        received from a peer was scavenged before the cut.
         """
         end, as_of, size = self._manifest.end(partition), last, 0
         entries: list[Entry] = []
@@ -387,6 +395,7 @@ class _Copy:
                 return as_of == last
 
     async def _store(self, partition: int, segment: Segment, content: bytes) -> None:
+        """Write a segment, and save the unfinished manifest if that is due."""
         self._has_written = True  # the thread completes the file even if this task is cancelled
         await asyncio.to_thread(self._archive.store.write, segment.name, content)
         self._manifest.logs[partition].append(segment)
@@ -407,6 +416,8 @@ class _Copy:
 
 
 def _cleared_before(page: LogPage, entries: list[Entry]) -> tuple[int, int]:
+    """The timestamp and index before which all deleted data is gone from these entries. Zeros if a group's
+    stored error may still quote such data (rule 107)."""
     errors = (
         error_in(event.type, event.data)
         for entry in entries

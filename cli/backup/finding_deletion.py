@@ -19,7 +19,7 @@ class FoundDeletion(NamedTuple):
     stream: str
     deletion: UserDeletion
     manifest: Manifest
-    """The oldest backup that holds it, of which the least was scavenged."""
+    """The oldest backup with the deletion's record. Scavenging has removed the least from it."""
 
     @property
     def partition(self) -> int:
@@ -30,21 +30,25 @@ def find_deletion(archive: Archive, manifests: Sequence[Manifest], stream: str) 
     """The newest deletion from a stream in these backups, which are ordered oldest first. Raises
     `InvalidRequest` if there is none, and `Corrupt` or `Archived` if a file may hide a newer one."""
     check_stream_id(stream)
-    oldest: dict[Segment, Manifest] = {}
+    oldest_backup_with: dict[Segment, Manifest] = {}
     for manifest in manifests:
         for segment in manifest.logs[partition_of(stream, len(manifest.logs))]:
+            # `deletion` is the timestamp and index of the file's last deletion record, or zeros.
             if any(segment.deletion):
-                oldest.setdefault(segment, manifest)
+                oldest_backup_with.setdefault(segment, manifest)
     holders: dict[UserDeletion, list[Manifest]] = {}
-    for segment in sorted(oldest, key=lambda each: (each.deletion, oldest[each].id), reverse=True):
+    for segment in sorted(
+        oldest_backup_with, key=lambda each: (each.deletion, oldest_backup_with[each].id), reverse=True
+    ):
         try:
             found = [each for entry in archive.entries(segment) for each in user_deletions(entry, stream)]
         except (Corrupt, Archived):
+            # An unreadable file matters only if it may have a newer deletion than those found.
             if not holders or segment.deletion > max(holders)[:2]:
                 raise
             continue
         for deletion in found:
-            holders.setdefault(deletion, []).append(oldest[segment])
+            holders.setdefault(deletion, []).append(oldest_backup_with[segment])
     if not holders:
         raise InvalidRequest(
             f"up to backup {manifests[-1].id} of {manifests[-1].taken}, no user has deleted or truncated"

@@ -66,14 +66,15 @@ class Segment(msgspec.Struct, frozen=True, omit_defaults=True):
     rewritten: int = 0
     """The first index that scavenging may have changed, or 0."""
     rewritten_as_of: int = 0
-    """No such change rests on a record after this index."""
+    """The highest index of a record that may have caused such a change (rule 119)."""
     cleared_before: tuple[int, int] = (0, 0)
     """A timestamp and an index. The file holds no data that was deleted before them."""
     cut: tuple[int, int] | None = None
-    """`Manifest.taken_us` and the partition's index, of the cut that it was copied for. Unlike the log's
-    timestamps, that time is by the operator's clock. Release 0.4 does not record it."""
+    """The time and this partition's index of the cut for which the file was copied. That time is by the
+    clock of the machine that ran the backup. Release 0.4 does not record it."""
     ahead: tuple[tuple[int, int], ...] = ()
-    """Its `periods_ahead`."""
+    """The periods in which the log's timestamps were ahead of the leader's clock, as `(clock's time, log's
+    time)`."""
 
 
 class Manifest(msgspec.Struct):
@@ -116,27 +117,31 @@ class Manifest(msgspec.Struct):
 
 
 def periods_in(log: Iterable[Segment]) -> set[tuple[int, int]]:
-    """The `periods_ahead` of a partition's segments."""
+    """All `ahead` periods of a partition's segments."""
     return {period for segment in log for period in segment.ahead}
 
 
 def deleted_since(manifests: Iterable[Manifest]) -> int | None:
-    """The time from which on deleted data may remain in these backups, or 0 if it is unknown. None if they
-    hold no data of any deletion that one of them contains."""
+    """The time of the earliest deletion whose data these backups may still hold.
+
+    Returns 0 if that time is unknown. Returns None if every segment was scavenged after all deletions that
+    the backups record.
+    """
     logs: dict[int, list[tuple[Segment, int]]] = {}
     for manifest in manifests:
         for partition, log in enumerate(manifest.logs):
             cut = manifest.taken_us, manifest.end(partition).index
             ahead = periods_in(log)
             for segment in log:
-                # The files of the full backup limit the time of any deletion after them.
+                # Only the chain's first files need this check. They already bound the result for later
+                # deletions.
                 periods = ahead if segment.cut == log[0].cut else set()
                 clean_us = _clean_before(segment, manifest.id, cut, periods)
                 logs.setdefault(partition, []).append((segment, clean_us))
     segments = [segment for listed in logs.values() for segment, _ in listed]
     has_deletions = any(any(each.deletion) for each in segments)
     if has_deletions and any(each.cleared_before == (0, 0) for each in segments):
-        return 0  # a stored error can quote an event of another partition
+        return 0  # a stored error there can quote a deleted event of any partition (rule 107)
     times = []
     for listed in logs.values():
         if deletions := [segment.deletion for segment, _ in listed if any(segment.deletion)]:
@@ -152,13 +157,17 @@ def deleted_since(manifests: Iterable[Manifest]) -> int | None:
 def _clean_before(
     segment: Segment, backup_id: str, cut: tuple[int, int], ahead: set[tuple[int, int]]
 ) -> int:
-    """The time of `cleared_before` by the operator's clock, or 0 if a clock was ahead by an unknown amount.
-    `backup_id`, `cut` and the partition's periods `ahead` are those of a backup that lists the segment."""
+    """The time before which a segment holds no deleted data, or 0 if a wrong clock makes it unknown.
+
+    `cleared_before` is a node's timestamp, so it is trusted only up to the time at which the segment was
+    copied. The other arguments describe a backup that lists the segment.
+    """
     time_us, index = segment.cleared_before
     if segment.cut or backup_id in segment.name:
         cut_us, cut_index = segment.cut or cut
         is_ahead = time_us > cut_us or any(low < time_us < high for low, high in ahead)
-        if index <= cut_index and is_ahead:  # it is the time of a deletion before the cut
+        # An uncleared deletion before the cut is dated in the future, so its real time is unknown.
+        if index <= cut_index and is_ahead:
             return 0
         time_us = min(time_us, cut_us)
     return 0 if 0 < cut[0] < time_us else time_us
@@ -177,7 +186,7 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(name: str, content: bytes) -> Manifest:
-    """Raises `Corrupt`, or `StorageFault` for a newer format."""
+    """Parse and verify a manifest file. Raises `Corrupt`, or `StorageFault` for a newer format."""
     try:
         file = msgspec.json.decode(content, type=_File)
         if file.sha256 != _digest(file.format, bytes(file.backup)):
@@ -226,7 +235,8 @@ def encode_segment(
 
 
 def decode_segment(segment: Segment, content: bytes) -> Iterator[Entry]:
-    """The verified entries of a segment file. Raises `Corrupt`, for the file's checksum at once."""
+    """The entries of a segment file. Raises `Corrupt`: at once for the file's checksum, and during
+    iteration for an entry."""
     if sha256(content).hexdigest() != segment.sha256:
         raise Corrupt(f"{segment.name} fails its checksum")
     return _entries_in(content)

@@ -42,8 +42,8 @@ _CONFIG = Config(
     connect_timeout=10,
     max_pool_connections=CONNECTIONS,
 )
-_PASSING_STATUSES = (408, 429, 500, 502, 503, 504)
-_PASSING_CODES = (
+_TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
+_TRANSIENT_CODES = (
     "BadDigest",
     "ClientDisconnect",
     "IncompleteBody",
@@ -108,15 +108,16 @@ class S3Client:
             session = botocore.session.get_session()
             self._attempts: int = session.get_config_variable("max_attempts") or ATTEMPTS
             self._client = boto3.Session(botocore_session=session).client("s3", config=_CONFIG)
-        except (exceptions.BotoCoreError, ValueError) as error:  # the last: an invalid endpoint
+        except (exceptions.BotoCoreError, ValueError) as error:  # `ValueError`: an invalid endpoint
             raise OSError(f"cannot use {S3}{bucket}: the AWS settings are invalid: {error}") from None
 
     def call(self, operation: str, **arguments: Any) -> Any:
-        """The response to a request, which boto3's client has a method for."""
-        return self._repeating(operation, arguments, lambda send: send())
+        """Send a request, with retries. `operation` is the name of a method of boto3's client."""
+        return self._retrying(operation, arguments, lambda send: send())
 
     def pages(self, operation: str, prefix: str, markers: Mapping[str, str]) -> Iterator[Any]:
-        """Every page of a listing. `markers` maps each field that continues it to its argument."""
+        """Every page of a listing. `markers` maps each continuation field of a response to its argument in
+        the next request."""
 
         def whole_page(send: Callable[..., Any]) -> Any:
             page = send()
@@ -126,7 +127,7 @@ class S3Client:
 
         arguments: dict[str, str] = {}
         while True:
-            page = self._repeating(operation, {"Prefix": prefix, **arguments}, whole_page)
+            page = self._retrying(operation, {"Prefix": prefix, **arguments}, whole_page)
             yield page
             if not page["IsTruncated"]:
                 return
@@ -154,9 +155,9 @@ class S3Client:
                     content.extend(chunk)
             return bytes(content)
 
-        return self._repeating("get_object", {"Key": key}, rest, progress=content.__len__)
+        return self._retrying("get_object", {"Key": key}, rest, progress=content.__len__)
 
-    def _repeating(
+    def _retrying(
         self,
         operation: str,
         arguments: Mapping[str, Any],
@@ -176,7 +177,7 @@ class S3Client:
                 fields = error.response.get("Error", {})
                 code = fields.get("Code") or str(status)
                 reason = f"{code} ({fields['Message'].rstrip('.')})" if fields.get("Message") else code
-                if status not in _PASSING_STATUSES and code not in _PASSING_CODES:
+                if status not in _TRANSIENT_STATUSES and code not in _TRANSIENT_CODES:
                     permission = _PERMISSIONS[operation] + "Version" * ("VersionId" in arguments)
                     raise self._refusal(what, permission, status, code, reason) from None
                 advice = "The store is overloaded or failing; try again later"

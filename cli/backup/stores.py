@@ -66,7 +66,7 @@ class Store(Protocol):
         ...
 
     def read(self, name: str) -> bytes:
-        """Raises `FileNotFoundError` if there is no such file, and `Archived`."""
+        """A file's content. Raises `FileNotFoundError` or `Archived`."""
         ...
 
     def write(self, name: str, content: bytes) -> None:
@@ -78,7 +78,7 @@ class Store(Protocol):
         ...
 
     def archived(self, folder: str, names: Collection[str]) -> dict[str, Archival]:
-        """Those of these files of a folder that are archived. This reads none of them."""
+        """By name, the state of each of these files that is archived. This reads none of them."""
         ...
 
     def retained(self, folder: str, removing: Collection[str]) -> Retained:

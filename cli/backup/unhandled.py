@@ -25,7 +25,7 @@ _MARKS = mark_of_group("")
 
 
 def groups_in(restored: Iterable[Entry]) -> set[str]:
-    """The existing groups whose streams are in these logs."""
+    """The consumer groups that exist at the end of these restored logs."""
     newest = {
         group: entry.events_of(located)[-1].type
         for entry in restored
@@ -88,6 +88,7 @@ class _PartitionScan:
                     )
 
     def _is_link_to_missing_event(self, link: Event) -> bool:
+        """Whether this *link*, a record in a group's stream of parked events, points to a missing event."""
         if (event := parked_event(link)) is None or event.stream not in self._missing:
             return False
         first, last = self._missing[event.stream]

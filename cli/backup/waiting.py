@@ -1,4 +1,4 @@
-"""Asks the nodes how old the newest backup is, and which deletions wait for the next."""
+"""Asks the nodes how old the newest backup is, and which deletions wait for the next (rule 117)."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ class Waiting(NamedTuple):
 
     total: int
     deletions: list[dict[str, Any]]
-    """The newest of those that were found, oldest first."""
+    """Details of the most recent ones, in the order of time."""
     is_complete: bool
-    """Whether `total` counts all."""
+    """Whether `total` is exact, and not only a lower bound."""
     failures: dict[str, str]
     """By node, why it has not said which deletions it keeps."""
 
@@ -37,8 +37,8 @@ class Waiting(NamedTuple):
 
 
 async def newest_backup_age(target: Target, cluster: ClusterStatus) -> tuple[float | None, dict[str, str]]:
-    """The lowest age that a node reports, since one of 0.8 can have missed a backup, and by node why it
-    reports none."""
+    """The age of the newest backup in seconds, if any, and the errors by node. The lowest reported age
+    counts, because a node of 0.8 can miss a backup."""
     ages: list[float] = []
     failures: dict[str, str] = {}
 
@@ -74,6 +74,7 @@ async def waiting_deletions(target: Target, cluster: ClusterStatus) -> Waiting:
         await asyncio.gather(*(ask(n.id, n.http_address) for n in cluster.nodes if n.state != DOWN))
     counts, listed = Counter[int](), dict[tuple[str, int, int], dict[str, Any]]()
     for report in reports:
+        # Each partition gets the highest count among its replicas.
         counts |= Counter(dict(enumerate(report["counts"])))
         for each in report["deletions"]:
             key = each["deleted_at"], each["partition"], each["number"]

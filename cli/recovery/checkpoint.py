@@ -143,7 +143,7 @@ class _Request(NamedTuple):
     cut: list[int] | None = None
 
     @property
-    def makes(self) -> bool:
+    def creates(self) -> bool:
         return self.name is not None and not self.remove
 
     async def send(self, admin: AdminClient, address: str) -> dict[str, Any]:
@@ -161,6 +161,9 @@ _LIST = _Request(None, remove=False)
 async def _ask(
     target: Target, request: _Request, wanted: tuple[str, ...]
 ) -> tuple[list[_Response], CutSearch | None]:
+    """Send the request to the `wanted` nodes, by default all. A creation first searches for a cut, and
+    sends it to each node whose release supports cuts. Returns the responses, and the result of that
+    search."""
     async with target.connect() as client:
         status = ClusterStatus.read(await client.cluster())
     nodes = status.nodes
@@ -169,7 +172,7 @@ async def _ask(
         raise click.UsageError(f"the cluster has no node {unknown[0]!r}; it has {known}")
     async with AdminClient(target.web, target.timeout_s, status.founding_id) as admin:
         cut = None
-        if request.makes:
+        if request.creates:
             addresses = {node.id: node.http_address for node in nodes}
             cut = await find_cut(admin, addresses, "/v1/cut", len(status.partitions), target.timeout_s)
         answers = []
@@ -183,7 +186,7 @@ async def _ask(
 
 
 async def _ask_one(admin: AdminClient, node: str, address: str, request: _Request) -> _Response:
-    if request.makes:  # probe first, so that a hung node does not delay the others
+    if request.creates:  # probe first, so that a hung node does not delay the others
         probe = await _ask_one(admin, node, address, _LIST)
         if not probe.ok:
             return probe

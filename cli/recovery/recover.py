@@ -9,10 +9,10 @@ and the node logs it at its next start.
 A partition with no replica left can be restarted empty, if the operator names it and has declared all its
 nodes lost.
 
-The cluster map's quorum includes the lost nodes, which would block their replacement. So the operator names
-them when recovering the map's partition, and they may then rejoin with empty directories
-(`membership.recovery`). A node whose replica is only corrupt is not lost: it fetches the partition again
-from the recovered node (`reconcile.controller`).
+The cluster map, which lists the members, is stored in a partition too. Replacing a lost node normally needs
+that partition's quorum. So the operator names the lost nodes when recovering it, and they may then rejoin
+with empty directories (`membership.recovery`). A node whose replica is only corrupt is not lost: it fetches
+the partition again from the recovered node (`reconcile.controller`).
 """
 
 from __future__ import annotations
@@ -103,20 +103,22 @@ def unsafe_recover(
     require_platform(settings.storage.traits)
     storage = _open(settings, file, node_id)
     try:
-        # First: in a store that was just migrated, this also records which copies the node keeps.
+        # This must come first: in a store that was just migrated, it also records which replicas the node
+        # has.
         newest = _newest_map(storage, settings, node_id)
         copies = LocalReplicas(storage, settings.partitions + 1).kept
         kept = [
-            _kept(storage, partition, replica_name(node_id, copy)) for partition, copy in copies.items()
+            _load_replica(storage, partition, replica_name(node_id, copy))
+            for partition, copy in copies.items()
         ]
         if as_json:
             partitions = [each.as_json() for each in kept]
             echo_json({"node": node_id, "map_version": newest.version, "partitions": partitions})
             return 0
         _show(node_id, kept, newest)
-        gone = [] if lost is None else _lost(settings, newest, node_id, lost)
-        empty = _empty(newest, node_id, copies, [*gone, *_declared_lost(storage, newest)])
-        chosen = [] if dry_run and given is None else _chosen(kept, empty, given)
+        gone = [] if lost is None else _parse_lost(settings, newest, node_id, lost)
+        empty = _empty_replacements(newest, node_id, copies, [*gone, *_declared_lost(storage, newest)])
+        chosen = [] if dry_run and given is None else _choose_partitions(kept, empty, given)
         names = _listed(_numbers(chosen))
         if dry_run:
             say(f"partition {names} would be recovered; {NOTHING_CHANGED}" if chosen else NOTHING_CHANGED)
@@ -126,7 +128,7 @@ def unsafe_recover(
             confirm(f"Recover partition {names} and discard the events that only other nodes stored?")
         with_map = any(each.state.partition == newest.control for each in chosen)
         if with_map and lost is None:
-            gone = _lost(settings, newest, node_id, _ask_for_lost())
+            gone = _parse_lost(settings, newest, node_id, _ask_for_lost())
         storage.put_meta(
             {_LOST + each.id: each.replica_id.encode() for each in newest.members if each.id in gone}
         )
@@ -140,10 +142,10 @@ def unsafe_recover(
         storage.close()
     say(f"recovered {pluralize(len(chosen), 'partition')} with {node_id} as the only replica")
     left = [each for each in kept if each not in chosen]
-    for line in _undecided(file, node_id, newest, gone, left, [*copies, *_numbers(chosen)]):
+    for line in _still_unavailable(file, node_id, newest, gone, left, [*copies, *_numbers(chosen)]):
         say(line)
     say(f"start it: {to_type('node', file, '--id', node_id)}")
-    # As after an earlier run with the map.
+    # An earlier recovery of the map may already have allowed these nodes to rejoin empty.
     awaited = {member.id for member in newest.members if is_awaited(member)}
     for line in _next_steps(file, node_id, chosen, gone, may_return=with_map or awaited.issuperset(gone)):
         say(line)
@@ -168,7 +170,7 @@ class _LocalReplica(NamedTuple):
         return configurations[-1].configuration.voters if configurations else ()
 
     def has_quorum_without(self, gone: Collection[str]) -> bool:
-        """Whether a majority of its voters is on other nodes than these; True if it knows no voters."""
+        """Whether its voters still have a majority without the nodes `gone`; True if it knows no voters."""
         if not self.voters:
             return True
         configuration = self.state.configurations[-1].configuration
@@ -207,7 +209,9 @@ def _open(settings: Settings, file: Path, node_id: str) -> Storage:
     return open_node_storage(settings, node_id)
 
 
-def _kept(storage: Storage, partition: int, replica: str) -> _LocalReplica:
+def _load_replica(storage: Storage, partition: int, replica: str) -> _LocalReplica:
+    """Load a replica's state. One that merely has events which another recovery gave up (`SURPLUS`) counts
+    as intact."""
     try:
         damage = recorded_damage(storage, partition)
         return _LocalReplica(storage.load(partition), replica, "" if damage.startswith(SURPLUS) else damage)
@@ -215,11 +219,10 @@ def _kept(storage: Storage, partition: int, replica: str) -> _LocalReplica:
         return _LocalReplica(PartitionState(partition), replica, fault.message)
 
 
-def _empty(
+def _empty_replacements(
     newest: ClusterMap, node_id: str, kept: Collection[int], gone: Collection[str]
 ) -> list[_LocalReplica]:
-    """An empty replica of each partition that neither this node nor, by the map, any remaining node
-    stores."""
+    """A new, empty replica for each partition that has none left, if the nodes `gone` are lost."""
     replica = replica_name(node_id, newest.spare_number)
     lost = without_replica(newest, [*gone, node_id]) if gone else []
     return [_LocalReplica(PartitionState(p), replica, "", is_new=True) for p in lost if p not in kept]
@@ -257,7 +260,7 @@ def _show(node_id: str, kept: Sequence[_LocalReplica], newest: ClusterMap) -> No
     echo_table(f"replicas on {node_id}, with version {newest.version} of the cluster map", columns, rows)
 
 
-def _chosen(
+def _choose_partitions(
     kept: Sequence[_LocalReplica], empty: Sequence[_LocalReplica], given: str | None
 ) -> list[_LocalReplica]:
     """The partitions to recover; raises `UsageError` or `Abort`. `all` includes none of `empty`."""
@@ -304,7 +307,7 @@ def _ask_for_lost() -> str:
     return given
 
 
-def _lost(settings: Settings, newest: ClusterMap, node_id: str, given: str) -> list[str]:
+def _parse_lost(settings: Settings, newest: ClusterMap, node_id: str, given: str) -> list[str]:
     """Parse the names of the permanently lost nodes. Raises `UsageError`."""
     names = list(dict.fromkeys(given.replace(",", " ").split()))
     if names == ["none"]:
@@ -351,7 +354,7 @@ def _recover(storage: Storage, node_id: str, replica: _LocalReplica, highest_ter
     storage.put_meta({f"{FORCED}{state.partition}": why.encode()})
 
 
-def _undecided(
+def _still_unavailable(
     file: Path,
     node_id: str,
     newest: ClusterMap,
@@ -363,7 +366,7 @@ def _undecided(
     local replicas that were not recovered. `kept`: all partitions that this node now stores."""
     if stuck := _numbers(each for each in left if not each.has_quorum_without(gone)):
         yield f"partition {_listed(stuck)} still has no quorum: recover each once, on one node"
-    if empty := _numbers(_empty(newest, node_id, kept, gone)):
+    if empty := _numbers(_empty_replacements(newest, node_id, kept, gone)):
         # Every remaining node names the same one, so that no partition is restarted twice.
         first = next((each.id for each in newest.members if each.id not in gone), node_id)
         selection = ("--partitions", _listed(empty, ","), "--lost", _listed(gone, ","))

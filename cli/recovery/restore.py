@@ -149,7 +149,9 @@ def restore(
             source = _open_checkpoints(checkpoints, options, undo)
         else:
             source = _open_backup(archive, options, undo)
-        _check(settings, file, source.restoring.source, "checkpoints" if archive is None else "backups")
+        _check_compatible(
+            settings, file, source.restoring.source, "checkpoints" if archive is None else "backups"
+        )
         for warning in source.warnings:
             note(f"warning: {warning}")
         done = _write(source, settings, nodes)
@@ -236,6 +238,8 @@ def _write(source: OpenSource, settings: Settings, nodes: Sequence[NodeSettings]
     from allsource.storage.rocksdb.restoring import Place
 
     places = [Place(node.id, node.data_dir) for node in nodes]
+    # The new replicas are numbered above all in the restored logs, so that none is mistaken for an old
+    # voter.
     founding, offset = founding_map(settings), offset_above(source.highest_generation)
     voters, meta = restored(founding, offset).replicas, {GENERATION_OFFSET: b"%d" % offset}
     try:
@@ -292,7 +296,7 @@ def _missing_prerequisites(settings: Settings, file: Path, node_ids: Sequence[st
                 yield f"{fault}. Copy the old cluster's users file there; its tokens stay valid."
 
 
-def _check(settings: Settings, file: Path, source: Format, what: str) -> None:
+def _check_compatible(settings: Settings, file: Path, source: Format, what: str) -> None:
     """Raise `UsageError` if these checkpoints or backups cannot be restored into the cluster of FILE."""
     if not settings.storage.traits.in_data_dir:
         raise click.UsageError(

@@ -23,8 +23,10 @@ class OpenSource(NamedTuple):
 
     restoring: Restore
     highest_generation: int
+    """The highest replica number in the restored logs."""
     ignored: Mapping[Path, list[int]]
-    """The partitions of each checkpoint whose logs `unsafe-recover` had given up."""
+    """By checkpoint, the partitions that are not used, because `unsafe-recover` had continued them on
+    another node."""
     backup_id: str | None = None
     """None for checkpoints."""
     warnings: Sequence[str] = ()
@@ -34,7 +36,8 @@ class OpenSource(NamedTuple):
 
 
 class RestoreReport:
-    """The outcome of a finished restore. `obstacles` keep the new cluster from starting."""
+    """The outcome of a finished restore. `done` has a result for each partition, and `obstacles` describes
+    the files that must be fixed before the start."""
 
     def __init__(
         self, source: OpenSource, nodes: Mapping[str, Path], done: Sequence[Restored], obstacles: list[str]
@@ -71,7 +74,8 @@ class RestoreReport:
         }
 
     def show(self, file: Path, *, is_partial: bool, undelete: bool) -> None:
-        """Print the report. `file` is the new cluster's config file."""
+        """Print the report. `file` is the new cluster's config file. With `is_partial`, only some nodes
+        were restored."""
         for text in (*self._contents(is_partial=is_partial, undelete=undelete), *self._after_start(file)):
             say(text)
         if self._obstacles:
@@ -130,6 +134,7 @@ def _deletion_json(found: FoundDeletion) -> dict[str, str]:
 
 
 def _versions(missing: Missing, *, undelete: bool) -> str:
+    """The missing versions as text, such as `versions 1-4, 7 (erased)`."""
     spans = [(missing.deleted, "")] if missing.deleted else []
     spans += [(span, " (scavenged)" if undelete else " (erased)") for span in missing.erased]
     listed = [f"{low}{how}" if low == high else f"{low}-{high}{how}" for (low, high), how in spans]
