@@ -33,7 +33,7 @@ def whole_number(name: str, value: object, low: int = 1, high: int = NUMBER_MAX)
 
 
 def is_deprecated_zero(value: object, form: str) -> bool:
-    """Whether `value` is a 0 that is still accepted as this row of `compat.FORMS`."""
+    """Whether `value` is 0, and the deprecated usage named `form` in `compat.FORMS` is still accepted."""
     return type(value) is int and value == 0 and compat.tolerates(form)
 
 

@@ -6,6 +6,9 @@ entry gets a later one, whatever the clock of its leader says. Ordered reading r
 Timestamps never decrease within a partition, so a wrong `after_us` would date all later events too. It may
 therefore be at most `AHEAD_MAX_US` ahead of the leader's *wall* clock. The limit does not count from the
 partition's newest timestamp, because repeated requests could then move that forward without bound.
+
+If a leader rejects `after_us` as too far ahead, the writer *gives that timestamp up*: it falls back to the
+leader's time, and its later appends are no longer ordered after the event that had the timestamp.
 """
 
 from __future__ import annotations
@@ -25,10 +28,11 @@ from allsource.storage.model.times import rfc3339
 
 AHEAD_MAX_US = 5_000_000
 GIVEN_UP = "later appends are not ordered after events that are dated in the future: %s"
-"""The warning that a writer logs, because the append is usually just sent again."""
+"""The warning that a writer logs when it gives a timestamp up. The caller usually sees no error, because
+the append is sent again."""
 _CREEP_US = 1_000_000
-"""A partition that is dated in the future advances by a microsecond for each entry. This allows for a
-million of them."""
+"""A margin above a rejected timestamp. A partition that is dated in the future advances by a microsecond
+per entry, and its next million timestamps are ignored too."""
 
 _AFTER_AT = AppendRequest._fields.index("after_us")
 
@@ -51,9 +55,10 @@ def too_far_ahead(partition: int, after_us: int, now_us: int, wait_max_us: int =
 
 
 def with_after(request: AppendRequest, after_us: int) -> AppendRequest:
-    """The append, to be dated later than `after_us`. One that imports its own time is exempt.
+    """The append, to be dated later than `after_us`, unless it has a time of its own.
 
-    Marks are not: `restore --until` must not keep a group's position without its handler's output.
+    This also applies to an append of marks alone, or `restore --until` could keep a group's position
+    without its handler's output.
     """
     if request.timestamp_us is not None or after_us <= request.after_us:
         return request
@@ -73,8 +78,9 @@ def is_administrative(request: AppendRequest) -> bool:
 def after_rejection(
     request: AppendRequest, error: TimestampAhead, observed_us: int
 ) -> AppendRequest | None:
-    """The append to send in place of one that was too far ahead. None if it cannot be ordered after
-    `observed_us`, which its caller has asked for: only the caller can accept that."""
+    """The append to send after `TimestampAhead`, with a lower `after_us`. None if the error must reach the
+    caller, who has explicitly asked to be ordered after `observed_us`, and that timestamp is too far
+    ahead."""
     now_us = error.details.get("now_us")
     if isinstance(now_us, int) and observed_us <= now_us + AHEAD_MAX_US:
         return request._replace(after_us=max(now_us, observed_us))
@@ -97,10 +103,10 @@ class HybridClock:
     """The highest timestamp that one writer has seen. `steady_s` is a monotonic clock, in seconds."""
 
     __slots__ = (
-        "_given_us",
         "_ignored_us",
         "_limit_base_us",
         "_partition",
+        "_raised_by_observe_us",
         "_steady_s",
         "observed_us",
         "seen_us",
@@ -109,16 +115,18 @@ class HybridClock:
     def __init__(self, steady_s: Callable[[], float]) -> None:
         self._steady_s = steady_s
         self.seen_us = 0
+        """The highest timestamp from any source: responses, and `observe`."""
         self.observed_us = 0
-        """The highest timestamp that `observe` has brought, unless it was given up."""
+        """The highest timestamp that the application has passed to `observe`, unless it was given up."""
         self._partition = -1
         """The only partition in which `seen_us` was seen, if that is known."""
-        self._given_us = 0
-        """The value of `seen_us` after `observe` last raised it."""
+        self._raised_by_observe_us = 0
+        """The value to which `observe` last raised `seen_us`. Such a timestamp need not be in the store."""
         self._ignored_us = 0
         """Timestamps up to this one were rejected, and are ignored while they are beyond the limit."""
         self._limit_base_us = 0
-        """The limit of the leader that rejected them, minus the monotonic clock."""
+        """Added to the monotonic clock, it gives the highest `after_us` that the rejecting leader accepts
+        now."""
 
     def advance(self, timestamp_us: int, partition: int = -1) -> None:
         """Note a timestamp in a response."""
@@ -137,7 +145,7 @@ class HybridClock:
             )
         self.observed_us = max(self.observed_us, timestamp_us)
         if timestamp_us > self.seen_us:
-            self.seen_us = self._given_us = timestamp_us
+            self.seen_us = self._raised_by_observe_us = timestamp_us
         if timestamp_us == self.seen_us:
             self._partition = -1
 
@@ -147,8 +155,8 @@ class HybridClock:
         return 0 if partition == self._partition else self.seen_us
 
     def learn_from(self, error: AllsourceError) -> bool:
-        """Note what a rejection says about time, and return whether the clock gave a timestamp up.
-        A conflict of ids can confirm that events are stored."""
+        """Update the clock from a rejection, and return whether it gave a timestamp up. An
+        `EventIdConflict` can carry the timestamp of the stored events."""
         before_us = self.seen_us
         match error, error.details:
             case EventIdConflict(), {"timestamp_us": int(timestamp_us)}:
@@ -165,7 +173,7 @@ class HybridClock:
         If the store itself holds such timestamps, the next read would bring them back, and every append
         after a read would fail. So they are ignored until the leader's clock has caught up with them.
         """
-        if after_us != self._given_us:
+        if after_us != self._raised_by_observe_us:
             self._ignored_us = max(self._ignored_us, after_us + _CREEP_US)
             self._limit_base_us = now_us + AHEAD_MAX_US - self._steady_us()
         if now_us + AHEAD_MAX_US < self.seen_us <= max(after_us, self._ignored_us):

@@ -83,7 +83,7 @@ class AllsourceError(Exception):
     def __reduce__(self) -> tuple[Any, ...]:
         """By default, pickle rebuilds an exception from its message alone. That fails for constructors with
         other arguments, and the failure breaks a whole `ProcessPoolExecutor`."""
-        return _again, (type(self), self.args, self.__dict__)
+        return _unpickle, (type(self), self.args, self.__dict__)
 
     def to_wire(self) -> list[Any]:
         """`[code, message, details]`, ready for msgpack."""
@@ -102,7 +102,7 @@ class AllsourceError(Exception):
         return OutcomeUnknown(f"unreadable error from a peer: {value!r}")
 
 
-def _again(kind: type[AllsourceError], args: tuple[Any, ...], facts: dict[str, Any]) -> AllsourceError:
+def _unpickle(kind: type[AllsourceError], args: tuple[Any, ...], facts: dict[str, Any]) -> AllsourceError:
     error = kind.__new__(kind, *args)
     error.__dict__.update(facts)
     return error
@@ -395,13 +395,13 @@ class Corrupt(StorageFault):
     code = "corrupt"
 
 
-def _family(cls: type[AllsourceError]) -> dict[str, type[AllsourceError]]:
+def _classes_by_code(cls: type[AllsourceError]) -> dict[str, type[AllsourceError]]:
     classes = {cls.code: cls}
     for sub in cls.__subclasses__():
-        classes.update(_family(sub))
+        classes.update(_classes_by_code(sub))
     return classes
 
 
-_BY_CODE = _family(AllsourceError)
+_BY_CODE = _classes_by_code(AllsourceError)
 
 compat.install(__name__)

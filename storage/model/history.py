@@ -1,10 +1,10 @@
-"""Histories: how a valid saved position is told from one of a lost event, or of another store.
+"""Histories, which show whether a saved position still refers to the same event.
 
 A restore and `unsafe-recover` continue a log from a point before its real end, so later events reuse the
 indexes, positions and versions of events that were lost. Each such continuation starts a new *history*: the
 configuration entry that starts it (`forced`) carries a random id. A new cluster or store reuses all numbers
-of the one that it replaces, so it starts a history too, before its first event. The stores that commit
-0.3 and earlier ones created all begin in the history `ORIGIN`.
+of the one that it replaces, so it starts a history too, before its first event. The stores that release 0.3
+or earlier has created all begin in the history `ORIGIN`.
 
 A history id is used by one log only, and a log is linear within a history. So two logs that have the same
 history at some number are equal up to that number, as Raft's logs are with terms. Cursors, consistency
@@ -109,8 +109,9 @@ def end_of(lineage: Lineage, history: int) -> int | None:
 
 
 def common_end(seen: Lineage, number: int, lineage: Lineage) -> int | None:
-    """How much of a sequence that was read up to `number` under the lineage `seen` exists under `lineage`:
-    `number` if all of it does, the last number before the fork if not, and None if that is unknown."""
+    """The last number that a reader's view shares with the store. The reader has read up to `number` under
+    the lineage `seen`, and the store now has `lineage`. The result is `number` if nothing was lost, and
+    None if the store does not know the reader's history."""
     history = history_at(seen, number)
     if history_at(lineage, number) == history:
         return number

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 FOUNDING_ID = "founding_id"
-"""A key of `Storage.put_meta`: the founding id of the cluster that the directory belongs to."""
+"""A key of `Storage.put_meta`: the id that the directory's cluster got when it was founded."""
 
 
 class Identity(NamedTuple):

@@ -40,12 +40,13 @@ class Index(NamedTuple):
 
 
 SLICES = Index("versions", ("stream", "version"), ("count", "index", "part", "timestamp_us"))
-"""The stream name and the fields of a `StreamSlice`. The next two indexes follow the same pattern."""
+"""Finds a stream's events. Each row is a *slice*: the versions of one part, and where the log has that
+part."""
 IDS = Index("event ids", ("id",), ("index", "append"))
 TAG_SLICES = Index("tags", ("tag", "number"), ("count", "index", "part"))
 MARKS = Index("marks", ("mark", "index", "append"), ("position", "generation"))
 LABEL_SLICES = Index("labels", ("digest", "number"), ("count", "index", "part"))
-"""A `label_digest` and the fields of a `TagSlice`. See `Storage.label_slices`."""
+"""Finds the parts with a label, by `label_digest` and by position or tag number."""
 INDEXES = (SLICES, IDS, TAG_SLICES, MARKS, LABEL_SLICES)
 
 
@@ -115,7 +116,7 @@ def removed_rows(old: Iterable[Entry], new: Entry) -> list[list[Row]]:
 
 
 def _labelled_parts(entry: Entry) -> Iterator[tuple[tuple[int, int, int], Part]]:
-    """Each part with labels, after its position, log index and number in the entry."""
+    """Yield `((position, log index, number in the entry), part)` for each part with labels."""
     position = entry.first_position
     for number, part in enumerate(entry.parts if entry.has_format_4 else ()):
         if part.labels:
@@ -176,7 +177,7 @@ class MemoryIndexes:
                 del self.ids[first_id]
 
     def mark_names(self, prefix: str, after: str, limit: int) -> list[str]:
-        """See `Storage.mark_names`."""
+        """Up to `limit` names of marks that have the prefix and sort after `after`."""
         at = max(bisect_left(self.mark_order, prefix), bisect_right(self.mark_order, after))
         return [name for name in self.mark_order[at : at + limit] if name.startswith(prefix)]
 

@@ -1,8 +1,9 @@
 """Counts the work of looking up small records that lie in large entries.
 
 A stream's deletion state or timer record has about a hundred bytes, but its entry can hold a thousand
-appends and take milliseconds to decode. The size of a request therefore says little about its cost. A page
-or a decision compares `Lookups.work` with its value at the start, and ends its step after `STEP_WORK`.
+appends and take milliseconds to decode. The size of a request therefore says little about its cost. So
+reads and appends work in *steps*: they let the event loop run whenever `Lookups.work` has grown by
+`STEP_WORK`.
 """
 
 from __future__ import annotations
@@ -35,8 +36,8 @@ class Lookups:
         self._store, self._partition = store, partition
         self.work = 0
         self.limit = 0
-        """The `work` beyond which no lookup is made, or 0 for no limit. It interrupts a caller that
-        cannot pause, and that has no effect until it ends."""
+        """Once `work` exceeds this, lookups raise `LimitReached`; 0 for no limit. It is for callers that
+        cannot pause, but can safely start over."""
 
     def charge(self, work: int) -> None:
         """Count work that the caller is about to do. Raises `LimitReached`."""

@@ -36,8 +36,9 @@ def check_labels_in_steps(streams: Sequence[str], labels: Sequence[Sequence[str]
 def check_not_erased(
     parts: Sequence[tuple[str, int, Sequence[Chunk]]], labels: Sequence[Sequence[str]]
 ) -> None:
-    """Raise `InvalidRequest` if one of these valid parts gives labels to the copy of an erased event. No
-    read would show them, so nobody could find and erase them."""
+    """Raise `InvalidRequest` if a part with labels contains an erased event, as when a program appends
+    events that it has read. Reads hide the labels of erased events, so nobody could find and erase those
+    labels."""
     for (stream, _, chunks), own in zip(parts, labels, strict=True):
         if own and any(map(has_erased_event, chunks)):
             raise InvalidRequest(

@@ -25,7 +25,7 @@ STREAM_ID_BYTES_MAX = 128
 SYSTEM_PREFIX = "$"
 """The prefix of system stream names."""
 OWN = SYSTEM_PREFIX
-"""Its released name."""
+"""The name that earlier releases had for `SYSTEM_PREFIX`."""
 GROUPS = "$group/"
 """What the names of consumer groups' streams begin with. Clients append to them
 (`model.stream_names.groups`)."""

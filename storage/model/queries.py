@@ -1,8 +1,7 @@
 """Builds appends and reads from a caller's arguments, which mean the same to a client and a repository.
 
-A bad argument raises `InvalidRequest` before it reaches a node or a backend. The reads of events are those
-of `pages`, but their `limit` may apply to a result that spans several pages. Each caller validates the
-limit under its own name for it.
+A bad argument raises `InvalidRequest` before it reaches a node or a backend. The exception is a read's
+`limit`, which the APIs name differently and so validate themselves. It may span several pages.
 """
 
 from __future__ import annotations
@@ -90,8 +89,8 @@ def append_request(
     part_of: Callable[..., AppendPart] = append_part,
     given_timers: list[Timer] | None = None,
 ) -> AppendRequest:
-    """Build an append from a `StreamAppend`, or its three fields, for each stream. `argument` is the
-    caller's name for `appends`. The HTTP API, which validates events itself, has its own `part_of`.
+    """Build an append from a `StreamAppend`, or its three fields, for each stream. `argument` names
+    `appends` in error messages. The HTTP API, which validates events itself, has its own `part_of`.
     `given_timers` receives the caller's object for each of the request's timers."""
     if type(appends) not in (list, tuple) and (
         isinstance(appends, str | bytes) or not isinstance(appends, Iterable)
@@ -152,7 +151,8 @@ def has_events(events: object) -> bool:
 
 
 class MarksIn(list[tuple[str, int, int]]):
-    """Marks whose positions were read in this history. In another, they raise `HistoryChanged`."""
+    """Marks whose positions were read in this history. An append that moves them raises `HistoryChanged` if
+    the store was restored since."""
 
     def __init__(self, history: int, marks: Iterable[tuple[str, int, int]]) -> None:
         super().__init__(marks)
@@ -164,6 +164,7 @@ def _history_of(marks: object) -> int | None:
 
 
 _AFTER_PARTS = AppendRequest(())[1:]
+"""The defaults of all fields after `parts`."""
 
 
 def append_of(
@@ -307,7 +308,8 @@ def tag_read(  # noqa: PLR0917
 
 
 def with_query(read: ReadTag, query: Match | Iterable[Match]) -> ReadTag:
-    """The read with a query. A further filter would hide events that its `last_number` covers."""
+    """The read with a query. It cannot also have a type filter, or a condition that is based on the read
+    would cover events that the reader has not seen."""
     if read.types or read.not_types:
         raise InvalidRequest("a read with a query takes no other filter; name the types in its items")
     return read._replace(query=query_of("query", query))

@@ -1,6 +1,9 @@
 """Timers: events that are appended to a stream when they are due.
 
 This module has what callers and requests hold. `timer_records` decides what an append does to the timers.
+
+A stream remembers its past timers only by short digests, called *keys* (rule 123). The types that end in
+`Keys` carry those through an export.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ GROUP_KEY_BYTES = 6
 """The size of a group's digest. With two bytes for a partition, it has `KEY_BYTES`."""
 
 Point = Annotated[bytes, Meta(min_length=POINT_BYTES, max_length=POINT_BYTES)]
+"""An event's time, partition and position, packed by `point_of`."""
 Positions = Annotated[tuple[Natural, ...], Meta(max_length=1024)]
 NameKeys = Annotated[
     tuple[Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)], ...],
@@ -51,7 +55,7 @@ FormerKeys = Annotated[bytes, Meta(max_length=KEY_BYTES * TIMERS_MAX)]
 OmittedKeys = Annotated[bytes, Meta(max_length=2 * KEY_BYTES * TIMERS_MAX)]
 """For each pending timer that an export's filter leaves out, the keys of its name and of its event's id."""
 Reaches = Annotated[bytes, Meta(max_length=(KEY_BYTES + POINT_BYTES) * HISTORY_MAX)]
-"""Up to which events groups have cancelled a stream's timers (`timer_causes.packed_reaches`)."""
+"""For each group and timer name, the last event for which the group has cancelled the timer, packed."""
 
 
 class Timer(NamedTuple):
@@ -101,8 +105,12 @@ class CancelTimer(NamedTuple):
 
 
 class Cause(NamedTuple):
-    """The call of a handler that changes timers. `first` and `last` are the `point_of` its oldest and its
-    newest event, and `step` orders its changes of one timer. `consumer` is a `timer_causes.consumer_of`."""
+    """The call of a consumer group's handler that changes timers, by which a redelivery is recognized
+    (rule 124).
+
+    `consumer` identifies the group and the partition. `first` and `last` are the oldest and the newest
+    event of the call. `step` orders the call's changes of one timer.
+    """
 
     consumer: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
     first: Point
@@ -111,9 +119,10 @@ class Cause(NamedTuple):
     is_in_order: bool = True
     """Whether the consumer has handled all earlier events. That is unknown with `concurrency`."""
     is_partial: bool = False
-    """Whether the append lacks events that an earlier delivery has stored."""
+    """Whether the client has left events out of this append, because an earlier delivery has stored
+    them."""
     is_stored: bool = False
-    """Whether it only repeats the changes of an append whose events were found stored."""
+    """Whether all events of the append were already stored, so that only its changes of timers are sent."""
     before: Positions = ()
     after: Positions = ()
     """For an ordered group with batches, its position in each partition before and after the call."""
@@ -131,43 +140,46 @@ def point_of(timestamp_us: int, partition: int, position: int) -> bytes:
 
 
 class Edition(NamedTuple):
-    """Which timer record of a stream an export has. A forced recovery reuses revisions, so the time comes
-    first."""
+    """The version of a stream's timer record in an export. Later editions are greater. The time comes
+    first, because a forced recovery reuses revisions."""
 
     changed_us: Natural
     revision: Natural
 
 
 class FiredTimers(NamedTuple):
-    """In an import, the keys of a stream's names whose timers have fired, and of those that have been set
-    again since. `ended` identifies its last timers, and `earlier` those before. A pending one counts as
-    ended, because the import replaces it with a copy. The names among them that are neither fired nor
-    pending are `cancelled`. A request with the same `number` and keys is a retry. In a request that sets
-    timers of the stream, it only says that those are imported.
-
-    `source` identifies the exporting cluster, and `cleared` is the stream's `StreamTimers.cleared` there. A
-    copy ends if it was imported from the same source with a lower value. `reaches` has the events of this
-    cluster up to which groups have cancelled timers in the source. After the import of an `edition`, an
-    earlier one changes only the timers that are `omitted` from it. `retired` is as in `StreamTimers`."""
+    """What an import brings of a stream's past timers (rule 139). In a request that also sets timers, it
+    only says where those come from."""
 
     stream: str
     keys: NameKeys
+    """The names whose newest timer has fired."""
     former_keys: NameKeys
+    """The names that an earlier run of the export listed as fired, and the latest does not."""
     number: Natural
+    """Counts the stream's states in the export, so that a return to an earlier state is not taken for a
+    retry."""
     ended: SettingKeys
+    """The newest timer of each name. It includes pending ones, which the import replaces with copies."""
     earlier: FormerKeys
+    """The timers before those."""
     cancelled: NameKeys = ()
+    """The names in `ended` that are neither fired nor pending."""
     source: Annotated[bytes, Meta(max_length=KEY_BYTES)] = b""
+    """Identifies the exporting cluster."""
     cleared: Natural = 0
+    """The revision at which a deletion last removed all timers in the source. Copies from before it end."""
     reaches: Reaches = b""
     edition: Edition | None = None
+    """Once it is imported, an older edition can change only the `omitted` timers."""
     omitted: OmittedKeys = b""
     retired: FormerKeys = b""
+    """The fingerprints of ended timers, which are the same in every cluster."""
 
 
 class Firing(NamedTuple):
-    """Marks a request that only the store makes: each of its parts is the event of a pending timer. No
-    stream of the partition is queued before `queue_from_us` (`reading.timers`); 0 says nothing."""
+    """Marks the store's own request that fires timers: each part is the event of a pending timer. A request
+    without parts instead advances the start of the partition's timer queue to `queue_from_us`."""
 
     queue_from_us: Natural = 0
 

@@ -6,6 +6,8 @@ again only if the total, which is then an upper bound, exceeds the limit.
 
 An event's size is its share of its chunk before compression. Only a chunk that has lost some of its events
 is unpacked.
+
+A *run* is a sequence of live events within one chunk, given as its first position, count and size.
 """
 
 from __future__ import annotations
@@ -80,11 +82,11 @@ class PrefixSize:
         return min((s.first_us for s in every), default=0), max((s.last_us for s in every), default=0)
 
     def measure(self, bounds: Mapping[int, int]) -> Iterator[None]:
-        """Catch up with these partitions, to their commit indexes."""
+        """Update the sizes. `bounds` maps each partition to the commit index up to which it is read."""
         for partition in self._segments.keys() - bounds.keys():
             del self._segments[partition], self._measured[partition]
         for partition, bound in bounds.items():
-            yield from self._follow(partition, bound)
+            yield from self._measure_new_entries(partition, bound)
         if self.total > self._limit:
             for partition, segments in self._segments.items():
                 for segment in segments:
@@ -93,7 +95,8 @@ class PrefixSize:
                 self._segments[partition] = [segment for segment in segments if segment.size]
 
     def cuts(self) -> Generator[None, None, dict[int, int]]:
-        """For each partition, the last position that must go for the newer events to fit the limit."""
+        """For each partition, the position up to which events must be deleted so that the rest fits the
+        limit."""
         excess, cuts = self.total - self._limit, {}
         for segment in sorted(
             self._all(), key=lambda item: (item.last_us, item.partition, item.last_index)
@@ -117,7 +120,7 @@ class PrefixSize:
     def _all(self) -> list[_Segment]:
         return [segment for segments in self._segments.values() for segment in segments]
 
-    def _follow(self, partition: int, bound: int) -> Iterator[None]:
+    def _measure_new_entries(self, partition: int, bound: int) -> Iterator[None]:
         segments = self._segments.setdefault(partition, [])
         view = DeletionView(self._store, partition, bound)
         full = self._limit // (_SEGMENTS * self._store.partition_count)
@@ -140,6 +143,8 @@ class PrefixSize:
             yield
 
     def _note_deletions(self, entry: Entry, segments: list[_Segment]) -> None:
+        """Mark as stale the segments up to the last event that each deletion record of the entry
+        removes."""
         for located in entry.located_parts():
             if not (located.part.stream.startswith(DELETIONS) and located.part.chunks):
                 continue
@@ -174,8 +179,8 @@ class PrefixSize:
             first = entries[-1].index + 1
 
     def _steps(self, entries: list[Entry], view: DeletionView) -> Iterator[list[tuple[int, int, int, int]]]:
-        """The `_runs` of the policy's streams, each preceded by its entry's offset in `entries`. Each list
-        is the work of one step, because the state of each stream can lie in another large entry."""
+        """Yield the runs of the policy's streams, each prefixed with its entry's offset in `entries`. A
+        list ends after one step's work, because looking up a stream's deletions can be slow."""
         runs: list[tuple[int, int, int, int]] = []
         end = view.end_of_step()
         for at, entry in enumerate(entries):
@@ -199,7 +204,7 @@ def _runs(entry: Entry, located: LocatedPart, view: DeletionView) -> Iterator[tu
         if not state.blanks(versions[0], versions[-1]):
             yield offset + versions[0], head.count, head.raw_size
         elif versions[-1] >= state.first_version:
-            # Not a share of the chunk, which shrinks when the other events are scavenged.
+            # Measure each event. A share of the chunk would change when its other events are scavenged.
             events = unpack_chunk(entry.chunks(located)[number])
             for each, event in zip(versions, events, strict=True):
                 if not state.blanks(each, each):

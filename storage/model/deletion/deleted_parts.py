@@ -1,9 +1,8 @@
-"""What identifies a deleted append during the deduplication window, as it passes from one cluster to
-another (rule 134).
+"""The ids of deleted appends, as an export and an import carry them to another cluster (rule 134).
 
-`export` reads these parts from the source (`reading.deleted`). An import's deletion takes them along, and
-the leader writes them as hollow parts into the versions that it skips (`decision.skipped_versions`). The
-copy then holds what scavenging leaves in the source, so the same code recognizes a retry in both.
+The import attaches these parts to the deletion that skips their versions (rule 106), and the leader writes
+them as hollow parts. The destination then holds what scavenging has left in the source, and recognizes a
+retry in the same way.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from allsource.storage.model.packing import Natural
 SKIPPED_TYPE = "$Skipped"
 """The type of a hollow part that only marks an end of the skipped versions. No append had its id."""
 PARTS_MAX = 250
-"""The most parts that one deletion takes along."""
+"""The most parts that one deletion carries."""
 PART_EVENTS_MAX = 100_000
 """The highest `limits.append_events_max`. It keeps the positions of an entry within 32 bits."""
 
@@ -44,7 +43,8 @@ class DeletedPart(NamedTuple):
 
 
 class Remembered(NamedTuple):
-    """What the copy of a deletion must remember. The `parts` ascend, and lie in the skipped versions.
+    """The deleted parts that an imported deletion carries. They ascend, and lie in the versions that it
+    skips.
 
     A deletion with a timestamp of its own may be dated long before it happened. `from_us` is then the time
     from which its deduplication window counts.
@@ -55,7 +55,7 @@ class Remembered(NamedTuple):
 
 
 def check_remembered(remembered: Remembered, command: Deletion | None, bytes_max: int) -> None:
-    """Raise `InvalidRequest` or `TooLarge` unless the append with this command can take these along."""
+    """Raise `InvalidRequest` or `TooLarge` unless an append with this command may carry these parts."""
     if command is None:
         raise InvalidRequest("only a deletion can bring the ids of deleted events")
     if (types := sum([len(part.types) for part in remembered.parts])) > PART_EVENTS_MAX:

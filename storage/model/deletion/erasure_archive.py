@@ -17,7 +17,8 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.partition import ARCHIVE_MARKS
 
 BLOCK_VERSIONS = 60
-"""A mark's position must stay below `entry.NUMBERS_END`."""
+"""The versions in one block, and so the bits in a mark's position, which must stay below
+`entry.NUMBERS_END`."""
 BLOCKS_MAX = 1000
 """The most marks that one record moves."""
 

@@ -1,16 +1,15 @@
-"""The errors that consumer groups store, which may quote the event on which a handler failed.
+"""Removes the errors that consumer groups have stored about deleted or erased events (rule 107).
 
-Such an error goes when its event is erased or deleted (rule 107). An erasure in a group's stream removes
-only errors (`DeletionState.errors_only`), and the node submits it (`node.retention.stored_errors`). A
-repository in PostgreSQL rewrites the row instead (`postgres.stored_errors`).
+A handler's error may quote its event. Groups store errors in two kinds of record: a *link* points to a
+parked event, and a *failure* says why a member stopped or retries. This module finds the error in a record,
+and replaces it with a fixed text.
 
-Scavenging removes the errors of resolved failures in the same way (`groups.resolved_errors`).
+Nodes remove such errors in the background (`node.retention.stored_errors`). A link is in the same partition
+as its event, so a read can also hide its error at once (`served_link`).
 
-A link to a parked event is in that event's partition, so readers omit its error without waiting for that.
-
-A handler that gets an event which is already erased cannot quote it. The metadata of such a record has the
-position at which the event's partition ended then, and the error stays until the next removal in the
-event's stream. Earlier releases ignore the metadata, and remove the error.
+A handler cannot quote an event that was already erased when it was delivered. The record then has
+`ErrorMetadata`, and keeps its error until the next removal from the event's stream. Earlier releases ignore
+that metadata, and remove the error.
 """
 
 from __future__ import annotations
@@ -24,8 +23,8 @@ from allsource.storage.model.chunks import PackedEvent
 from allsource.storage.model.stream_names.groups import FAILED, PARKED
 
 CRASHED = "members crashed while they handled it"
-"""Part of the error of an event that was parked for crashes. A link cannot have a key for that, because
-release 0.2 rejects unknown keys."""
+"""The text that marks an event as parked for crashes. It is part of the error, because release 0.2 rejects
+a link with unknown keys."""
 HELD_UP = "an earlier event of its stream is parked"
 WHOLE_BATCH = "its whole batch was parked; only the error of a single event is stored"
 LOST = "parked before a restore, which lost the error"
@@ -34,7 +33,8 @@ _REMOVED_CRASH = f"{CRASHED}; {REMOVED}"
 _WITHOUT_QUOTATIONS = frozenset(("", CRASHED, HELD_UP, WHOLE_BATCH, LOST, REMOVED, _REMOVED_CRASH))
 
 RESOLVED_EVERY_US = 600_000_000
-"""How often a store with deletions looks for resolved errors by itself, which reads all their streams."""
+"""How often a store with deletions scans all groups' streams, to remove the errors of resolved failures
+too."""
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 
@@ -55,6 +55,7 @@ class ErrorMetadata(msgspec.Struct, frozen=True):
     """The metadata of a record whose error is about an event that was already erased."""
 
     erased_as_of: _Number
+    """The last position of the event's partition when the error was recorded."""
 
 
 class Removed(Protocol):
@@ -78,7 +79,7 @@ def erased_as_of(metadata: bytes) -> int:
 
 
 def is_outdated(link: StoredError, metadata: bytes, removed: Removed) -> bool:
-    """Whether an error must go. `metadata` is that of its record."""
+    """Whether an error must be removed, because its event was. `metadata` is that of the error's record."""
     if not removed.is_removed(link.stream, link.version):
         return False
     position = erased_as_of(metadata)
@@ -98,7 +99,8 @@ def error_in(event_type: str, data: bytes) -> StoredError | None:
 
 
 def without_error(event_type: str, data: bytes, *, may_grow: bool = True) -> bytes:
-    """The data of an event in a group's stream, with a fixed text in place of its error."""
+    """The data of an event in a group's stream, with a fixed text in place of its error. Without
+    `may_grow`, the text is the shortest possible."""
     stored = error_in(event_type, data)
     if stored is None:
         return data
@@ -108,7 +110,7 @@ def without_error(event_type: str, data: bytes, *, may_grow: bool = True) -> byt
 
 
 def served_link(event: PackedEvent, removed: Removed) -> PackedEvent:
-    """An event of a group's stream, without its error if it is a link whose error must go."""
+    """An event of a group's stream as readers get it: a link loses an outdated error."""
     event_id, event_type, data, metadata, encoding = event
     link = error_in(event_type, data) if event_type == PARKED else None
     if link is None or not is_outdated(link, metadata, removed):

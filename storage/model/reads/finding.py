@@ -33,7 +33,7 @@ from allsource.storage.model.reads.pages import (
 )
 
 _PAGE_MARGIN = 16
-"""What is added to a partition's share of the first page."""
+"""The first request to each partition asks for twice its even share of the events, plus this many."""
 CURSOR = re.compile(r"([0-9]{1,18})-([0-9]{1,5})-([0-9]{1,18})")
 
 
@@ -57,8 +57,8 @@ class FindEvents(NamedTuple):
     """Read a partition's events that have all the `labels`, by position. With a `tag`, which must be one of
     this partition, read only its events, by tag number.
 
-    The node that authenticates the user sets `scope`, so that the other streams take no part of the limit.
-    The other fields are as in `ReadPartition`.
+    The node that authenticates the user sets `scope`, so that events which the user may not read do not
+    count towards the limit. The other fields are as in `ReadPartition`.
     """
 
     partition: Natural
@@ -116,7 +116,7 @@ class Found(NamedTuple):
     next_us: int = 0
     is_restricted: bool = False
     history: int | None = None
-    """As in `TagPage`."""
+    """For a read of a tag, the history in which the page was read."""
 
     @classmethod
     def of(cls, search: Search, page: FoundPage | TagPage, events: list[Event]) -> Found:
@@ -219,7 +219,8 @@ class MergedFind:
         }
         """The next request for each partition that may have more events."""
         self._bounds: dict[int, _Key] = {}
-        """For those of them that have responded: no event of their later pages has a lower key."""
+        """For each unfinished partition that has responded, the lowest key that its later pages can
+        have."""
         self._ends: dict[int, int] = {}
         self._waiting: list[tuple[_Key, Event]] = []
         """Fetched events that an event of a later page may precede."""

@@ -26,8 +26,9 @@ _ROWS_AT_FIRST = 4
 _ROWS_AT_ONCE = 64
 
 Rows = Callable[[str, int, int], Sequence[TagSlice]]
-"""Given a label or `ANY_LABEL`, a number and a limit, returns index rows in the direction of the search.
-The first row is the one that holds the number, or else the next one."""
+"""Reads an index: `rows(label, number, limit)`. Each row locates one part, and `number` is a position or a
+tag number. The rows run in the direction of the search, from the one that holds `number`, or else the
+next."""
 
 
 def matches(query: Sequence[Match], labels: Collection[str], event_type: str) -> bool:
@@ -96,7 +97,8 @@ def candidate_parts(
 def _intersection(
     labels: Sequence[str], rows: Rows, number: int, forward: bool
 ) -> Iterator[tuple[TagSlice, bool]]:
-    """A leapfrog join: each label skips to the row that is furthest ahead. The rarest sets the cost."""
+    """Find the parts that have all these labels, by a leapfrog join: each label's cursor skips to the row
+    that is furthest ahead. The cost depends on the rarest label."""
     cursors = [_Cursor(rows, label, forward) for label in labels]
     while number > 0:
         current = []

@@ -56,7 +56,7 @@ def is_later_round(absent_in: int, known_in: int) -> bool:
 
 @dataclass(slots=True)
 class _Page:
-    """What is left of a fetched span."""
+    """The unreleased rest of a `Span`, which is the result of one read."""
 
     events: list[Event]
     next: int
@@ -100,9 +100,9 @@ class _Partition:
         """Its last position when the reader began."""
 
     def barrier_us(self, known_in: int) -> int:
-        """The lowest timestamp of a possible cause of the events that were known in this round, apart from
-        those events themselves. Deleted events count, so that a reader hears of them before their
-        effects."""
+        """The timestamp from which this partition holds back the events known by round `known_in`: the
+        lowest that a cause of them can have here, if it is not among them. Deleted events count, so that
+        they are reported before their effects."""
         for page in self.pages:
             if page.known_in > known_in or page.is_gap:
                 return _NEVER if is_later_round(page.absent_in, known_in) else page.from_us
@@ -156,8 +156,9 @@ class OrderedMerge:
     def begin_round(self) -> list[Fetch]:
         """The linearizable reads to send now, if any.
 
-        A partition with more events is read as soon as there is room for them. Those that were read to
-        their ends are read together, when an event waits for that and their previous round has ended.
+        A partition with more events is read as soon as there is room for them. The *drained* partitions,
+        which were read to their ends, are read again together: when a held event needs a later round, and
+        none of them has a read in flight.
         """
         partitions = self._all
         if self._round == 1 and any(each.asked_in for each in partitions):
@@ -206,6 +207,7 @@ class OrderedMerge:
             self._hold(partition, spans)
 
     def _hold(self, partition: _Partition, spans: tuple[Span, ...]) -> None:
+        """Buffer these spans, and cut off a span that exceeds the size of a page."""
         for span in spans:
             if span.next == span.first:  # the usual response in a live round
                 partition.has_more = not span.reaches_the_end
@@ -248,10 +250,13 @@ class OrderedMerge:
                 return Delivery([], {partition.number: page.next}, page.deleted)
         before = [each.released for each in holding]
         drained = [each.drained_in for each in self._all if not each.pages and not each.has_more]
+        # Every drained partition was read again after this round, and so has no cause of its events.
         confirmed = min(drained, default=_NEVER) - 1
         oldest = min([each.pages[0].known_in for each in holding])
         events: list[Event] = []
         deleted = 0
+        # Release the events known by that round, and then those of the oldest held round, each up to the
+        # lowest barrier.
         for known_in in (confirmed, oldest) if oldest < confirmed else (oldest,):
             bound = min([(each.barrier_us(known_in), each.number) for each in self._all])
             taken: list[Event] = []
@@ -308,7 +313,8 @@ class BackwardMerge:
         """The result so far, newest first."""
         self._limit, self._bytes_left = limit, bytes_max
         self._unread = dict(befores)
-        """By partition, the position before which nothing has been read."""
+        """By partition, the lowest position that has been read: 0 before the first page, and 1 when nothing
+        is left."""
         self._held: list[Event] = []
 
     @property
@@ -330,8 +336,8 @@ class BackwardMerge:
         self._unread[partition] = next_from + 1
 
     def release(self) -> None:
-        """Move events to the result, until one of a partition that has not been read far enough may be
-        next."""
+        """Move the newest held events to the result, until a partition has none held and must be read
+        further."""
         self._held.sort(key=_place_of)
         counts = Counter(event.partition for event in self._held)
         if any(before != 1 and not counts[partition] for partition, before in self._unread.items()):

@@ -162,7 +162,7 @@ class ChunkSlice(NamedTuple):
 
 
 class CachedSlices(tuple[ChunkSlice, ...]):
-    """Runs that many responses share, so that they are encoded only once."""
+    """Slices that many responses share, so that they are encoded only once."""
 
     @cached_property
     def packed(self) -> Raw:
@@ -221,7 +221,7 @@ class PackedStreamPage(NamedTuple):
     labels: SliceLabels = ()
 
     def decoded(self) -> StreamPage:
-        """Raises one of `UNREADABLE`."""
+        """The page with its slices decoded. Raises one of `UNREADABLE`."""
         page: StreamPage = new_tuple(StreamPage, (*self[:7], _decode_slices(self.slices), *self[8:]))
         return page
 
@@ -316,7 +316,7 @@ def _origins(slices: Sequence[ChunkSlice], partition: int, labels: SliceLabels) 
 
 
 _KERNEL_FROM = 10
-"""Fewer slices are decoded as fast without packing them."""
+"""The number of slices from which the C kernel is faster, although they must be packed for it."""
 _decode_one = msgpack.Decoder(tuple[PackedEvent]).decode
 
 
@@ -336,8 +336,8 @@ def events_in(
 
 
 def _of_small_chunks(slices: Sequence[ChunkSlice], partition: int, forward: bool) -> list[Event] | None:
-    """The events by one call of the kernel, if that is worth packing the slices. None leaves them, and any
-    error, to `_of_each_chunk`."""
+    """The fast path for many small chunks: decode them in one call of the C kernel. None if it does not
+    apply or fails; `_of_each_chunk` then reports any error."""
     if (
         len(slices) < _KERNEL_FROM
         or not kernels.IS_NATIVE

@@ -110,7 +110,8 @@ class Selection(NamedTuple):
 
     @property
     def matches_all(self) -> bool:
-        """Whether a feed supplies every event of its sources, including deletion records."""
+        """Whether there is no filter, so that spans have every event of their sources, including deletion
+        records."""
         return not (self.prefix or self.types or self.not_types or self.since_us or self.until_us)
 
     @property
@@ -201,7 +202,7 @@ class Span(NamedTuple):
     """No event from `next` on has a lower timestamp; 0 if that is unknown. It tells an ordered reader how
     far a filtered read has come."""
     omitted: int = 0
-    """How many more events its page had than `events` has items. Only a scan omits any."""
+    """How many events of the range were read, but are left out of `events`. Only a scan omits any."""
 
     @property
     def reaches_the_end(self) -> bool:
@@ -274,13 +275,13 @@ Cursor = dict[EventSource, int]
 
 # A cursor is `[version, kind, scope, *numbers, *histories]`. The version says which histories follow.
 _NO_HISTORY = 1
-"""None, and they are unknown (`history.founding_of`)."""
+"""No histories follow, and they are unknown."""
 _IN_ORIGIN = 1.0
-"""None, and all are `ORIGIN`. Earlier releases read it as version 1, so a cluster that they founded gives
-cursors that they can use during a rolling upgrade."""
+"""No histories follow, because every source is in `ORIGIN`, the history before any fork. It is a float that
+equals 1, so that earlier releases accept the cursor during a rolling upgrade."""
 _HISTORY_PER_SOURCE = 2
 _FOUNDING_HISTORY = 3
-"""One for all sources. It keeps the cursors of a cluster that was never restored short."""
+"""One history follows, for all sources. It keeps the cursors of a cluster that was never restored short."""
 _KINDS = ("everything", "partition", "stream", "tag")
 _URL_SAFE = bytes.maketrans(b"+/", b"-_")
 
@@ -298,10 +299,11 @@ def write_cursor(
 def write_cursors(
     cursor: Cursor, lineages: Mapping[EventSource, Lineage] | None, events: Sequence[Event]
 ) -> tuple[list[str], Cursor]:
-    """The text of the cursor after each of these next events, as by `write_cursor`, and the last cursor.
+    """A fast `write_cursor` for each of the events that follow `cursor`. Returns the text after each event,
+    and the last cursor.
 
-    The texts differ only in their numbers, unless the events reach another history. No source returns to
-    an earlier history, so comparing those of the first and the last text detects that.
+    All texts reuse the histories of the first. If the last cursor has other histories, the events cross a
+    fork, and each half is encoded separately.
     """
     if not events:
         return [], cursor

@@ -29,11 +29,11 @@ FORCED = "forced/"
 """The prefix of a per-partition key of `Storage.put_meta`. Its value describes the forced change, and is
 kept until the node has logged it."""
 RESTORED = "restored"
-"""A key of `Storage.put_meta`, in a restored data directory: a digest of what the whole cluster was
-restored from. The initial members compare it before any of them votes."""
+"""A key of `Storage.put_meta`, in a restored data directory: a digest of the backup or checkpoints. The
+initial members compare it before any of them votes."""
 GENERATION_OFFSET = "copy-offset"
-"""A key of `Storage.put_meta`, in a restored data directory: the number, in decimal, of the initial
-members' replicas. It is above every replica number in the restored logs."""
+"""A key of `Storage.put_meta`, in a restored data directory: the replica number, in decimal, that the
+initial members use. It is above every replica number in the restored logs."""
 
 
 def forced(
@@ -45,14 +45,14 @@ def forced(
     history: int = 0,
     cause: str = "",
 ) -> PartitionWrite:
-    """Return the write that gives these voters to the log that `state` describes.
+    """Return the write that makes `voters` the only voters of the log that `state` describes.
 
-    `why` is recorded in the log. `term` is the newest term that an old voter may have reached, if `state`
-    does not know it. `history` is the id of the history that starts here, if the log may have lost entries,
-    and `cause` that of its fork.
+    `why` is a text for the log. `term` is the highest term that an old voter may have reached. If the log
+    may have lost entries, pass the id of a new `history`, so that readers can detect reused positions.
+    `cause` says why that history begins: `FOUNDED` or `CONTINUED`.
     """
     term = max(term, state.hard.term, state.last_term) + 1
-    fork = Fork(_confirmed(state), history, cause) if history else None
+    fork = Fork(_last_certain_index(state), history, cause) if history else None
     entry = make_entry(
         partition=state.partition,
         index=state.last_index + 1,
@@ -65,9 +65,10 @@ def forced(
     return PartitionWrite(state.partition, HardState(term, "", entry.index), None, [entry])
 
 
-def _confirmed(state: PartitionState) -> int:
-    """The last index up to which the log is known to be what readers have seen. The other voters may have
-    replaced later entries, and committed theirs."""
+def _last_certain_index(state: PartitionState) -> int:
+    """The last index up to which no other replica can have committed different entries. That is normally
+    the commit index. With fewer than three members, every quorum includes this replica, so it is the end of
+    the log."""
     committed = [logged for logged in state.configurations if logged.index <= state.hard.commit]
     in_force = {logged.configuration.members() for logged in state.configurations[len(committed) - 1 :]}
     if committed and len(in_force) == 1 and len(in_force.pop()) < 3:  # no quorum without this replica
@@ -76,7 +77,8 @@ def _confirmed(state: PartitionState) -> int:
 
 
 def start_history(state: PartitionState, voters: Iterable[str], history: int) -> list[PartitionWrite]:
-    """The write that starts this history in a log that was taken from a checkpoint; none if it has."""
+    """The write that starts a new history in a log from a checkpoint. The list is empty if the log already
+    has that history."""
     if any(fork.history == history for fork in forks_in(state.configurations)):
         return []
     return [forced(state, voters, "continued from a checkpoint", history=history, cause=CONTINUED)]
@@ -90,7 +92,8 @@ def found_history(partition: int, history: int) -> PartitionWrite:
 def own_events(
     state: PartitionState, stream: str, first_version: int, events: Sequence[NewEvent]
 ) -> PartitionWrite:
-    """Return the write that appends committed events to a log with a single voter."""
+    """Return the write that appends and commits events, such as a cluster map, in a log that was forced to
+    a single voter."""
     chunks = pack_events(events, compress=False)
     types = tuple(dict.fromkeys(event.type for event in events))
     part = Part(stream, first_version, len(events), events[0].id, 0, types, chunk_heads(chunks))

@@ -43,7 +43,8 @@ _Content = tuple[Part, tuple[bytes, ...]]
 
 
 class Forgotten(NamedTuple):
-    """Consecutive versions that have no part in the log, and the ranges in which they lay."""
+    """Consecutive versions that have no part in the log. Their events lay somewhere within `positions` and
+    `tag_numbers`."""
 
     stream: str
     versions: range
@@ -56,13 +57,15 @@ class Placeholders:
 
     def __init__(self) -> None:
         self.tags: dict[str, tuple[int, int]] = {}
-        """The tags to follow, each with its next number and the position after its last event."""
+        """The tags whose unused numbers `read` collects, each with its next number and the position after
+        its last event. The caller adds a tag as `(1, 1)`."""
         self._free_positions: list[range] = []
         self._free_numbers: dict[str, dict[range, range]] = {}
-        """By tag, the unused numbers, and the positions in which they lay."""
+        """By tag, maps each range of unused tag numbers to the positions between its neighbours."""
         self._first_versions: Mapping[str, int] = {}
         self._placed: list[tuple[int, Forgotten]] = []
-        """Ordered by the first position. Each lies within one filler or gap."""
+        """The forgotten versions with their assigned first positions, in order. Each item lies within one
+        filler or gap."""
 
     def read(self, entry: Entry) -> None:
         """Note the positions and tag numbers that the next entry leaves unused."""
@@ -79,8 +82,9 @@ class Placeholders:
                 self.tags[tag] = part.first_tag_number + part.count, position + part.count
 
     def place(self, first_versions: Mapping[str, int], forgotten: Iterable[Forgotten]) -> list[Forgotten]:
-        """Plan to fill these streams from these versions on. Returns the versions that do not fit: those
-        that an import has skipped never had positions."""
+        """Assign tag numbers, and then positions, to the forgotten versions. Each stream will be filled
+        from its version in `first_versions` on. Returns the versions that find no room, such as those that
+        an import has skipped."""
         by_tag: dict[str, list[Forgotten]] = {}
         for each in forgotten:
             by_tag.setdefault(tag_of(each.stream), []).append(each)
@@ -114,6 +118,8 @@ class Placeholders:
         return [_entry_like(entry, entry.index, entry.first_position, appends)]
 
     def _filled_part(self, entry: Entry, located: LocatedPart) -> Iterator[_Content]:
+        """What replaces a part: placeholders for a filler, erased events for a hollow part that must be
+        readable, and otherwise the part itself."""
         part = located.part
         if is_filler(part):
             yield from self._between(located.first_position, located.first_position + part.count)
@@ -125,7 +131,8 @@ class Placeholders:
             yield _erased(part)
 
     def _filled_gap(self, gap: Entry) -> list[Entry]:
-        """The placeholders are spread over the gap's last indexes, so that the entries stay small."""
+        """The entries that replace a gap. The placeholders are spread over the gap's last indexes, so that
+        the entries stay small."""
         contents = self._between(gap.first_position, gap.next_position)
         appends = [NewAppend(Append((part,)), data) for part, data in contents]
         if not any(new.data for new in appends):
@@ -159,7 +166,8 @@ def placeholders(stream: str, versions: range, tag_number: int) -> Iterator[_Con
 
 
 def _erased(hollow: Part) -> _Content:
-    """A hollow part has its first id, and each type once, in the order of their first use."""
+    """Turn a hollow part into erased events. It knows only its first id and its distinct types, so the
+    other ids are made up, and ambiguous types become `LOST`."""
     stream, first, count, types = hollow.stream, hollow.first_version, hollow.count, hollow.types
     if len(types) < count:
         types = types * count if len(types) == 1 else (types[0], *[LOST] * (count - 1))
@@ -179,9 +187,13 @@ def _id_of(stream: str, version: int) -> bytes:
 def _allocate(
     needs: Sequence[tuple[range, Forgotten]], free: Iterable[range], unplaced: list[Forgotten]
 ) -> Iterator[tuple[Forgotten, range, range]]:
-    """Give each version a free number within its bounds, earliest deadline first, which succeeds if any
-    allocation does. Yields versions, their numbers, and the free range that these begin or continue.
-    No bound lies inside a free range. Versions with equal bounds keep their order."""
+    """Assign numbers from the ascending `free` ranges. Each of the `needs` has bounds, and versions that
+    need one number each.
+
+    The need whose bounds end first is served first, which succeeds if any allocation does. No bound may lie
+    inside a free range. Yields `(versions, their numbers, the free range)`, and adds what does not fit to
+    `unplaced`.
+    """
     waiting = sorted(enumerate(needs), key=lambda item: item[1][0].start, reverse=True)
     ready: list[tuple[int, int, Forgotten]] = []
     for unused in free:

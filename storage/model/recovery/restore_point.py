@@ -1,6 +1,7 @@
 """Where a restore ends each partition's log, and what it does to consumer groups.
 
-With a consistent cut, every log ends at the cut, and the result is a state that the cluster really had.
+A consistent *cut* is the commit index of every partition at one instant. If the checkpoints record one,
+every log ends there, and the result is a state that the cluster really had.
 
 Without one, every log ends at its last committed entry, so the logs end at different times. A group's
 position can then be newer than the output of its handler in another partition. The restore therefore finds
@@ -27,8 +28,8 @@ from allsource.storage.model.stream_names.groups import (
 from allsource.storage.model.timer_state.timer_records import COUNT_MARK, timers_in
 
 MARGIN_US = 2_000_000
-"""Allowed for each of: the difference between the nodes' clocks, the lag of a follower, and the time
-between a checkpoint's snapshot and its timestamp."""
+"""The safety margin for each source of error in a time: clock skew, a follower's lag, and the delay between
+a checkpoint's snapshot and its timestamp."""
 _AHEAD_MARKS = "clock:ahead/"
 
 
@@ -39,7 +40,7 @@ class LogSummary(NamedTuple):
     commit_us: int
     """The timestamp of the last committed entry."""
     events: int
-    """How many are committed."""
+    """The number of committed events."""
     last_index: int
     voters: int
 
@@ -55,7 +56,7 @@ class RestoreSource(NamedTuple):
     newest_us: int
     """The newest timestamp in any of its logs."""
     logs: Mapping[int, LogSummary]
-    """By partition; only those of which something is committed."""
+    """By partition, the logs with committed entries."""
 
     @property
     def snapshot_us(self) -> int:
@@ -63,7 +64,8 @@ class RestoreSource(NamedTuple):
         return max(self.unless_ahead(self.newest_us), self.taken_us - MARGIN_US)
 
     def unless_ahead(self, timestamp_us: int) -> int:
-        """A timestamp of its logs, or 0 if that is later than the checkpoint, and so proves nothing."""
+        """The timestamp, or 0 if it is later than the checkpoint itself, and so comes from a wrong
+        clock."""
         return 0 if 0 < self.taken_us < timestamp_us - MARGIN_US else timestamp_us
 
 
@@ -121,7 +123,8 @@ def _exceeds(source: RestoreSource, cut: Sequence[int]) -> bool:
 
 
 def _horizon(sources: Sequence[RestoreSource], ends: Sequence[int]) -> int | None:
-    """None if nothing was written after the time up to which all logs are complete."""
+    """The time to which groups are rewound. None if no log has an entry after the time up to which all are
+    complete."""
     complete_us = min(_complete_until(sources, partition, end) for partition, end in enumerate(ends))
     newest_us = max(log.commit_us for source in sources for log in source.logs.values())
     return complete_us - MARGIN_US if newest_us > complete_us else None
@@ -145,15 +148,17 @@ def _complete_until(sources: Sequence[RestoreSource], partition: int, end: int) 
 
 
 def ahead_mark(newest_us: int, now_us: int) -> Mark | None:
-    """The mark for a partition whose newest timestamp is too far ahead of the clock, or else None."""
+    """The mark with which a leader records that its log's timestamps are ahead of its clock; None if they
+    are not. Its position is the clock's time. `restore --until` learns from it that those timestamps are
+    unreliable."""
     if newest_us <= now_us + AHEAD_MAX_US:
         return None
     return Mark(f"{_AHEAD_MARKS}{newest_us // 1_000_000}", max(now_us, 1), 0)
 
 
 def periods_ahead(entries: Iterable[Entry]) -> Iterator[tuple[int, int]]:
-    """The clock's time and the log's timestamp at each `ahead_mark`. A mark also stands for the later
-    timestamps of its second."""
+    """Yield `(clock's time, log's time)` for each `ahead_mark`. There is one mark per second of the log's
+    time, so that time is rounded up."""
     for entry in entries:
         for append in entry.appends:
             for mark in append.marks:
@@ -171,23 +176,25 @@ class GroupRewind:
         self._is_scavenged = False
 
     def read(self, entries: Sequence[Entry]) -> None:
-        """Take the next entries."""
+        """Follow the groups' marks through the next entries."""
         if self._horizon_us is not None:
             for entry in entries:
                 self._is_scavenged |= entry.needs_deletions
                 for append in entry.appends:
-                    self._moved(append.marks, is_late=entry.timestamp_us > self._horizon_us)
+                    self._track_positions(
+                        append.marks, is_after_horizon=entry.timestamp_us > self._horizon_us
+                    )
 
-    def _moved(self, marks: Sequence[Mark], *, is_late: bool) -> None:
+    def _track_positions(self, marks: Sequence[Mark], *, is_after_horizon: bool) -> None:
         for mark in marks:
             group = owner_of_mark(mark.name)
             if mark.name != mark_of_group(group):
                 continue
             if any(other.name == deleted_mark(group) for other in marks):
                 self._groups.pop(group, None)  # the group has no position until it begins
-            elif is_late and group in self._groups:
+            elif is_after_horizon and group in self._groups:
                 self._groups[group] = min(self._groups[group][0], mark.position), mark
-            elif is_late and self._is_scavenged and not sets_position(marks):
+            elif is_after_horizon and self._is_scavenged and not sets_position(marks):
                 self._groups[group] = 0, mark  # release 0.3 pruned all earlier moves
             else:
                 self._groups[group] = mark.position, mark
@@ -233,7 +240,7 @@ class RestoredTimers:
             self._counted = next((mark for mark in append.marks if mark.name == COUNT_MARK), self._counted)
 
     def marks(self) -> tuple[Mark, ...]:
-        """The mark to append, if the log has another count."""
+        """The mark that corrects the log's count of pending timers, if it is wrong."""
         _, count, generation = self._counted
         return () if count == self.pending else (Mark(COUNT_MARK, self.pending, generation + 1),)
 

@@ -95,10 +95,10 @@ class _Replay:
     """The newest number of each tag."""
     moved: dict[str, MarkAt] = field(default_factory=dict)
     rows: list[Sums] = field(default_factory=lambda: [Sums(kind) for kind in INDEXES])
-    """What the indexes must hold."""
+    """For each index, a checksum of the rows that it must hold."""
 
     def read(self, index: int, record: bytes) -> None:
-        """Take the next record."""
+        """Decode and check the next record, and add its rows to the checksums."""
         try:
             entry = decode_entry(record)
         except Corrupt as error:
@@ -107,12 +107,12 @@ class _Replay:
             return
         if entry.index != index or entry.partition != self.partition:
             self.faults.append(f"index {index} holds the entry {entry.partition}/{entry.index}")
-        self._step(entry)
+        self._check_entry(entry)
         for sums, rows in zip(self.rows, rows_of(entry), strict=True):
             if rows:
                 sums.add(rows)
 
-    def _step(self, entry: Entry) -> None:
+    def _check_entry(self, entry: Entry) -> None:
         say, at, state = self.faults.append, f"index {entry.index}", self.state
         if not self.skipped:
             if entry.first_index != state.last_index + 1:
@@ -136,27 +136,29 @@ class _Replay:
             if is_filler(located.part):
                 self.has_holes = True
             else:
-                self.has_holes |= entry.needs_deletions and located.part.types == (LOST,)  # it was a filler
-                self._part(entry, located)
+                self.has_holes |= entry.needs_deletions and located.part.types == (
+                    LOST,
+                )  # a placeholder (rule 128)
+                self._check_part(entry, located)
         for ordinal, append in enumerate(entry.appends):
             for mark in append.marks:
-                self._mark(entry, ordinal, mark)
+                self._check_mark(entry, ordinal, mark)
 
-    def _part(self, entry: Entry, located: LocatedPart) -> None:
+    def _check_part(self, entry: Entry, located: LocatedPart) -> None:
         part, say = located.part, self.faults.append
         at = f"index {entry.index}, stream {part.stream!r}"
         head = self.heads.get(part.stream)
         version = head.version if head else 0
-        is_skip = not part.chunks and part.first_version > version > 0  # `decision.skipped_versions`
+        is_skip = not part.chunks and part.first_version > version > 0  # by an import (rule 106)
         if not is_skip and not self._continues(part.first_version, version):
             say(f"{at}: it continues at version {part.first_version} after {version}")
         if part.chunks and (fault := _fault_of_chunks(entry, located)):
             say(f"{at}: {fault}")
         created_us = head.created_us if head else entry.timestamp_us
         self.heads[part.stream] = StreamHead(part.last_version, entry.index, created_us, entry.timestamp_us)
-        self._numbers(at, part)
+        self._check_tag_numbers(at, part)
 
-    def _numbers(self, at: str, part: Part) -> None:
+    def _check_tag_numbers(self, at: str, part: Part) -> None:
         tag = tag_of(part.stream)
         newest = self.tags.get(tag, 0)
         if not self._continues(part.first_tag_number, newest if tag else -1):
@@ -167,7 +169,7 @@ class _Replay:
     def _continues(self, number: int, newest: int) -> bool:
         return number == newest + 1 or bool(self.skipped) or (self.has_holes and number > newest)
 
-    def _mark(self, entry: Entry, ordinal: int, mark: Mark) -> None:
+    def _check_mark(self, entry: Entry, ordinal: int, mark: Mark) -> None:
         before = self.moved.get(mark.name)
         if before is not None and not moves(before, mark.position, mark.generation):
             self.faults.append(f"index {entry.index}: {mark} moves back what was {before}")
@@ -216,6 +218,7 @@ def _check_heads(replay: _Replay, indexed: Indexed) -> Iterator[str]:
 def _check_index(
     number: int, expected: Sums, replay: _Replay, records: RecordSource, indexed: Indexed
 ) -> Iterator[str]:
+    """Compare the stored rows of `INDEXES[number]` with those that the log implies."""
     kind, skipped = expected.kind, replay.skipped
 
     def right() -> Iterator[Row]:
@@ -224,7 +227,7 @@ def _check_index(
                 yield from rows_of(decode_entry(record, whole=False))[number]
 
     def right_ids() -> Iterator[Row]:
-        """The ids of deleted events can be used again, which replaces their rows."""
+        """The expected rows of the id index, without deleted parts whose ids a later append has reused."""
         for index, record in records():
             appends = () if index in skipped else decode_entry(record, whole=False).appends
             for ordinal, append in enumerate(appends):

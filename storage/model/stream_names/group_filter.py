@@ -2,8 +2,8 @@
 
 A member passes over the events that its filter excludes, and the group's position moves with it. So only a
 member whose filter covers the stored one may hold partitions. A wider filter replaces the stored one at
-once. Any other replaces it only while no member is at work, and never if the group was widened from it: the
-restart of an old worker must not undo a deployment.
+once. Any other filter is stored only while no member is at work. A filter that a wider one has replaced is
+never stored again, because the restart of an old worker must not undo a deployment.
 
 A group also stores whether it is ordered. It becomes ordered only while no member is at work, and stays so
 until its filter is reset.
@@ -93,9 +93,10 @@ class FilterDecision(NamedTuple):
     """What a member does about the stored definition."""
 
     action: Literal["work", "wait", "conflict", "order_conflict", "superseded"]
-    """`superseded`: it waits, and no member with the stored filter is left."""
+    """With `superseded`, the member waits because its filter was replaced by a wider one, although no other
+    member is at work."""
     definition: Definition | None = None
-    """What it must store before it works."""
+    """The new definition that the member must store before it works, if any."""
 
 
 Activity = Literal["busy", "vacant", "unknown"]
@@ -111,7 +112,8 @@ def decide_filter(
     is_waiting: bool,
     is_ordered: bool,
 ) -> FilterDecision:
-    """`is_waiting`: the member has met a wider filter, whose members may still be at work."""
+    """Decide whether a member with the `wanted` filter and order may work. `is_waiting` says that it is
+    already waiting because of a wider filter, whose members may still be at work after a reset."""
     changes_order = stored.filter is not None and stored.ordered != is_ordered
     if changes_order and (stored.ordered or others == "busy"):
         return FilterDecision("order_conflict")

@@ -3,6 +3,10 @@
 A group's own stream records that the group exists, its filter, and whether it is paused. The group also has
 a stream of parked (dead-lettered) events in each partition, so that one atomic append can park an event and
 move the group's mark past it.
+
+A member *claims* a partition by raising the generation of the group's marks there, which fences the
+previous holder. A *link* is a record in a parked stream. An operator can *discard* a parked event, or
+*skip* ahead. A read model also keeps its position in a *table* of the application's database.
 """
 
 from __future__ import annotations
@@ -20,7 +24,8 @@ NAME_BYTES_MAX = 64
 ATTEMPTS_BASE = 1024
 """The attempts mark holds the position times this number, plus the number of attempts."""
 DISCARDS_BASE = 1 << 49
-"""A claim starts the parking mark below half of this. A discard moves it above, in the same generation."""
+"""A parking mark above this value shows that an event was discarded. A claim starts that mark below half of
+it."""
 _MARKS = "group/"
 """What the names of groups' marks begin with."""
 
@@ -29,10 +34,11 @@ CREATED, PAUSED, RESUMED, DELETED = "GroupCreated", "GroupPaused", "GroupResumed
 PARKED, REPLAYED, REPLAY_ASKED, REPLAY_BEGUN = "EventParked", "EventReplayed", "ReplayAsked", "ReplayBegun"
 """Event types in a group's parked streams, which can also contain `DELETED`. A replay that began and never
 ended may have crashed its process, so it restarts only on request. A `REPLAYED` with the key `discarded` or
-`reset` takes an event off the list without a replay: a new type would reach the handlers of release 0.4."""
+`reset` unparks an event without a replay. That has no type of its own, because release 0.4 passes unknown
+types to handlers."""
 FAILED = "MemberFailed"
-"""The type of the events in a group's streams of failures and of retries. Members of earlier releases would
-pass a new type to their handlers."""
+"""The type of the events in a group's streams of failures and of retries. They share it, because earlier
+releases pass unknown types to handlers."""
 
 
 _TYPES = frozenset(
@@ -98,9 +104,8 @@ def owner_of_mark(mark: str) -> str:
 
 
 def sets_position(marks: Sequence[Mark]) -> bool:
-    """Whether these marks are a claim, reset, skip or deletion of a group. In between, a position only
-    advances. Scavenging keeps these moves, so a restore to any time finds a position that is not too
-    far."""
+    """Whether an append with these marks is a claim, reset, skip or deletion of a group. Only those can
+    move a position back, so scavenging keeps them for restores (rule 115)."""
     if len(marks) < 2:
         return False
     group, names = owner_of_mark(marks[0].name), {mark.name for mark in marks}
@@ -128,13 +133,14 @@ def table_mark(name: str) -> str:
 
 
 def committed_mark(name: str) -> str:
-    """The name of the mark that stores the position of the group's table, in a store that can move. The
-    group's own mark is further if the last events had no effect."""
+    """The name of the mark that mirrors the position in the group's table, for `allsource move`. The
+    group's own mark can be further, if the last events did not change the table."""
     return f"{_MARKS}{name}/committed"
 
 
 def own_table_mark(name: str) -> str:
-    """The name of the mark that a claim sets if a move could not convert its table."""
+    """The name of the mark that says that the group has a custom class of table, whose positions `allsource
+    move` cannot convert."""
     return f"{_MARKS}{name}/own-table"
 
 
@@ -160,8 +166,8 @@ def is_in_scope(stream: str, scope: int) -> bool:
 
 
 def cut_mark(name: str, partition: int, history: int) -> str:
-    """The name of the mark in partition 0 that stores an ordered group's position in a partition. A restore
-    starts another history, in which that position may not exist."""
+    """The name of the mark in partition 0 that stores an ordered group's position in `partition`. The name
+    includes the history, because the position may not exist after a restore."""
     return f"{_MARKS}{name}/cut/{partition}/{history}"
 
 
@@ -209,8 +215,8 @@ def claim_mark(name: str) -> str:
 
 
 def discarding(name: str, position: int, generation: int) -> Mark:
-    """The move of the parking mark that goes with a discard. It rejects the holder's next link, so the
-    holder learns of the discard first. The step leaves room for the links that it writes meanwhile."""
+    """The move of the parking mark that accompanies a discard. The holder's next link is then rejected, so
+    the holder notices the discard. The jump is large enough to pass any links that it writes meanwhile."""
     return Mark(parking_mark(name), max(position, DISCARDS_BASE) + (1 << 24), generation)
 
 

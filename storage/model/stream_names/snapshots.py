@@ -1,8 +1,8 @@
 """The names of the streams that hold snapshots.
 
-A snapshot stream has no `{tag}`, whose numbers it would use up. Its usual name begins with `snapshots-`,
-apart from the application's streams. A user whose grants cover only a prefix cannot use that name, and uses
-a *scoped* name, which begins like the stream itself.
+A snapshot stream has no `{tag}`, because snapshots would otherwise take up tag numbers. Its usual name
+begins with `snapshots-`, apart from the application's streams. A user whose grants cover only a prefix
+cannot use that name, and uses a *scoped* name, which begins like the stream itself.
 
 Each *kind* of state has its own snapshot stream, so that two programs never replace each other's snapshots.
 The names of one stream's snapshot streams share a prefix, so that an erasure can list them all.
@@ -53,7 +53,8 @@ def scoped_snapshot_stream(kind: str, stream: str) -> str:
 
 
 def is_snapshot_stream(stream: str) -> bool:
-    """Whether any release gives this name to a snapshot stream. A deleted event has no type."""
+    """Whether any release gives this name to a snapshot stream. Only the name is used, because deleted
+    events have no type to check."""
     return _NAME.fullmatch(stream) is not None
 
 

@@ -1,17 +1,21 @@
-"""The last step of deciding an append: what it does to timers. Every backend and API uses this code.
+"""The last step of deciding an append: what it does to timers (rules 120 to 125). Every backend uses this
+code.
 
 `decision.decide` decides on the events, marks and expectations, and `with_timers` continues from its
 result:
 
-1. An append with events is a retry if its event ids are known. Its timers are then ignored, because they
-   changed with the original. An append without events is a retry if its streams remember one of its
-   `request_keys`, or all that it imports.
-   Either is a conflict if the records show that the caller would be misled (`_unmade`, `_moved_back`).
-2. Its cancellations apply, unless a timer has fired. Then its new timers apply, unless a limit is exceeded.
-   Those of its `repeated_timers` that were already set are left as they are, and so are the changes that
-   its `cause` shows to be repetitions (`timer_causes`).
+1. Recognize a retry, which normally changes no timer. An append with events is a retry if its event ids are
+   known. One without events is a retry if its first stream remembers the request's digest, its *key*.
+2. Reject a retry whose success would mislead the caller: the original did not make these changes, or a
+   timer was moved since.
+3. Apply the cancellations, unless a timer has fired, and then the new timers, unless a limit is exceeded.
 
-A deletion and a firing change timers too (`timer_records`).
+The request of a group's handler has a `cause`: the events being handled. The changes that an earlier
+delivery has made are skipped (rule 124). Deletions and firings also change timers, and have their own
+functions below.
+
+The generators yield after each stream, so that the caller can do other work. `StepEnds` asks the caller to
+decide again later, with what `TimerScan` has cached.
 """
 
 from __future__ import annotations
@@ -56,7 +60,8 @@ TIMER_MOVED = "timer_moved"
 """The `reason` of a conflict that repeats an append whose timer was then moved with the same event."""
 
 NOTHING_OWED = "the timers need no change"
-"""The message of `NotFound` for a request whose cause `is_stored`."""
+"""The message of `NotFound` if a handler repeats the changes of a stored append, and none is left to
+make."""
 
 _FIRED_AT_ONCE = 256
 _DIGESTS_MAX = 8192
@@ -88,7 +93,8 @@ def drafting(
     bytes_max: int,
     scan: TimerScan | None,
 ) -> Pausing[Decision | Draft]:
-    """Most of the work of `with_timers`. `dated` completes it, with the same log and possibly later."""
+    """The slow part of `with_timers`, which can pause. Pass its result to `dated`, with the time by then,
+    before the log changes."""
     if (command := deletion_in(request)) is not None:
         return _deleting(request, command, decision, log)
     if request.firing is not None:
@@ -156,18 +162,21 @@ class _Changes:
         if keys and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
             return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
         if isinstance(decision, DuplicateIds):
-            return DuplicateIds(decision.place, (yield from self._unmade(decision.place)))
+            return DuplicateIds(decision.place, (yield from self._conflict_if_unmade(decision.place)))
         if type(decision) is not NewAppend:
             return decision
-        return (yield from self._changing(self._asked(), decision, keys))
+        return (yield from self._draft(self._asked_by_stream(), decision, keys))
 
-    def _asked(self, *, is_known: bool = False, by_data: bool = False) -> dict[str, Asked]:
+    def _asked_by_stream(self, *, is_known: bool = False, by_data: bool = False) -> dict[str, Asked]:
+        """The requested changes of each stream. With `is_known`, the request is remembered. With `by_data`,
+        comparisons ignore metadata and labels."""
         request = self.request._replace(compares_data=True) if by_data else self.request
         return self.scan.once(f"asked {is_known} {by_data}", lambda: asked_in(request, is_known=is_known))
 
     def _overlap(self, is_repeated: bool) -> Pausing[ExpectationFailed | None]:
-        """The rejection of a batch's append, if its events must be handled singly."""
-        log, every = self.log, self._asked()
+        """The rejection of a handler's batch whose changes may be partly repeated and partly new. The
+        handler then gets the events singly."""
+        log, every = self.log, self._asked_by_stream()
 
         def examine(stream: str) -> ExpectationFailed | None:
             timers, place = newest(log, stream)
@@ -178,7 +187,9 @@ class _Changes:
         return next(filter(None, found.values()), None)
 
     def _repetition(self, keys: tuple[bytes, ...]) -> Pausing[Decision | Draft | None]:
-        """The decision for a request without events, if it repeats an earlier one."""
+        """The decision for a request without events that repeats an earlier one; None if it is new. A
+        handler's repetition can still have an effect, such as setting a timer again that the redelivery has
+        cancelled."""
         request, log = self.request, self.log
         if (place := _place_of_import(request, log)) is not None:
             return DuplicateIds(place)
@@ -189,8 +200,9 @@ class _Changes:
         if not (original or is_stored):
             return None
         later = 0 if is_stored else later
-        every = self._asked(is_known=True, by_data=bool(original) and original != keys[0])
+        every = self._asked_by_stream(is_known=True, by_data=bool(original) and original != keys[0])
 
+        # Returns whether the repetition has an effect, and the name of a timer that was moved since.
         def examine(stream: str) -> tuple[bool, str]:
             asked = every[stream]
             # Even without a timer, a stored cancellation shows how far a failed batch has got.
@@ -202,15 +214,17 @@ class _Changes:
 
         found = yield from self.scan.examine("repetition", every, log, examine)
         if behind := {stream: every[stream] for stream, (is_behind, _) in found.items() if is_behind}:
-            return (yield from self._changing(behind, NewAppend(Append(()), ()), ()))
+            return (yield from self._draft(behind, NewAppend(Append(()), ()), ()))
         for stream, (_, moved) in found.items():
             if moved:
                 return ExpectationFailed(_moved_back(stream, moved), log.timers(stream)[1].index)
         return ExpectationFailed(NotFound(NOTHING_OWED), place.index) if is_stored else DuplicateIds(place)
 
-    def _changing(
+    def _draft(
         self, every: dict[str, Asked], decision: NewAppend, keys: tuple[bytes, ...]
     ) -> Pausing[Decision | Draft]:
+        """Apply the changes to each stream's newest record. The first stream also remembers the request's
+        `keys`."""
         log = self.log
         changes: list[tuple[Change, Undated]] = []
         newest_index = size = 0
@@ -239,8 +253,11 @@ class _Changes:
     def _streams_to_change(
         self, every: dict[str, Asked], *, remembers: bool
     ) -> Pausing[list[tuple[str, bool]]]:
-        """The streams, each with whether its record is optional. The first one `remembers` the request.
-        A handler's cancellation that finds no timer only leaves a row, as long as the append has room."""
+        """The streams that get a record, each with whether the record may be left out for lack of room.
+
+        With `remembers`, the first stream always gets one. A stream is *idle* if the request only cancels
+        timers that it lacks. Its record is optional, and only notes a handler's cancellation for rule 124.
+        """
         log = self.log
 
         def size_if_idle(stream: str) -> int | None:
@@ -251,14 +268,16 @@ class _Changes:
         sizes = yield from self.scan.examine("idle", list(every)[remembers:], log, size_if_idle)
         needed = first + [stream for stream, size in sizes.items() if size is None]
         idle = sorted([(size, stream) for stream, size in sizes.items() if size is not None])
-        cause = self.request.cause  # the id of a single event's output identifies its cancellation
+        # That note is unnecessary if a single event's handler appends events, whose ids identify a
+        # repetition.
+        cause = self.request.cause
         leaves_rows = cause is not None and (cause.is_batch or not self.request.parts)
         return [(name, False) for name in needed] + [(name, True) for _, name in idle if leaves_rows]
 
-    def _unmade(self, original: Place) -> Pausing[EventIdConflict | None]:
+    def _conflict_if_unmade(self, original: Place) -> Pausing[EventIdConflict | None]:
         """The conflict of a request whose events are stored at `original`, if that append lacked some of
         its changes, and no later one has overridden them."""
-        log, every = self.log, self._asked()
+        log, every = self.log, self._asked_by_stream()
 
         def names_in(stream: str) -> list[str]:
             asked = every[stream]
@@ -291,7 +310,7 @@ def _moved_back(stream: str, name: str) -> EventIdConflict:
 
 
 def _place_of_import(request: AppendRequest, log: DecisionLog) -> Place | None:
-    """The place of the stream's record, if the request imports only what that remembers."""
+    """If the request repeats an import, the place of the stream's timer record; otherwise None."""
     if request.fired_timers is None or request.marks or len(asked := asked_in(request)) > 1:
         return None
     stream = request.fired_timers.stream
@@ -313,6 +332,8 @@ def _decision(outcome: NewAppend | Rejected, index: int) -> Decision:
 
 
 def _deleting(request: AppendRequest, command: Deletion, decision: Decision, log: DecisionLog) -> Decision:
+    """Add to a deletion the timers that it cancels (rule 125). A stream that has only timers can be deleted
+    too."""
     if not (command.cancels_timers or command.timer_labels):
         return decision
     before, place = newest(log, command.stream)
@@ -329,6 +350,8 @@ def _deleting(request: AppendRequest, command: Deletion, decision: Decision, log
 
 
 def _firing(request: AppendRequest, firing: Firing, new: NewAppend, log: DecisionLog) -> Decision:
+    """Add to a firing the record without its timers (rule 122). A firing without events only advances the
+    queue's start."""
     if not request.parts:
         return _decision(timer_records.queue_from(firing.queue_from_us, log), 0)
     before, place = newest(log, request.parts[0].stream)
@@ -339,8 +362,9 @@ def _firing(request: AppendRequest, firing: Firing, new: NewAppend, log: Decisio
 
 
 def _already_stored(request: AppendRequest, duplicate: DuplicateIds, log: DecisionLog) -> Decision:
-    """A pending timer whose event is stored counts as fired, or it would block its stream's timers forever.
-    A caller can append the event of a listed timer, and a restored log can lack the record of a firing."""
+    """The decision for a firing whose event is already stored. The timer then counts as fired, or it would
+    block its stream's timers forever. This happens if a caller appends a listed timer's event, or a
+    restored log lacks the firing's record."""
     before, place = newest(log, request.parts[0].stream)
     ids = [unpack_chunks(part.chunks)[0][0] for part in request.parts]
     after = timer_records.fired(before, {each for each in ids if log.place_of_append(each) is not None})

@@ -1,4 +1,9 @@
-"""What an append asks of the timers of one stream, and what that does to the stream's record."""
+"""Applies an append's changes of timers to one stream's timer record, except those that were already made.
+
+A change can have been made by the original of a retry, by an earlier import (rule 139), or by a group's
+handler in an earlier delivery (rule 124). The record recognizes requests and timers by short digests,
+called *keys*.
+"""
 
 from __future__ import annotations
 
@@ -34,32 +39,40 @@ class Asked:
     """What a request asks for in one stream. The timers are listed by name."""
 
     cause: Cause | None
+    """The events that a handler was called with; None if no handler sends the request."""
     has_events: bool
-    """A request with events has `repeated` timers only if some of its original events were stored."""
+    """Whether the request appends events too."""
     is_known: bool
     """Whether the stream remembers the whole request."""
     cancelled: list[str] = field(default_factory=list)
     new: dict[str, SetTimer] = field(default_factory=dict)
     repeated: dict[str, SetTimer] = field(default_factory=dict)
+    """The `new` timers that an earlier delivery may have set. A request with events has some only if part
+    of its events were already stored."""
     imported: FiredTimers | None = None
+    """For an import, the source and what it remembers of past timers."""
     compares_data: bool = False
+    """Whether a retry may differ in metadata and labels."""
 
     def is_idle(self, stream: str, log: TimerLog) -> bool:
         """Whether it surely changes nothing, so that the stream's record need not be decoded."""
         return not (self.new or self.imported or log.may_have_timers(stream, self.cancelled))
 
     def import_keys(self) -> dict[str, bytes]:
-        """The digests of what an import stores: its timers by name, or else the state of the ended ones."""
+        """By name, the keys of the imported timers. An import of past timers alone has one key, under the
+        empty name."""
         keys = {name: timer_imports.import_key(timer) for name, timer in self.new.items()}
         return keys or {"": key_of(self.imported)}
 
     def applied(self, timers: StreamTimers) -> timer_records.Undated | Rejected:
-        made = {*self.new, *self.cancelled} if self.is_known else set()
+        """The stream's timers after the request, with delays not yet converted to times, or the
+        rejection."""
+        already_made = {*self.new, *self.cancelled} if self.is_known else set()
         if self.imported is not None:
             keys = self.import_keys()
-            made = {name for name in self.new if keys[name] in timers.imported}
-            made |= timer_imports.already_pending(timers, self.new.values())
-            unknown = [timer for name, timer in self.new.items() if name not in made]
+            already_made = {name for name in self.new if keys[name] in timers.imported}
+            already_made |= timer_imports.already_pending(timers, self.new.values())
+            unknown = [timer for name, timer in self.new.items() if name not in already_made]
             if (error := timer_imports.rejection(timers, unknown, self.imported)) is not None:
                 return error
             timers = timer_imports.remembering_import(timers, keys.values())
@@ -67,15 +80,17 @@ class Asked:
             if not self.new:
                 timers = timer_imports.with_imported(timers, self.imported)
         if self.repeated:
-            made |= timer_records.was_set(timers, self.repeated.values(), is_repetition=self.has_events)
+            already_made |= timer_records.was_set(
+                timers, self.repeated.values(), is_repetition=self.has_events
+            )
         # The stream lacks the keys of the appends that preceded an import, or that were scavenged.
         lacks_keys = timers.imported or timers.salvaged or timer_records.may_have_forgotten(timers)
         if self.cause is not None and lacks_keys and not self.has_events:
-            made |= timer_records.was_set(timers, self.new.values(), is_repetition=False)
-        cancelled = [name for name in self.cancelled if name not in made]
-        new = [timer for name, timer in self.new.items() if name not in made]
+            already_made |= timer_records.was_set(timers, self.new.values(), is_repetition=False)
+        cancelled = [name for name in self.cancelled if name not in already_made]
+        new = [timer for name, timer in self.new.items() if name not in already_made]
         if self.cause is not None:
-            if isinstance(plan := self._plan(self.cause, timers, made), Rejected):
+            if isinstance(plan := self._plan(self.cause, timers, already_made), Rejected):
                 return plan
             cancelled, new = plan.cancelled, plan.new
             timers = replace(timers, causes=timer_causes.with_rows(timers.causes, plan.rows))
@@ -84,21 +99,23 @@ class Asked:
             return after
         return timer_records.with_set(after, new, are_exported=bool(self.imported and self.imported.source))
 
-    def _plan(self, cause: Cause, timers: StreamTimers, made: set[str]) -> Plan | Rejected:
+    def _plan(self, cause: Cause, timers: StreamTimers, already_made: set[str]) -> Plan | Rejected:
+        """Decide each change of a handler by its cause."""
         plan = Plan(timers, cause, self.new.values(), has_events=self.has_events)
         cancelled = dict.fromkeys(self.cancelled)
         for name, timer in self.new.items():
-            if name in made:
+            if name in already_made:
                 plan.repeat(timer)
             elif not plan.set(timer, cancels=name in cancelled):
                 return _overlap(timers.stream, name)
         for name in cancelled:
-            if name not in self.new and not plan.cancel(name, is_known=name in made):
+            if name not in self.new and not plan.cancel(name, is_known=name in already_made):
                 return _overlap(timers.stream, name)
         return plan
 
     def is_behind(self, timers: StreamTimers) -> bool:
-        """Whether a request that `is_known` still changes a timer or a row, because of its cause."""
+        """Whether a handler's remembered request must still change the record, as when the redelivery has
+        cancelled its timer."""
         if self.cause is None:
             return False
         plan = Plan(timers, self.cause, self.new.values(), has_events=False)
@@ -106,8 +123,8 @@ class Asked:
         return any(map(plan.repeat, self.new.values())) or any(map(plan.is_behind, names))
 
     def overlap(self, timers: StreamTimers, *, is_repeated: bool) -> Rejected | None:
-        """The error for a batch that must be divided. `is_repeated`: some of its outputs are stored. That
-        says nothing of its changes, because they can belong to other events."""
+        """The error for a batch whose changes may be partly repeated and partly new, or None. With
+        `is_repeated`, some events of its append are stored, but its changes may belong to the others."""
         assert self.cause is not None
         plan = Plan(timers, self.cause, (), has_events=False)
         new = self.new.values() if is_repeated else ()
@@ -119,13 +136,15 @@ class Asked:
         return None
 
     def _compared_with(self, pending: StoredTimer) -> SetTimer:
-        """The new timer of this name. It takes from the pending one whatever a retry need not repeat."""
+        """The requested timer to compare with a pending one. With `compares_data`, it gets the pending
+        one's metadata and labels."""
         timer = self.new[pending.name]
         return _with_metadata(timer, pending.event[3], pending.labels) if self.compares_data else timer
 
     def moved_back(self, timers: StreamTimers, later: int, digests_max: int) -> str:
-        """The name of a timer that has been moved with the same event since this request, if any. The
-        stream remembers `later` requests after it. This computes about `digests_max` digests at most."""
+        """For a remembered request, the name of a timer that was since set again with the same event, but
+        another time or other labels; empty if there is none. `later` counts the requests since then, and
+        `digests_max` bounds the work."""
         pending = {timer.name: timer for timer in timers.pending}
         for name in self.new:
             if name not in pending or digests_max < 0:
@@ -141,7 +160,8 @@ class Asked:
         return ""
 
     def unmade(self, timers: StreamTimers, original: Place) -> Iterator[str]:
-        """The names that the append at `original` did not change like this, nor any later one."""
+        """For a retry of the append at `original`: the names whose requested change that append did not
+        make, and no later append has overridden."""
         fired = set(timers.fired)
         pending = {timer.name: timer for timer in timers.pending}
         for name in {*self.cancelled, *self.new}:
@@ -176,8 +196,11 @@ def request_keys(request: AppendRequest) -> tuple[bytes, ...]:
 
 
 def request_key(request: AppendRequest) -> bytes:
-    """A caller repeats an append with the same events, here those of its timers. One that has none is
-    repeated by the client library, or by a handler for the same cause."""
+    """The digest that identifies a request without events.
+
+    If it sets timers, the ids of their events make it unique. If it only cancels, a handler's cause does,
+    or else the random ids that the client library gives to cancellations.
+    """
     cancelled: list[object] = [each[:2] if request.timers else each for each in request.cancelled_timers]
     if (cause := request.cause) is not None and not request.timers:
         cancelled = [
@@ -201,7 +224,8 @@ def _with_metadata(timer: SetTimer, metadata: bytes, labels: tuple[str, ...]) ->
 
 
 def _overlap(stream: str, name: str) -> InvalidRequest:
-    """It is not an `EventIdConflict`, which a handler may take to mean that the event is handled."""
+    """The error that makes a group deliver a batch's events singly. It is not an `EventIdConflict`, which a
+    handler may take for success."""
     return InvalidRequest(
         f"another batch may have changed timer {name!r} of stream {stream!r}. Let this error leave the"
         " handler, which then gets the events one at a time",
@@ -223,7 +247,7 @@ def _differs(timer: SetTimer, pending: StoredTimer, row: HistoryRow) -> bool:
 
 
 def asked_in(request: AppendRequest, *, is_known: bool = False) -> dict[str, Asked]:
-    """By stream, in the order of `timed_streams`."""
+    """Split a request's changes of timers by stream."""
     asked = {
         stream: Asked(request.cause, bool(request.parts), is_known, compares_data=request.compares_data)
         for stream in request.timer_streams()

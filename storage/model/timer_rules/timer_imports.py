@@ -1,12 +1,20 @@
-"""What an import does to the timers of a stream (rule 139).
+"""What an import does to the timer record of a stream (rule 139).
 
-An import first stores what the source remembers (`FiredTimers`), and then sets a *copy* of each pending
-timer. The record pairs the copies with their originals, so that a later export ends them.
+An import first merges the source's past timers into the record (`with_imported`). It then sets a *copy* of
+each pending timer, unless `rejection` finds that the *original* has ended. A later export ends the copies
+whose originals have ended.
 
-A timer and its copies have one fingerprint, and an export has those of the timers that have ended. So a
-timer that has ended in one cluster ends in each that imports from it, and no other export brings it back.
-A stream keeps only its last fingerprints, though. It therefore also has the latest `Edition` from each
-source: the timers of an earlier one have ended, or the later export has them too.
+Throughout, `timers` is the record here, and `imported` comes from the source. Both use these terms:
+
+    key           a short digest, usually of a timer's name; `imported.keys` are the fired names
+    setting       the keys of a timer's name, event id and due time; `imported.ended` has each name's last
+    fingerprint   a digest that a timer shares with all its copies; `retired` has those of ended timers
+    edition       the version of the source's record in an export
+    omitted       the pending timers that an export's filter has left out
+    cleared       the source's revision at the last deletion of all its timers
+
+A stream keeps only its last fingerprints, so it also remembers the latest edition from each source. An
+older edition can change only the timers that the latest has omitted.
 """
 
 from __future__ import annotations
@@ -69,12 +77,13 @@ _COPY = struct.Struct(f">16s{KEY_BYTES}sQ")
 def rejection(
     timers: StreamTimers, new: Collection[SetTimer], imported: FiredTimers
 ) -> InvalidRequest | None:
-    """The error for timers that no import has set, if the stream knows or may know their later state."""
+    """The error if these new copies must not be set: an original has ended or may have, or two timers would
+    share an event id."""
     stream = timers.stream
     names = was_set(timers, new, is_repetition=False)  # an export has identified these copies as ended
     retired = set(digests_in(timers.retired))
     names.update(timer.name for timer in new if _fingerprint(timer) in retired)
-    if (omitted := _omitted_later(timers, imported)) is not None:
+    if (omitted := _omitted_by_later_edition(timers, imported)) is not None:
         names.update(
             timer.name for timer in new if omitted.get(key_of(timer.name)) != history_row_of(timer).id_key
         )
@@ -106,14 +115,14 @@ def _copy_id(timers: StreamTimers, timer: SetTimer) -> bytes:
 
 def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
     """The timers after an import of what the source remembers."""
-    if (omitted := _omitted_later(timers, imported)) is not None:
+    if (omitted := _omitted_by_later_edition(timers, imported)) is not None:
         ended = tuple(setting for setting in imported.ended if setting[:KEY_BYTES] in omitted)
         return _merged(timers, FiredTimers(imported.stream, (), (), 0, ended, b"")) if ended else timers
     if imported.source and imported.edition:
         others = [each for each in timers.editions if each.source != imported.source]
         editions = (*others, Imported(imported.source, imported.edition, imported.omitted))
         timers = replace(timers, editions=editions[-_SOURCES_MAX:])
-    return _retiring(_merged(timers, imported), imported)
+    return _without_retired(_merged(timers, imported), imported)
 
 
 def already_pending(timers: StreamTimers, new: Iterable[SetTimer]) -> set[str]:
@@ -131,8 +140,8 @@ def _fingerprint(timer: SetTimer) -> bytes:
     return fingerprint_of(timer.name, timer.due_us, unpack_chunks(timer.chunks)[0][0])
 
 
-def _retiring(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
-    """The timers without those whose fingerprints the source has retired."""
+def _without_retired(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
+    """End the pending timers whose fingerprints the source has retired, and remember those fingerprints."""
     retired, fired = dict.fromkeys(digests_in(imported.retired)), set(imported.keys)
     names = {
         name for name, due, event, _ in timers.pending if fingerprint_of(name, due, event[0]) in retired
@@ -142,8 +151,9 @@ def _retiring(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
     return replace(with_ended(timers, names), retired=b"".join(newest))
 
 
-def _omitted_later(timers: StreamTimers, imported: FiredTimers) -> dict[bytes, bytes] | None:
-    """None unless a later edition was imported. Otherwise its `omitted` timers, by name."""
+def _omitted_by_later_edition(timers: StreamTimers, imported: FiredTimers) -> dict[bytes, bytes] | None:
+    """If a later edition than this one was imported, its omitted timers: the key of each id by that of its
+    name. Otherwise None."""
     for each in timers.editions:
         if imported.edition and each.source == imported.source and imported.edition < each.edition:
             return _pairs_in(each.omitted)
@@ -151,32 +161,50 @@ def _omitted_later(timers: StreamTimers, imported: FiredTimers) -> dict[bytes, b
 
 
 def _merged(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
-    """The timers with those that have ended elsewhere. Only what no earlier import has brought overrides a
-    change that was made here. A pending timer stays, unless it is the copy of one that has ended."""
+    """Merge the source's history into the record. A change that was made here is overridden only by what is
+    new since the last import. A pending timer stays, unless its original has ended."""
+    # 1. End the copies whose originals were deleted, have fired or were cancelled.
     timers = _without_deleted_copies(timers, imported)
-    sources, originals = _rows_to_import(timers, imported)
-    over = {*imported.keys, *imported.cancelled}
-    here = {row.name_key: row for row in rows_in(timers.history)}
-    copies = {key for key in sources if key in over and key in here and is_copy(timers, here[key])}
-    names = {key_of(timer.name): timer.name for timer in timers.pending}
-    old = _inherited_copies(timers, sources) & over
-    timers = with_ended(timers, {names.pop(key) for key in (copies | old) & names.keys()})
-    for key in copies:  # the row keeps the copy's identity, which an export of this stream has passed on
-        if sources[key].has_fired or not here[key].has_fired:
-            sources[key] = row_in(timers.history, key)._replace(has_fired=sources[key].has_fired)
-    rows = [row for key, row in sources.items() if key not in names]
-    # A name without a row in the import changes only if nothing has happened to it here.
+    source_rows, originals = _rows_to_import(timers, imported)
+    ended_keys = {*imported.keys, *imported.cancelled}
+    local_rows = {row.name_key: row for row in rows_in(timers.history)}
+    copies = {
+        key
+        for key in source_rows
+        if key in ended_keys and key in local_rows and is_copy(timers, local_rows[key])
+    }
+    pending_names = {key_of(timer.name): timer.name for timer in timers.pending}
+    inherited = _inherited_copies(timers, source_rows) & ended_keys
+    timers = with_ended(
+        timers, {pending_names.pop(key) for key in (copies | inherited) & pending_names.keys()}
+    )
+    # 2. Take the source's rows, except for pending names. An ended copy keeps its own row, because an
+    # export from here may already have listed it.
+    for key in copies:
+        if source_rows[key].has_fired or not local_rows[key].has_fired:
+            source_rows[key] = row_in(timers.history, key)._replace(has_fired=source_rows[key].has_fired)
+    rows = [row for key, row in source_rows.items() if key not in pending_names]
+    # 3. Update the fired names. One without a row in the import changes only if it is unchanged here.
     listed = {keys[:KEY_BYTES] for keys in imported.ended}
-    kept = {*names, *(key for key, row in here.items() if row.set_at != NOWHERE or not row.id_key)}
-    cleared = _no_longer_fired(timers, imported) & here.keys()
-    own = kept - {key for key in cleared if is_copy(timers, here[key])}
-    forgotten = {*imported.former_keys, *cleared} - listed - own
+    changed_here = {
+        *pending_names,
+        *(key for key, row in local_rows.items() if row.set_at != NOWHERE or not row.id_key),
+    }
+    cleared = _no_longer_fired(timers, imported) & local_rows.keys()
+    protected = changed_here - {key for key in cleared if is_copy(timers, local_rows[key])}
+    forgotten = {*imported.former_keys, *cleared} - listed - protected
     fired = dict.fromkeys(key for key in timers.fired if key not in forgotten)
     for row in rows:
         fired.pop(row.name_key, None)
-    has_fired = {row.name_key for row in rows if row.has_fired} | (set(imported.keys) - listed - kept)
+    has_fired = {row.name_key for row in rows if row.has_fired} | (
+        set(imported.keys) - listed - changed_here
+    )
     fired |= dict.fromkeys(key for key in imported.keys if key in has_fired)
-    rows += [here[key]._replace(ended_at=HERE, has_fired=False) for key in sorted(forgotten & here.keys())]
+    rows += [
+        local_rows[key]._replace(ended_at=HERE, has_fired=False)
+        for key in sorted(forgotten & local_rows.keys())
+    ]
+    # 4. Store the rows. The source's other timers are remembered by their digests.
     timers = with_history_rows(timers, rows, TIMERS_MAX)
     remembered = set(settings_in(timers.history))
     displaced = [digest_of_setting(keys) for keys in imported.ended if keys not in remembered]
@@ -186,8 +214,8 @@ def _merged(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
 
 
 def with_copies(timers: StreamTimers, new: Iterable[SetTimer], imported: FiredTimers) -> StreamTimers:
-    """The timers with the origin of those that an import is about to set. Without an edition, it is unknown
-    which deletions precede them."""
+    """Record the source and the `cleared` of the copies that are about to be set, so that a later deletion
+    in the source ends them. An export without an edition lacks that information."""
     if not (imported.source and imported.edition):
         return timers
     pending = {timer.event[0] for timer in timers.pending}
@@ -197,8 +225,7 @@ def with_copies(timers: StreamTimers, new: Iterable[SetTimer], imported: FiredTi
 
 
 def _without_deleted_copies(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
-    """The timers without the copies of those that a deletion has removed in the source. The source keeps no
-    names of them, and the history here may not have them all."""
+    """End the copies that were imported before the source last deleted all timers of the stream."""
     ids = {
         own_id
         for own_id, source, cleared in _COPY.iter_unpack(timers.copies)
@@ -211,8 +238,8 @@ def _without_deleted_copies(timers: StreamTimers, imported: FiredTimers) -> Stre
 
 
 def _inherited_copies(timers: StreamTimers, sources: dict[bytes, HistoryRow]) -> set[bytes]:
-    """The names whose pending timer release 0.4 has set, with the due time of the source's. That release
-    has not recorded what it imported, and itself takes such a timer for the copy."""
+    """The keys of the pending timers that release 0.4 has probably imported. It did not record its imports,
+    so an equal name and due time suffice."""
     pending = {timer.event[0] for timer in timers.pending} if timers.inherited else set()
     return {
         key
@@ -231,13 +258,15 @@ def _no_longer_fired(timers: StreamTimers, imported: FiredTimers) -> set[bytes]:
 
 
 def _pairs_in(joined: bytes) -> dict[bytes, bytes]:
+    """Read joined keys as a dictionary: key, value, key, value."""
     digests = digests_in(joined)
     return dict(zip(digests[::2], digests[1::2], strict=False))
 
 
 def _rows_to_import(timers: StreamTimers, imported: FiredTimers) -> tuple[dict[bytes, HistoryRow], bytes]:
-    """By name, the imported timers that are new to the stream or have ended since an earlier import, and
-    the new `StreamTimers.originals`."""
+    """The history rows to import, by name key: the timers that are new here, or have ended since the last
+    import. Also returns the updated `originals`, which map each name to the digest of its timer in the
+    source."""
     originals = _pairs_in(timers.originals)
     earlier, fired, cancelled = (
         set(digests_in(imported.earlier)),

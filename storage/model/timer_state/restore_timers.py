@@ -1,11 +1,11 @@
-"""What a restore to an earlier point does about timer records that scavenging has removed (rule 131).
+"""Reconstructs the timers at a restore point, if scavenging has removed their records (rule 131).
 
-The last record of a stream before the point may be missing from a backup, because a later one superseded
-it. That leaves a gap in the stream's revisions. The history in the first record after the point then tells
-which timers had been set, had fired and were cancelled at the point, and the restore appends a record with
-that state. A history has only the newest timer of each name, so some timers remain *doubtful*.
+A stream's timer records have consecutive *revisions*. If a revision is missing just before the first record
+after the point, the state at the point may be lost. That later record's history says where each name was
+last set and ended. The restore combines it with the last surviving record before the point, and appends the
+result. A timer is *doubtful* if it is restored as pending, but may have been cancelled by then.
 
-A restore must also not bring back a timer whose data was erased after the timer had ended (`ErasedTimers`).
+`ErasedTimers` finds the timers that a restore would bring back although their data was erased later.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ class ScavengedTimers:
     there are `gaps`, `read` with the entries up to `end`. Both raise `Corrupt`."""
 
     def __init__(self, end: int, end_us: int, until_us: int) -> None:
-        """`end_us` is the timestamp at `end`. If that is after `until_us`, the entry is a gap that began
-        before it."""
+        """`until_us` is the restore point, and `end_us` the timestamp of the entry at `end`. That entry can
+        be later than the point only if it is a gap of scavenged entries that spans the point."""
         self._end, self._end_us = end, end_us
         self._is_inside_gap = end_us > until_us
         self._certain = end
@@ -45,11 +45,12 @@ class ScavengedTimers:
         self._followed: set[str] = set()
         """The marks that have a record after `end`."""
         self.gaps: dict[str, StreamTimers] = {}
-        """By mark, the first record after `end`, if the one before it is missing."""
+        """By a stream's mark, its first record after `end`, if the previous revision is missing."""
         self._before: dict[str, StreamTimers] = {}
         """For the same marks, the last record up to `end`."""
         self._is_stored: dict[bytes, bool] = {}
-        """By the id of each of their timers' events, whether the log has that event."""
+        """For the timers that are pending in `_before`, by event id: whether the log has the event, so that
+        it has fired."""
 
     @property
     def lacks_records(self) -> bool:
@@ -59,7 +60,7 @@ class ScavengedTimers:
         )
 
     def find(self, entry: Entry) -> None:
-        """Take the next entry of the log."""
+        """The first pass: look for missing revisions in the next entry."""
         if entry.index == self._end and self._is_inside_gap:
             self._certain = entry.first_index - 1
         for name, timers, place in _records_in(entry):
@@ -71,7 +72,7 @@ class ScavengedTimers:
                     self.gaps[name] = timer_records.placed(timers, place)
 
     def read(self, entry: Entry) -> None:
-        """Take the next entry of the restored log."""
+        """The second pass: collect the last surviving records, and the firings of their timers."""
         for name, timers, place in _records_in(entry):
             if name in self.gaps:
                 self._before[name] = timer_records.placed(timers, place)
@@ -89,11 +90,19 @@ class ScavengedTimers:
             yield later.stream, timer_records.restoring(timers, self._end_us), is_doubtful
 
     def _at_end(self, before: StreamTimers, later: StreamTimers) -> tuple[StreamTimers, bool]:
-        rows, earlier = ({row.name_key: row for row in rows_in(each.history)} for each in (later, before))
+        """A stream's timers at the restore point, from the records `before` and `later`, and whether one is
+        doubtful."""
+        later_rows, earlier_rows = (
+            {row.name_key: row for row in rows_in(each.history)} for each in (later, before)
+        )
 
         def is_settled(key: bytes) -> bool:
             """Whether the name has not changed between the restore point and the later record."""
-            last = max(rows[key].set_at, rows[key].ended_at) if key in rows else later.history_after
+            last = (
+                max(later_rows[key].set_at, later_rows[key].ended_at)
+                if key in later_rows
+                else later.history_after
+            )
             return last.index <= self._certain
 
         def set_at(key: bytes, history: dict[bytes, HistoryRow]) -> Place:
@@ -101,7 +110,9 @@ class ScavengedTimers:
 
         def is_outdated(key: bytes) -> bool:
             """Whether `later` has a newer state of the name than `before`, up to the restore point."""
-            was_set_again = set_at(key, earlier) < set_at(key, rows) < Place(self._certain + 1, 0)
+            was_set_again = (
+                set_at(key, earlier_rows) < set_at(key, later_rows) < Place(self._certain + 1, 0)
+            )
             return was_set_again or is_settled(key)
 
         pending = [timer for timer in later.pending if is_settled(key_of(timer.name))]
@@ -114,10 +125,11 @@ class ScavengedTimers:
                 fired.append(key)
                 continue
             pending.append(timer)
-            is_same = NOWHERE != set_at(key, rows) == set_at(key, earlier)
-            has_ended_later = is_same and rows[key].ended_at.index > self._end
+            # It was certainly pending at the point only if it ended afterwards, or is still pending.
+            is_same = NOWHERE != set_at(key, later_rows) == set_at(key, earlier_rows)
+            has_ended_later = is_same and later_rows[key].ended_at.index > self._end
             is_doubtful |= not (has_ended_later or timer.event[0] in later_ids)
-        settled = [row for row in rows.values() if is_settled(row.name_key)]
+        settled = [row for row in later_rows.values() if is_settled(row.name_key)]
         timers = replace(
             timer_records.without_history(before),
             revision=later.revision,
@@ -137,7 +149,8 @@ class ErasedTimers:
     timer barrier. A barrier does not say what was erased, so it covers them all. Raises `Corrupt`."""
 
     def __init__(self, restored: Iterable[Entry], appended: Iterable[NewAppend]) -> None:
-        """`appended` are the records of `ScavengedTimers`."""
+        """`restored` is the log up to the point, and `appended` has the records that `ScavengedTimers`
+        adds."""
         self._pending: dict[str, set[bytes]] = {}
         """By stream, the `_contents` at the restore point."""
         self._revisions: dict[str, int] = {}

@@ -1,23 +1,24 @@
-"""Which changes of a timer a handler has already made, when its events are delivered again (rule 124).
+"""Decides whether a handler's change of a timer is new, or repeats one from an earlier delivery (rule 124).
 
-A timer is recognized by the id of its event. A cancellation has no such id, and a handler that makes only
-the last change of a batch sets other timers when the batch is divided. So the client library sends the
-`Cause` of each change, and a stream's record has a row for each name and consumer with the causes of the
-last changes. A cancellation is skipped if that consumer has made one for the same or later events, or if
-its timer belongs to a later event and has fired. Any other change is made. If it ends a timer that may
-belong to a later event, that timer is *displaced*, and is set again when the handler repeats it.
+Suppose that event 1 cancels a timer, and event 2 sets it again. If event 1 is redelivered, its cancellation
+must not end the new timer. A cancellation has no id, so the client sends the *cause* of each change: the
+events that the handler was called with. A `Stamp` is a cause in a form that can be compared. The stream's
+timer record has a `Row` with the last stamps for each timer name and *consumer*: a group in one partition,
+or an ordered group with batches.
 
-A batch can fail at any event, so its cause may cover changes that it has not made. Its events then arrive
-singly, and each *claims* one of the batch's cancellations. The last claim shows how far the batch got, and
-the row then covers no later event. A parked event repeats a cancellation only if one is left to claim.
+A cancellation is skipped if the consumer has already made one for the same or later events, or if the timer
+belongs to a later event and has fired. Other changes are made. Four cases need more:
 
-A stream forgets its oldest timers and appends. From then on, it also skips a *superseded* change:
-the consumer has changed the name for a later event. If the handler's code was changed before a reset, the
-new code then takes effect only from that event on, unless the group or the timer gets a new name.
-
-A consumer is a group in one partition, or an ordered group with batches. A group that changes between
-these, or whose events are imported into another cluster, is a new consumer. The `Reach` of its other rows
-then shows which cancellations it has made. `timer_stamps` compares the causes of one consumer.
+- **Displaced timers.** A change may end a timer that a later event has set. The row remembers that timer,
+  and it is set again when the handler repeats it.
+- **Claims.** A batch can fail at any event, so its stamp may cover events that it has not handled. Its
+  events then arrive singly, and each that cancels *claims* one of the batch's counted cancellations. The
+  last claim shows how far the batch got. A parked event counts as a repetition only while one is left to
+  claim.
+- **Superseded changes.** Once a stream may have forgotten old timers, it also skips any change of a name
+  that the consumer has changed for a later event. This holds even after a reset with new handler code.
+- **Reaches.** After an import, or a switch to or from ordered batches, the group is a new consumer without
+  rows. The `Reach` of its old rows says up to which event it has made its cancellations.
 """
 
 from __future__ import annotations
@@ -45,10 +46,11 @@ _NO_STATE = bytes(KEY_BYTES + 1)
 _REACH = struct.Struct(f">{GROUP_KEY_BYTES}sH{POINT_BYTES}s")
 
 ALL_PARTITIONS = 0x7FFF
-"""The partition of an ordered group with batches, and of a group after an import into other partitions."""
+"""Stands in for the partition of an ordered group with batches, and of a group after an import into another
+number of partitions."""
 _IMPORTED = 0x8000
-"""Added to the partition in the key of a row that an import or a restore has made, so that it is the own
-row of no consumer."""
+"""A flag in the key of a row that an import or a restore has made. No consumer has such a key, so the row
+acts only as a reach."""
 
 
 class Action(Enum):
@@ -79,9 +81,12 @@ class Current(NamedTuple):
 
 
 class Reach(NamedTuple):
-    """A group has cancelled a name for the event at this point, and has got the earlier events of the
-    partition. `key` is a digest of the group and the name. With a `_superseded_key`, the group has instead
-    changed the name for a later event."""
+    """A group has made its cancellations of one name up to the event at `point`: a packed time, partition
+    and position.
+
+    `key` is a digest of the group and the name. Under a `_superseded_key`, the reach instead says that the
+    group's changes up to `point` are superseded.
+    """
 
     key: bytes
     partition: int
@@ -115,7 +120,8 @@ class Reach(NamedTuple):
 
 
 class Row(NamedTuple):
-    """The last changes that one consumer made to one name."""
+    """The last changes that one consumer made to one name. In the methods, `cause` is the stamp of the
+    requested change, and `current` is the name's newest timer."""
 
     key: bytes
     changed: Stamp = NEVER
@@ -125,7 +131,7 @@ class Row(NamedTuple):
     cancelled: Stamp = NEVER
     """The stamp of the latest cancellation, even if that found no timer."""
     displaced_for: bytes = b""
-    """The newest event of the call that had set the next one."""
+    """The newest event of the call that had set the `displaced` timer."""
     displaced: bytes = _NO_STATE
     """The `Current.state` of the latest timer of this consumer that was displaced."""
     displaced_other: bytes = _NO_STATE
@@ -134,25 +140,28 @@ class Row(NamedTuple):
     name_key: bytes = _NO_NAME
     """Unknown in an imported row."""
     frontier: Stamp = NEVER
-    """Covers the events of all changes."""
+    """A stamp that covers the events of all changes so far."""
     is_interim: bool = False
-    """Whether `timer` was set for events that the consumer had got before, so a later one may end it."""
+    """Whether `timer` was set during a redelivery, so that a later redelivered event may replace it."""
     is_undone: bool = False
-    """Whether `timer` was set after `cancelled`, for an event that may precede that."""
+    """Whether `timer` has undone the last cancellation: it was set afterwards, but for an event that may be
+    earlier."""
     unclaimed: int = 0
-    """How many cancellations without events the batch of `cancelled` has made that no event has claimed."""
+    """If `cancelled` is a batch: how many of its cancellations are still unclaimed. Only appends without
+    events count."""
     claimed: Stamp = NEVER
-    """Covers the cancellations before that batch, and the claims so far."""
+    """A stamp that covers the cancellations before that batch, and the claims so far."""
     first_timer: bytes = b""
     """The digest of the first timer that the batch of `changed` has set."""
     is_repeating: bool = False
-    """Whether the handler has asked for that timer again after the stream forgot it."""
+    """Whether the handler has asked for `first_timer` again after the stream forgot it, and so is repeating
+    that batch."""
 
     def cancellation(self, cause: Stamp, current: Current, *, has_events: bool) -> Action:
         """The action for a cancellation that may be a repetition. `has_events` says that its append has new
         events, besides those that an earlier delivery has stored."""
         if not (current.exists or has_events):
-            return Action.SKIP if self._has_passed(cause) else Action.MAKE
+            return Action.SKIP if self._is_redelivery(cause) else Action.MAKE
         if not current.exists or self.ends_own(cause, current):
             return Action.MAKE
         if has_events:
@@ -171,14 +180,15 @@ class Row(NamedTuple):
         is_other_call = cause.call != self.changed.call
         if may_be_forgotten and is_other_call and self.supersedes(cause):
             return Action.SKIP
-        is_left_out = self.yields(cause, current) or (self.is_repeating and self._has_passed(cause))
+        is_left_out = self.yields(cause, current) or (self.is_repeating and self._is_redelivery(cause))
         if cause.is_batch and is_other_call and (is_left_out or may_be_forgotten):
             return Action.DIVIDE if cause.overlaps(self.frontier) else Action.MAKE
         return Action.SKIP if is_left_out else Action.MAKE
 
     def supersedes(self, cause: Stamp) -> bool:
-        """Whether the last change is for a later event, or its call has made this cancellation. A replay is
-        meant to follow later events."""
+        """Whether the change is superseded: the last change was for a later event, or this call has already
+        cancelled the name at this step or later. The replay of a parked event is late on purpose, and is
+        never superseded."""
         if cause.is_parked or not cause.precedes(self.changed):
             return False
         return cause.call != self.changed.call or cause.precedes(self.cancelled)
@@ -188,8 +198,9 @@ class Row(NamedTuple):
         return self.unclaimed > 0 and self.cancelled.may_hold(cause)
 
     def claims(self, cause: Stamp, *, is_known: bool) -> bool:
-        """Whether a cancellation without events takes one of the unclaimed ones, which it does only once.
-        Out of order, `claimed` also covers events that have yet to arrive, and whose append is unknown."""
+        """Whether this cancellation makes a claim. An event claims only once, which `claimed` shows. If
+        events are handled out of order, that is reliable only when the stream remembers the append
+        (`is_known`)."""
         is_exact = is_known or cause.is_in_order or cause.call == self.claimed.call
         return self.may_claim(cause) and not (is_exact and cause.is_covered_by(self.claimed))
 
@@ -202,7 +213,7 @@ class Row(NamedTuple):
         return self._replace(unclaimed=0, claimed=NEVER, cancelled=claimed, frontier=frontier)
 
     def counting(self, cause: Stamp) -> Row:
-        """The row with its latest cancellation counted, if that is of a batch with only new events."""
+        """The row with one more unclaimed cancellation, if the cause is a batch of new events."""
         is_new = cause.is_batch and (self.unclaimed > 0 or not cause.overlaps(self.claimed))
         return self._replace(unclaimed=self.unclaimed + 1) if is_new else self
 
@@ -217,7 +228,8 @@ class Row(NamedTuple):
         )
 
     def may_be_after(self, cause: Stamp, current: Current) -> bool:
-        """`ends_own`, or the row has no cancellation, and this one may follow the consumer's timer."""
+        """Like `ends_own`, but also true for the row's first cancellation if that only may follow the
+        consumer's timer."""
         is_first = cause.is_in_order and self.cancelled == NEVER and self.may_end_own(cause, current)
         return is_first or self.ends_own(cause, current)
 
@@ -227,7 +239,8 @@ class Row(NamedTuple):
         return is_undone or self.is_after(cause, current)
 
     def _was_overtaken(self, cause: Stamp) -> bool:
-        """Whether the last change was for a parked event, and was made after the consumer had got these."""
+        """Whether the last change was made out of order, as for a parked event, after the consumer had got
+        the events of `cause`."""
         return cause.is_in_order and not self.changed.is_in_order and cause.overlaps(self.frontier)
 
     def is_before(self, cause: Stamp, current: Current) -> bool:
@@ -235,27 +248,30 @@ class Row(NamedTuple):
         return cause.is_in_order and current.digest == self.timer and cause.is_covered_by(self.changed)
 
     def is_straddled_by(self, cause: Stamp) -> bool:
-        """Whether a batch has new events, and others that the consumer had got at an earlier change."""
+        """Whether a batch mixes redelivered events with new ones."""
         return cause.overlaps(self.frontier) and not cause.is_within(self.frontier)
 
     def yields(self, cause: Stamp, current: Current) -> bool:
-        """Whether a change is left out, because another writer has set the name since its events."""
-        return current.exists and current.digest != self.timer and self._has_passed(cause)
+        """Whether a redelivered change gives way to a timer that another writer has set since."""
+        return current.exists and current.digest != self.timer and self._is_redelivery(cause)
 
-    def _has_passed(self, cause: Stamp) -> bool:
-        """Whether the consumer had got these events at a change, whose call this one does not continue."""
+    def _is_redelivery(self, cause: Stamp) -> bool:
+        """Whether an earlier change covers all these events, and this is not just a later step of the same
+        call."""
         last = self.changed if cause.call == self.changed.call else self.frontier
         is_next = cause.call == last.call and cause.follows(last)
         return cause.is_in_order and not is_next and cause.is_within(self.frontier)
 
     def outdates(self, cause: Stamp, current: Current) -> bool:
-        """Whether the repetition of another timer ends the current one, which it has replaced in effect."""
+        """Whether the repetition of an earlier-set timer ends the current one, which is an interim timer of
+        a preceding event."""
         is_interim = self.is_interim and current.is_pending and cause.overlaps(self.frontier)
         return is_interim and self.is_after(cause, current)
 
     def owed(self, cause: Stamp, digests: Collection[bytes], current: Current) -> Current | None:
-        """The displaced timer with one of these digests, as it was then, unless this cause is too early, or
-        another writer has set the name since."""
+        """The displaced timer that this repetition brings back, in its state at the time. None if no
+        displaced timer has one of these digests, if the cause precedes the last change, or if another
+        writer has set the name since."""
         if current.exists and current.digest != self.timer:
             return None
         for state in () if cause.precedes(self.changed) else (self.displaced, self.displaced_other):
@@ -264,8 +280,9 @@ class Row(NamedTuple):
         return None
 
     def seen_again(self, cause: Stamp, digests: Collection[bytes], current: Current) -> Row:
-        """The row after the repetition of a timer. If that is the current one or the last change, this
-        shows which changes follow it: in a batch that is cut differently, or if the row was missing."""
+        """The row after the handler has repeated a timer with one of these digests. If that is the row's
+        timer or the current one, the repetition shows more exactly which events have set it, so the stamps
+        are updated."""
         if self.timer not in digests:
             if not current.exists or current.digest not in digests:
                 return self
@@ -281,13 +298,15 @@ class Row(NamedTuple):
         return row._replace(changed=self.changed) if is_reordered else row
 
     def seen_stored(self, cause: Stamp) -> Row:
-        """The row after the repetition of a cancellation that the ids of its events identify."""
+        """The row after the handler has repeated a cancellation whose append has stored events. If that was
+        the last change of a batch, the stamps shrink to this event."""
         batch = self.changed
         is_last = self.timer == NO_TIMER and batch.is_batch and not cause.is_batch and batch.may_hold(cause)
         return self._ending_at(cause) if is_last and not self.unclaimed else self
 
     def _ending_at(self, cause: Stamp) -> Row:
-        """The row after this call has repeated the last change, whose batch has thus made no later one."""
+        """The row with its stamps ending at `cause`. That call has repeated a batch's last change, so the
+        batch changed nothing for later events."""
         changed = cause.replacing(self.changed)
         end = changed.including(NEVER)
         frontier = end if self.frontier.ends_with(self.changed) else cause.including(self.frontier)
@@ -311,6 +330,7 @@ class Row(NamedTuple):
             row = row._replace(cancelled=row.changed.including(self.cancelled))
             if cause.call != self.cancelled.call:
                 row = row._replace(unclaimed=0, claimed=self.cancelled if cause.is_batch else NEVER)
+        # Remember the timer that this change displaces, if any.
         if not before.exists or digest == before.digest:
             return row
         if before.digest != self.timer:
@@ -366,7 +386,8 @@ def _row_of(rows: Rows, key: bytes) -> Row:
 
 
 def _reaches_of(rows: Iterable[Row], partition: int = ALL_PARTITIONS) -> Iterator[Reach]:
-    """The reach of an ordered group is exact for one `partition`. For all, it uses timestamps."""
+    """The reach of each row's cancellations. For an ordered group, it is the exact position in `partition`
+    if one is given, and otherwise a timestamp."""
     for row in rows:
         key, stamp = row.key[:GROUP_KEY_BYTES], row.cancelled
         if partition < len(stamp.after):
@@ -377,14 +398,14 @@ def _reaches_of(rows: Iterable[Row], partition: int = ALL_PARTITIONS) -> Iterato
 
 
 def cancellation_by_others(rows: Rows, own: Row, cause: Stamp) -> Action:
-    """The action for a cancellation, by what the group has done as other consumers than that of `own`."""
+    """The action for a cancellation, according to the group's other rows for the name of the row `own`."""
     prefix, partition = own.key[:GROUP_KEY_BYTES], _partition_in(own.key)
     others = [_unpacked(rows[key]) for key in rows if key.startswith(prefix) and key != own.key]
     return _action_by(_reaches_of(others, partition), cause, partition)
 
 
 def setting_by_others(rows: Rows, own: Row, cause: Stamp) -> Action:
-    """The same for a timer that the stream may have forgotten."""
+    """The action for a timer that the stream may have forgotten, according to the group's other rows."""
     prefixes = own.key[:GROUP_KEY_BYTES], _superseded_key(own)
     others = [_unpacked(rows[key]) for key in rows if key.startswith(prefixes) and key != own.key]
     imported = _reaches_of(row for row in others if row.key.startswith(prefixes[1]))
@@ -420,7 +441,8 @@ def reaches_in(packed: bytes) -> list[Reach]:
 
 
 def exported(rows: Rows, *, may_have_forgotten: bool) -> bytes:
-    """The packed reaches of all rows. Those of cancellations take precedence."""
+    """The packed reaches of all rows, for an export. If there are too many, those of cancellations are
+    kept."""
     every = list(map(_unpacked, rows.values()))
     superseded = _superseded_in(every) if may_have_forgotten else ()
     return packed_reaches([*superseded, *_reaches_of(every)][-HISTORY_MAX:])
@@ -436,7 +458,7 @@ def salvaged(rows: Rows, is_settled: Callable[[bytes], bool]) -> bytes:
 
 
 def with_imported(rows: Rows, reaches: bytes) -> Rows:
-    """The rows with these packed reaches. None becomes shorter."""
+    """The rows with these packed reaches added. An existing reach never moves back."""
     new: dict[bytes, Row] = {}
     for group_key, partition, point in reaches_in(reaches):
         key = group_key + (partition | _IMPORTED).to_bytes(2)

@@ -2,6 +2,8 @@
 
 It is a string of fixed-size rows, oldest first. An append decodes only the rows of the names that it
 changes, because it may concern a thousand streams with full histories.
+
+A *key* is a short digest. A `Place` identifies an append by its log index and its number in the entry.
 """
 
 from __future__ import annotations
@@ -20,7 +22,8 @@ HERE = Place(0, 1)
 _PLACE = struct.Struct(">QI")
 _ROW = struct.Struct(f">{KEY_BYTES}s{KEY_BYTES}s{KEY_BYTES}s{_PLACE.size}s{_PLACE.size}s?")
 _PACKED_HERE = b"\xffthis record"
-"""It cannot overlap itself, and is too long to occur by chance, so `placed` can search for it."""
+"""The packed form of `HERE`. `placed` finds it by a plain search: it cannot overlap itself, and is too long
+to occur by chance."""
 _NO_KEY = bytes(KEY_BYTES)
 assert len(_PACKED_HERE) == _PLACE.size
 
@@ -34,7 +37,8 @@ class HistoryRow(NamedTuple):
     due_key: bytes = b""
     """The key of its time or delay."""
     set_at: Place = NOWHERE
-    """This and the two keys are unknown if the timer was set before the history begins."""
+    """Where it was set. If that was before the history begins, this is `NOWHERE`, and `id_key` and
+    `due_key` are empty."""
     ended_at: Place = NOWHERE
     """Where it fired or was cancelled; `NOWHERE` while it is pending."""
     has_fired: bool = False
@@ -72,8 +76,11 @@ def placed(history: bytes, place: Place) -> bytes:
 
 
 def with_rows(history: bytes, new: Sequence[HistoryRow]) -> tuple[bytes, bytes, HistoryRow | None]:
-    """The history with rows that replace those of their names, the rows of the timers that it no longer
-    has, and the newest row that no longer fits."""
+    """Add rows, which replace those of the same names, and evict the oldest beyond `HISTORY_MAX`.
+
+    Returns the new history, the packed rows of the timers that were replaced or evicted, and the newest
+    evicted row.
+    """
     replaced = []
     for row in new:
         if (at := offset_of(history, row.name_key)) >= 0:
@@ -87,12 +94,12 @@ def with_rows(history: bytes, new: Sequence[HistoryRow]) -> tuple[bytes, bytes, 
 
 
 def setting_of(row: HistoryRow) -> bytes:
-    """The three keys that identify its timer."""
+    """A row's *setting*: the keys of name, event id and due time, which together identify its timer."""
     return row.name_key + row.id_key + row.due_key
 
 
 def settings_in(history: bytes) -> list[bytes]:
-    """The `setting_of` each row in which it is known."""
+    """The settings of all rows that have one."""
     return [
         history[at : at + 3 * KEY_BYTES]
         for at in range(0, len(history), _ROW.size)

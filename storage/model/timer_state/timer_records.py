@@ -19,6 +19,12 @@ Scavenging removes superseded records, so each record also has a *history*: wher
 name was set, and where and how it ended. A retry and a restore consult it (rule 123). A timer that leaves
 the history leaves a digest, by which a repeated batch still recognizes it. Release 0.4 ignores both, and
 writes records without them.
+
+A past timer is identified in three ways:
+
+- Its *setting* is the `key_of` its name, of the caller's event id and of its time or delay, joined.
+- Its *digest* is a hash of that setting, and recognizes a repeated request.
+- Its *fingerprint* hashes the stored event's id instead, and is shared by its imported *copies* (rule 139).
 """
 
 from __future__ import annotations
@@ -67,7 +73,8 @@ COUNT_MARK, FROM_MARK = f"{TIMER_MARKS}count", f"{TIMER_MARKS}from"
 REQUESTS_MAX = 256
 """How many appends without events a stream remembers, to recognize a retry."""
 _FURTHER = b"+"
-"""The prefix of an append's further keys. Their length sets them apart, and release 0.6 ignores them."""
+"""The prefix of a request's further keys, which ignore its context or its metadata. It makes them longer
+than the key of the whole request. Release 0.6 ignores them."""
 
 _DIGEST_CHARS = 32
 _MARKS_BYTES = 200
@@ -77,8 +84,9 @@ INHERITED = struct.Struct(f">{KEY_BYTES}s16sQ")
 _OWN_IDS_MAX = 4096
 """Bounds the work of `inherited_among`."""
 _SPARE_BYTES_MAX = 4 << 20
+"""The room that the histories of one append share."""
 _ABRIDGED_BYTES = 34
-"""An upper bound for what the fields of an abridged record take besides its digests and editions."""
+"""An upper bound for the fixed overhead of a record that `_abridged` has shortened."""
 _ABRIDGED_MAX = 16
 """How many timers of its history such a record keeps. It bounds the work for a thousand streams."""
 
@@ -93,7 +101,8 @@ class StoredTimer(NamedTuple):
 
 
 class Salvaged(NamedTuple):
-    """What a restore has taken from the record after its point, because the one before was scavenged."""
+    """The digests of former timers that a restore has taken from a later record, in place of a scavenged
+    one (rule 131)."""
 
     former: bytes
     name_keys: bytes
@@ -104,7 +113,8 @@ class Salvaged(NamedTuple):
 
 
 class Imported(NamedTuple):
-    """The latest edition that was imported from one source, as in `FiredTimers`."""
+    """The newest version of the stream's timers that was imported from one cluster. `omitted` has the
+    timers that the export's filter left out."""
 
     source: bytes
     edition: Edition
@@ -136,7 +146,8 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     causes: timer_causes.Rows = {}
     """What handlers changed last (`timer_causes`)."""
     inherited: bytes = b""
-    """The timers that were pending in the last record without a history, as rows of `INHERITED`."""
+    """The timers that were pending in the last record without a history, such as one of release 0.4, packed
+    as `INHERITED`."""
     originals: bytes = b""
     """For the names that imports stored last: the name's key, and the digest of its timer in the source."""
     cleared: int = 0
@@ -275,8 +286,9 @@ def history_row_of(timer: SetTimer) -> HistoryRow:
 
 
 def was_set(timers: StreamTimers, candidates: Collection[SetTimer], *, is_repetition: bool) -> set[str]:
-    """The names of the candidates that the stream remembers, pending or not. In a known
-    repetition, a fired timer whose name the history lacks is taken for the same."""
+    """The names of the candidates that were set before, whether they are still pending or not. If the
+    append is known to be a repetition, so is any candidate whose name has fired and has left the
+    history."""
     fired, names = set(timers.fired if is_repetition else ()), set(inherited_among(timers, candidates))
     for timer in candidates:
         new = history_row_of(timer)
@@ -298,8 +310,8 @@ def may_have_forgotten(timers: StreamTimers) -> bool:
 
 
 def inherited_among(timers: StreamTimers, candidates: Collection[SetTimer]) -> Iterator[str]:
-    """The names of the candidates that are `inherited`. Only the id of the stored event identifies one, and
-    that depends on the revision at which it was set. A delay matches any due time."""
+    """The names of the candidates that repeat an `inherited` timer. Such a timer has no setting, so this
+    derives the stored event's id again, for each recent revision."""
     rows = {key: (own_id, due_us) for key, own_id, due_us in INHERITED.iter_unpack(timers.inherited)}
     for timer in candidates if rows else ():
         own_id, due_us = rows.get(key_of(timer.name), (b"", 0))
@@ -328,13 +340,14 @@ def with_former(timers: StreamTimers, digests: Iterable[bytes], count: int) -> S
 
 
 def _extended(joined: bytes, digests: Iterable[bytes], count: int) -> bytes:
-    """The newest of all these digests. Each record stores them again, so they exceed `HISTORY_MAX` only in
-    a stream that has had more timers at once; it has `count` now."""
+    """Append digests to `joined`, and drop the oldest beyond the limit. The limit is `HISTORY_MAX`, unless
+    the stream has had more timers at once; it has `count` now."""
     size = max(KEY_BYTES * (TIMERS_MAX if count > HISTORY_MAX else HISTORY_MAX), len(joined))
     return (joined + b"".join(digests))[-size:]
 
 
 def with_history_rows(timers: StreamTimers, new: Sequence[HistoryRow], count: int) -> StreamTimers:
+    """The timers with new rows in their history. Timers that leave the history become `former` ones."""
     history, left, dropped = timer_history.with_rows(timers.history, new)
     timers = with_former(timers, map(digest_of_setting, settings_in(left)), count)
     if dropped is None:
@@ -349,7 +362,7 @@ def without_history(timers: StreamTimers) -> StreamTimers:
 
 
 def _retiring_history(timers: StreamTimers) -> StreamTimers:
-    """`without_history`, whose timers become `former` ones."""
+    """The timers with an empty history, and its timers as `former` ones."""
     return without_history(
         with_former(timers, map(digest_of_setting, settings_in(timers.history)), TIMERS_MAX)
     )
@@ -422,7 +435,8 @@ def with_set(timers: StreamTimers, new: Sequence[SetTimer], *, are_exported: boo
 
 
 def _stored(timer: SetTimer, revision: int, is_exported: bool) -> StoredTimer:
-    """The event gets an id of its own, because a caller may use one `NewEvent` for many timers."""
+    """The stored form of a new timer. The event gets an id of its own, because a caller may use one
+    `NewEvent` for many timers."""
     ((event_id, event_type, data, metadata, encoding),) = unpack_chunks(timer.chunks)
     own_id = (copy_id_of if is_exported else _own_id)(event_id, timer, revision)
     event = own_id, event_type, data, metadata, encoding
@@ -430,7 +444,8 @@ def _stored(timer: SetTimer, revision: int, is_exported: bool) -> StoredTimer:
 
 
 def _own_id(event_id: bytes, timer: SetTimer, revision: int) -> bytes:
-    """A UUID of version 8. It keeps the time of a version 7, so that it stays near the end of the index."""
+    """The id of a timer's stored event: a UUID of version 8. It keeps the time prefix of the caller's id,
+    so that it sorts near other recent ids in the index."""
     digest = blake2b(pack((event_id, timer.stream, timer.name, revision)), digest_size=10).digest()
     return event_id[:6] + bytes([0x80 | digest[0] & 0x0F, digest[1], 0x80 | digest[2] & 0x3F]) + digest[3:]
 
@@ -441,7 +456,8 @@ def may_be_timer_id(event_id: bytes) -> bool:
 
 
 def copy_id_of(event_id: bytes, timer: SetTimer, revision: int) -> bytes:
-    """A timer of an export keeps its `_own_id`, so that it fires as the same event in every cluster."""
+    """The id of an imported timer's event. An exported id is kept, so that the timer fires as the same
+    event in every cluster."""
     return event_id if may_be_timer_id(event_id) else _own_id(event_id, timer, revision)
 
 
@@ -451,8 +467,7 @@ def fingerprint_of(name: str, due_us: int, stored_id: bytes) -> bytes:
 
 
 def with_retired(before: StreamTimers, after: StreamTimers) -> StreamTimers:
-    """`after`, with the fingerprints of the timers that are no longer pending. It keeps as many as of
-    `former` timers."""
+    """`after`, with the fingerprints of the timers that have ended since `before`."""
     pending = {timer.event[0] for timer in after.pending} if before.pending else ()
     gone = [
         fingerprint_of(name, due, event[0])
@@ -500,6 +515,7 @@ def after_deletion(timers: StreamTimers, command: Deletion) -> StreamTimers:
 
 
 def without_pending(timers: StreamTimers) -> StreamTimers:
+    """The timers after a deletion has removed all pending ones."""
     return _with_pending(replace(timers, cleared=timers.revision + 1, copies=b""), ())
 
 
@@ -512,8 +528,8 @@ def remembers_timers(timers: StreamTimers) -> bool:
 
 
 def ended_in(timers: StreamTimers) -> tuple[bytes, ...]:
-    """The `FiredTimers.ended` of a stream. It omits the pending copies that an import has set, whose
-    originals are `former` timers. A cancelled timer of release 0.4 has the setting of its copy."""
+    """The settings that an export lists for a stream: those of its history, and of cancelled `inherited`
+    timers. Pending copies are left out, because `former` has their originals."""
     pending = {key_of(timer.name) for timer in timers.pending} if timers.imported else set()
     every = settings_in(timers.history)
     ended = [
@@ -548,7 +564,8 @@ def is_copy(timers: StreamTimers, row: HistoryRow) -> bool:
 
 
 def remembering(timers: StreamTimers, keys: Sequence[bytes]) -> StreamTimers:
-    """The timers with the `request_keys` of an append that has no event id."""
+    """The timers with the keys of an append without events, by which its retry is recognized. The first key
+    covers the whole request."""
     requests = (*timers.requests, *[_FURTHER + key for key in keys[1:]], keys[0])
     ends = _request_ends(requests)
     start = ends[-REQUESTS_MAX - 1] if len(ends) > REQUESTS_MAX else 0
@@ -556,8 +573,8 @@ def remembering(timers: StreamTimers, keys: Sequence[bytes]) -> StreamTimers:
 
 
 def remembered(timers: StreamTimers, keys: Sequence[bytes]) -> tuple[bytes, int]:
-    """The whole key of the newest append that had one of these keys, or an empty one if there is none,
-    and the number of appends after it."""
+    """Find the newest remembered append with one of these keys. Returns the key of its whole request, and
+    the number of appends after it; `(b"", 0)` if there is none."""
     wanted = {*keys, *[_FURTHER + key for key in keys]}
     whole, later = b"", -1
     for key in () if wanted.isdisjoint(timers.requests) else timers.requests[::-1]:

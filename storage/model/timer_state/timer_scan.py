@@ -1,6 +1,7 @@
 """Examines the timer records of many streams without blocking the event loop.
 
-A stream's record can have a quarter of a megabyte, so the decision on a wide append is divided twice:
+A stream's record can have a quarter of a megabyte, so the work for an append to many streams is interrupted
+in two ways:
 
 * A *step* reads about `STEP_BYTES`, and then raises `StepEnds`. Other appends may change the log before the
   next step, which therefore checks that each cached answer is still current.
@@ -56,8 +57,11 @@ class TimerScan:
     def examine(
         self, question: object, streams: Iterable[str], log: TimerLog, answer: Callable[[str], _Found]
     ) -> Pausing[dict[str, _Found]]:
-        """The `answer` for each stream, which must depend only on the `question` and the stream's record.
-        An earlier step's answer is used if that record is still the newest. Raises `StepEnds`."""
+        """Call `answer` for each stream, and return the results by stream. Raises `StepEnds`.
+
+        `question` is the cache key for `answer`, which must depend only on the stream's timer record. A
+        result from an earlier step is reused if the stream's mark still points to the same record.
+        """
         every, end = list(streams), log.timer_bytes + STEP_BYTES
         new: dict[str, _Found] = {}
         for stream in every:

@@ -1,9 +1,13 @@
-"""The order of two changes of a timer by one handler, when its events can be delivered in other batches.
+"""Orders two changes of a timer by the events that caused them, even if a redelivery batches those
+differently (rule 124).
 
-A consumer of one partition gets its events in the order of their points. An ordered group does not: if the
-nodes' clocks differ, timestamps step back, and a second delivery merges the partitions differently. So the
-stamp of its batch also has the group's position in every partition. An event was delivered before a change
-only if its position and its point both say so. The point is needed because a restore reuses positions.
+A *call* is one invocation of a group's handler, with one event or a batch. An event's *point* is its
+timestamp, partition and position, as sortable bytes.
+
+Within a partition, events are delivered in the order of their points. An ordered group merges partitions,
+and may merge them differently the second time if clocks differ. So its stamps also have its position in
+every partition. An event counts as already delivered only if both its position and its point say so; the
+position alone is not enough, because a restore reuses positions.
 """
 
 from __future__ import annotations
@@ -20,19 +24,27 @@ from allsource.storage.model.timers import KEY_BYTES, Cause
 
 
 class Stamp(NamedTuple):
-    """A `Cause`, and what its consumer is known to have got by then."""
+    """When a change was made: in which call, and after the delivery of which events."""
 
     call: bytes = b""
     """A digest of the call's events."""
     step: int = 0
+    """Orders the changes within the call."""
     first: bytes = b""
+    """The point of the call's oldest event."""
     last: bytes = b""
+    """The point of its newest event."""
     newest: bytes = b""
     """The highest point of this call and of earlier ones."""
     before: tuple[int, ...] = ()
+    """For an ordered group with batches, its position in each partition before the call. Otherwise
+    empty."""
     after: tuple[int, ...] = ()
+    """The same after the call."""
     is_in_order: bool = True
+    """Whether all earlier events were handled before the call."""
     is_parked: bool = False
+    """Whether the call replays a parked event."""
 
     @property
     def is_batch(self) -> bool:
@@ -51,37 +63,42 @@ class Stamp(NamedTuple):
         return self.last < other.first
 
     def is_covered_by(self, other: Stamp) -> bool:
-        """Whether the change may precede the other one, and has no event that is new to that."""
+        """Like `is_within`, but false for a later step of the same call."""
         return not self.follows(other) and self.is_within(other)
 
     def is_within(self, other: Stamp) -> bool:
-        """Whether the consumer had got all of these events when it made the other change."""
+        """Whether all events of this call had been delivered at the other change."""
         return self.last <= other.newest and self._ends_within(other.after)
 
     def overlaps(self, other: Stamp) -> bool:
-        """Whether the consumer had got one of these events when it made the other change."""
+        """Whether any event of this call had been delivered at the other change."""
         if self.first > other.newest:
             return False
-        return not (self.after and other.after) or any(self._own(map(lt, self.before, other.after)))
+        return not (self.after and other.after) or any(
+            self._in_own_partitions(map(lt, self.before, other.after))
+        )
 
     def may_hold(self, other: Stamp) -> bool:
-        """Whether the other stamp is of another call, which may have an event of this one."""
+        """Whether `other` is a different call that may share an event with this one."""
         return other.call != self.call and self.first <= other.last and other.overlaps(self)
 
     def ends_with(self, other: Stamp) -> bool:
-        """Whether the consumer had got the same events at both changes."""
+        """Whether the same events had been delivered at both changes."""
         return (self.newest, self.after) == (other.newest, other.after)
 
     def _ends_within(self, positions: tuple[int, ...]) -> bool:
-        return all(self._own(map(le, self.after, positions)))
+        return all(self._in_own_partitions(map(le, self.after, positions)))
 
-    def _own(self, by_partition: Iterator[bool]) -> Iterator[bool]:
+    def _in_own_partitions(self, by_partition: Iterator[bool]) -> Iterator[bool]:
         """The values for the partitions in which the call has events."""
         return compress(by_partition, map(lt, self.before, self.after))
 
     def replacing(self, old: Stamp) -> Stamp:
-        """The stamp to store in place of that of the last change. It keeps the events that preceded this
-        change in the first delivery, even if the second has not reached them."""
+        """The stamp to store when this change replaces `old` as the last one.
+
+        In an ordered group's redelivery, the partitions without events in this call may lag behind the
+        first delivery. Their positions are raised to those that `old` shows to precede this change.
+        """
         if not (self.after and old.after) or self.first > old.newest:
             return self
         stamp = self._replace(newest=max(self.newest, old.newest))
