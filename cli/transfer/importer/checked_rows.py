@@ -37,6 +37,8 @@ class CheckedRows:
         self._sizes: list[int] = []
 
     def add(self, item: Stored, record: Record, *, is_derived: bool) -> None:
+        """Cache a row as a plain tuple, which `marshal` can write. Its time is dropped without
+        `keep_times`."""
         if self._is_discarded:
             return
         self.first = self.first or record

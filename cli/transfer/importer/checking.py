@@ -76,6 +76,8 @@ class Newest(NamedTuple):
 
 
 async def newest_of(destination: Destination) -> Newest:
+    """Read the newest event of each partition."""
+
     async def read(partition: int) -> tuple[int, bool]:
         with suppress(AccessDenied):
             page = await destination.retrying(
@@ -199,6 +201,7 @@ class InputCheck:
             self._reused = None
 
     def _add_event(self, record: Record, fields: Fields) -> None:
+        """Check an event's size and time, and hand it to the checks that `end` completes."""
         reader, is_passed = self._reader, None
         item = reader.read(record, fields, in_export=self._in_export)
         self._completeness.event()

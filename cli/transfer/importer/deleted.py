@@ -274,6 +274,7 @@ class DeletedEvents:
             for candidate, is_original in zip(events, are_original, strict=True)
         ]
         last_present = max((at for at, is_present in enumerate(are_present) if is_present), default=-1)
+        # Once a stream has undeleted copies or is about to get some, its further events go to its end.
         starts_deleted = events[0].version < state.first_version
         has_copies = self.by_version and are_present != are_original
         if not keeps_versions or has_copies or (self._undeletes(stream) and starts_deleted):
@@ -372,6 +373,7 @@ class DeletedEvents:
         self._counted.discard(incoming.stream)
         is_doubtful = count >= 0 or verdict not in (None, Verdict.NEW) or missing.parts is not None
         may_be_kept = self._destination.keeps_ids or not is_derived(incoming.event.id)
+        # The event either begins a deleted part, lies within the count of one, or follows that count.
         if (is_doubtful or may_be_kept) and (known := await missing.deleted_from(incoming)):
             count = known
             if forgotten:

@@ -15,9 +15,10 @@ two imports can give them different ids. Their append is halved and retried inst
 each expecting a version that the previous one creates (rule 135). Another writer cannot stand in for that
 append: its write would advance the partition's time, and the old times would be rejected.
 
-**Indexed ids.** Only the first id of a part is indexed, so most events get a part of their own. A handler's
-repeated append is then still recognized, and so is a deleted row. Events share a part if allsource has
-evidently generated their ids, or if an id occurs twice (`reused_ids`).
+**Indexed ids.** Only the first id of a part is indexed, so most events get a part of their own. A deleted
+row is then still recognized, and so is a handler's repeated append, whose computed id can look like a
+random one. Events share a part if allsource has evidently generated their ids, or if an id occurs twice
+(`reused_ids`).
 """
 
 from __future__ import annotations

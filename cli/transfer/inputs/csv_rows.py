@@ -43,6 +43,8 @@ _encode = msgspec.json.Encoder().encode
 
 
 class _Header(NamedTuple):
+    """A line that names the columns, or may do so."""
+
     line: int
     delimiter: str
     names: list[str]

@@ -95,6 +95,9 @@ async def _record(store: Store, old: Move | None, new: Move | None) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Moving:
+    """One run of the command. `store` runs SQL in the source, and `database` is its client. `target` and
+    `cluster` are the destination's address and client."""
+
     store: Store
     database: Client
     target: Target

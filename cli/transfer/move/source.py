@@ -62,6 +62,7 @@ class Source(NamedTuple):
         rows, outboxes = {}, []
         for (schema,) in await store.fetch(_SCHEMAS_WITH_OUTBOX):
             ((outbox, count, has_held),) = await store.fetch(_OUTBOX_STATE.format(schema))
+            # An outbox belongs to this store if it has a mark here. One without an id may belong to any.
             if outbox is None or f"{_OUTBOX}{outbox}" in marks[0]:
                 rows[schema] = count, has_held
                 outboxes += [f"{_OUTBOX}{outbox}"] if outbox else []

@@ -151,13 +151,13 @@ class _Stream:
         present = {
             at for at, row in enumerate(rows) if row.id in stored or copy_key(self.name, row.id) in stored
         }
-        first = min(present, default=0) if self.present_us == NUMBER_MAX else 0
-        last = max(present, default=0)
+        first_present = min(present, default=0) if self.present_us == NUMBER_MAX else 0
+        last_present = max(present, default=0)
         last_derived = max((at for at in present if rows[at].is_derived), default=0)
         # Some files begin with their newest rows, so a row's place counts only together with its time.
-        low_us, high_us = sorted((self.until_us, rows[first].time_us))
-        earlier = {at for at in range(first) if rows[at].time_us <= high_us}
-        by_place = self._verdict_before_present(rows[first], len(earlier), stored)
+        low_us, high_us = sorted((self.until_us, rows[first_present].time_us))
+        earlier = {at for at in range(first_present) if rows[at].time_us <= high_us}
+        verdict_by_order = self._verdict_before_present(rows[first_present], len(earlier), stored)
         for at, row in enumerate(rows):
             if row.id in stored:
                 self.present_us = min(self.present_us, row.time_us)
@@ -169,8 +169,10 @@ class _Stream:
             elif at in earlier:
                 fits = len(earlier) <= self.lost and row.time_us <= low_us
                 self.explained += fits
-                self.verdicts[row.id] = by_place if fits else Verdict.UNDECIDED
-            elif (verdict := self._verdict_by_time(row, at < last)) is not Verdict.NEW or at < last:
+                self.verdicts[row.id] = verdict_by_order if fits else Verdict.UNDECIDED
+            elif (
+                verdict := self._verdict_by_time(row, at < last_present)
+            ) is not Verdict.NEW or at < last_present:
                 self.verdicts[row.id] = verdict
 
     def _verdict_before_present(self, present: _Row, count: int, stored: Collection[bytes]) -> Verdict:

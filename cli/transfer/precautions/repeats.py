@@ -85,12 +85,14 @@ def first_stored(
     `ids` are the stream's derived ids. With `has_lost`, deleted events precede them. With `may_guess`,
     matching times suffice as evidence.
     """
+    # First try the two likeliest predecessors of each row.
     keys = {other.id[:COPY_KEY_BYTES] for other in others}
     stored_rows = {
         number
         for number, each in shifted_ids(rows)
         if each[:COPY_KEY_BYTES] in keys or copy_key(rows[number].item.stream, each) in keys
     }
+    # Then compare the rows and events of equal content. An erased event, under None, may be any row.
     rows_by_content: dict[int | None, list[int]] = {None: list(range(len(rows)))}
     for number, row in enumerate(rows):
         rows_by_content.setdefault(content_of(row.item.event), []).append(number)

@@ -76,6 +76,7 @@ class ExportedEvents:
         for reach in reaches_in(reaches):
             is_for_all = reach.partition == ALL_PARTITIONS
             last = await self._last_until(reach.event_partition, reach.timestamp_us)
+            # If the reach's own event is not exported, its nearest predecessor may be in any partition.
             if is_for_all and (last is None or last.timestamp_us < reach.timestamp_us):
                 every = [await self._last_until(each, reach.timestamp_us) for each in self._positions]
                 last = max(filter(None, every), key=_point_of, default=None)
@@ -97,6 +98,7 @@ class ExportedEvents:
             return events[at]
 
     async def _last_between(self, partition: int, since_us: int, timestamp_us: int) -> Event | None:
+        """Search a partition backward for its last exported event between two times."""
         position, limit, selection = self._positions.get(partition, 0), 1, self._selection
         while position > 0:
             page = await self._client.read_partition(

@@ -538,6 +538,7 @@ class InputTimers:
     async def _store_ended(
         self, destination: Destination, ended: FiredTimers, place: Place, *, keep_times: bool
     ) -> None:
+        """Send a stream's past timers. The timestamp 1 does not advance the partition's time."""
         request = AppendRequest((), timestamp_us=1 if keep_times else None, fired_timers=ended)
         try:
             await destination.retrying(destination.client._append_reserved, request, CALL_S)

@@ -121,6 +121,8 @@ class PrefixSize:
         return [segment for segments in self._segments.values() for segment in segments]
 
     def _measure_new_entries(self, partition: int, bound: int) -> Iterator[None]:
+        """Add a partition's entries up to `bound` to its last segment, and begin another when that is
+        full."""
         segments = self._segments.setdefault(partition, [])
         view = DeletionView(self._store, partition, bound)
         full = self._limit // (_SEGMENTS * self._store.partition_count)

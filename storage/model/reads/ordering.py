@@ -225,6 +225,8 @@ class OrderedMerge:
                 return
 
     def _hold_span(self, partition: _Partition, span: Span, size: int) -> None:
+        """Buffer one span as a page, with the rounds in which its positions were first known and last
+        absent."""
         if span.next - 1 > partition.known_end:
             partition.known_end, partition.known_in = span.newest, self._round
         events = span.events

@@ -299,6 +299,7 @@ class TagPage(NamedTuple):
 
 
 def _origins(slices: Sequence[ChunkSlice], partition: int, labels: SliceLabels) -> list[RowOrigin]:
+    """For each slice, the stream, numbers, time and labels of its events in a `StoredBatch`."""
     labels_at = dict(labels)
     return [
         RowOrigin(

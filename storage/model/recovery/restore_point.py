@@ -186,6 +186,8 @@ class GroupRewind:
                     )
 
     def _track_positions(self, marks: Sequence[Mark], *, is_after_horizon: bool) -> None:
+        """Follow each group's position up to the horizon. After it, keep the lowest, because a reset may
+        move a group back."""
         for mark in marks:
             group = owner_of_mark(mark.name)
             if mark.name != mark_of_group(group):

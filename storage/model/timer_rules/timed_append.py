@@ -149,6 +149,7 @@ class _Changes:
     spare_bytes: int
 
     def decide(self, decision: Decision) -> Pausing[Decision | Draft]:
+        """Run the steps that the module's docstring lists."""
         request = self.request
         keys: tuple[bytes, ...] = (
             () if request.parts else self.scan.once("keys", lambda: request_keys(request))

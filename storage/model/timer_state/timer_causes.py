@@ -16,7 +16,8 @@ belongs to a later event and has fired. Other changes are made. Four cases need 
   last claim shows how far the batch got. A parked event counts as a repetition only while one is left to
   claim.
 - **Superseded changes.** Once a stream may have forgotten old timers, it also skips any change of a name
-  that the consumer has changed for a later event. This holds even after a reset with new handler code.
+  that the consumer has changed for a later event. This holds even after a reset with new handler code,
+unless the group or the timer is renamed.
 - **Reaches.** After an import, or a switch to or from ordered batches, the group is a new consumer without
   rows. The `Reach` of its old rows says up to which event it has made its cancellations.
 """
