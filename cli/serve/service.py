@@ -34,7 +34,7 @@ from allsource.node.http.errors import NeedsNodes, ReadOnly, StoreMoved
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import REQUEST_OVERHEAD_BYTES, Reply, RequestSource
 from allsource.node.requests.service import partition_of_read, system_stream_of
-from allsource.storage.model.appends.append import partition_of_append
+from allsource.storage.model.appends.append import deletion_in, partition_of_append
 from allsource.storage.model.cleanup.retention_plan import Effect
 from allsource.storage.model.clock import HybridClock
 from allsource.storage.model.deletion.retention import Policies
@@ -46,7 +46,7 @@ from allsource.storage.model.errors import (
     ShuttingDown,
     Unavailable,
 )
-from allsource.storage.model.expected import ANY, NO_STREAM
+from allsource.storage.model.expected import ANY, NEVER_MET, NO_STREAM
 from allsource.storage.model.partition import (
     AUDIT_STREAM,
     DOT_SEGMENTS,
@@ -65,6 +65,11 @@ class _ServedStore(Store):
         if self._only_reads:  # a command that only reads would still migrate an old schema
             await connection.execute("SET TRANSACTION READ ONLY")
         await super()._prepare(connection)
+
+
+def _only_checks_grants(request: AppendRequest) -> bool:
+    """Whether this is the deletion of a dry run, which expects a version that no stream has."""
+    return (command := deletion_in(request)) is not None and command.expected == NEVER_MET
 
 
 class DatabaseService:
@@ -139,7 +144,7 @@ class DatabaseService:
             )
         if not isinstance(request, AppendRequest):
             return partition_of_read(request, self.partitions)
-        if self.read_only:
+        if self.read_only and not _only_checks_grants(request):
             raise ReadOnly(READ_ONLY)
         partition = partition_of_append(request, self.partitions)
         if partition == self.partitions:
