@@ -4,8 +4,9 @@ import { h } from "./lib/dom.js";
 import { renderMasthead, startMasthead } from "./lib/masthead.js";
 import { sleep } from "./lib/poll.js";
 import { current, href, leave, leaving, onNavigate } from "./lib/router.js";
-import { allowsAnonymous, me, signOut, start } from "./lib/session.js";
+import { allowsAnonymous, isDatabase, me, outage, signOut, start } from "./lib/session.js";
 import { card, empty, errorBox, loading, page } from "./lib/ui.js";
+import * as database from "./views/database.js";
 import * as events from "./views/events.js";
 import * as groups from "./views/groups.js";
 import * as operations from "./views/operations.js";
@@ -15,7 +16,9 @@ import * as streams from "./views/streams.js";
 import * as timeline from "./views/timeline.js";
 
 const RETRY_MS = 2000;
-const ROUTES = new Map([overview, timeline, streams, events, groups, operations].flatMap((view) => Object.entries(view.routes)));
+const routesOf = (...views) => new Map(views.flatMap((view) => Object.entries(view.routes)));
+const CLUSTER_ROUTES = routesOf(overview, timeline, streams, events, groups, operations);
+const DATABASE_ROUTES = routesOf(database, streams, events, groups, operations);
 
 const main = document.getElementById("main");
 
@@ -34,7 +37,7 @@ async function render(reason) {
   if (!me()) return renderSignIn(root, { reason, cancel: allowsAnonymous() && signOut });
   const { path, params } = current();
   try {
-    await (ROUTES.get(path) ?? renderNotFound)(root, params, signal);
+    await ((isDatabase() ? DATABASE_ROUTES : CLUSTER_ROUTES).get(path) ?? renderNotFound)(root, params, signal);
   } catch (error) {
     if (signal.aborted) return;
     root.replaceChildren(page("This page did not load", null, errorBox(error, render)));
@@ -70,7 +73,8 @@ for (;;) {
     await start(render);
     break;
   } catch (error) {
-    nextView().root.append(page("Connecting", { subtitle: "The console keeps trying." }, errorBox(error)));
+    const title = outage() === error ? "The database is unavailable" : "Connecting";
+    nextView().root.append(page(title, { subtitle: "The console keeps trying." }, errorBox(error)));
     await sleep(RETRY_MS);
   }
 }

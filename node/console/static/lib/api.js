@@ -1,6 +1,6 @@
 /** The client of the HTTP API. It adds the access token, and continues through another member if a node fails. */
 
-import { baseOf, currentBase, failOver, responded, whileInUse } from "./connection.js";
+import { baseOf, connection, currentBase, failOver, responded, whileInUse } from "./connection.js";
 import { sleep } from "./poll.js";
 import { search } from "./router.js";
 
@@ -91,7 +91,7 @@ async function requestMember(method, path, options) {
 
 function unreachable(method, who) {
   const definite = method === "GET";
-  const what = who ? `${who} did not respond.` : "No node responded.";
+  const what = connection().home === null ? "The server did not respond." : who ? `${who} did not respond.` : "No node responded.";
   const message = definite ? what : `${what} The request may have taken effect; check before you repeat it.`;
   return new ApiError(0, { error: "unreachable", definite, message });
 }
@@ -165,7 +165,7 @@ export async function stream(path, query, { signal, onMessage, onState = () => {
       if (signal?.aborted) return;
       if (error.status === 401) onUnauthorized();
       if (!(error instanceof ApiError)) await failOver(base);
-      else if (error.status < 500 && !TEMPORARY.has(error.code)) return onState("failed", error);
+      else if (error.code === "needs_nodes" || (error.status < 500 && !TEMPORARY.has(error.code))) return onState("failed", error);
     } finally {
       clearTimeout(watchdog);
       attempt.abort();

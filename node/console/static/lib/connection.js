@@ -34,7 +34,7 @@ export function whileInUse() {
   return inUse.signal;
 }
 
-/** `state` is "home", "moved" (to another member) or "lost" (no node has responded since `lostSince`). */
+/** `state` is "home", "moved" (to another member) or "lost" (no node has responded since `lostSince`). A database has no `home`. */
 export function connection() {
   const node = base === HOME ? homeId : [...members].find(([, url]) => url === base)?.[0];
   return { state: lostSince ? "lost" : base === HOME ? "home" : "moved", node, home: homeId, lostSince };
@@ -47,8 +47,8 @@ export function onConnection(callback, signal) {
 
 /** Learn the members from the response to `GET /v1/cluster` that came from the base URL `from`. */
 export function learnMembers(status, from) {
-  if (from === HOME) homeId = status.node;
-  if (!status.nodes.length) return; // the node has not joined yet
+  if (from === HOME) homeId = status.node ?? null;
+  if (!status.nodes.length) return; // the node has not joined yet, or the server has one database
   members = new Map(status.nodes.map((node) => [node.id, memberBase(node.http_address)]).filter(([, url]) => url));
 }
 

@@ -4,8 +4,8 @@ import { connection, onConnection } from "./connection.js";
 import { h, name } from "./dom.js";
 import { plural, time } from "./format.js";
 import { current, href } from "./router.js";
-import { can, cluster, hasToken, me, onCluster, signOut } from "./session.js";
-import { badge, button, icon, nodeLabel, notice, toast, update } from "./ui.js";
+import { can, cluster, hasToken, isDatabase, isReadOnly, me, onCluster, outage, signOut } from "./session.js";
+import { badge, button, icon, nodeLabel, notice, sentence, toast, update } from "./ui.js";
 
 const THEME_KEY = "allsource.theme";
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
@@ -13,11 +13,11 @@ const prefersDark = matchMedia("(prefers-color-scheme: dark)");
 /** The first path of a section is its link. A user needs one of its roles to see the link. */
 const SECTIONS = [
   { label: "Overview", paths: ["/"] },
-  { label: "Timeline", paths: ["/timeline"] },
+  { label: "Timeline", paths: ["/timeline"], needsNodes: true },
   { label: "Streams", paths: ["/streams", "/stream", "/tag", "/partition", "/live"], roles: ["read", "append", "delete", "ops"] },
   { label: "Events", paths: ["/events", "/find", "/id", "/timers"], roles: ["read", "ops"] },
   { label: "Groups", paths: ["/groups", "/group"], roles: ["consume", "ops"] },
-  { label: "Operations", paths: ["/operations"], roles: ["ops", "admin", "delete"] },
+  { label: "Operations", paths: ["/operations"], roles: ["ops", "admin", "delete"], databaseRoles: ["ops", "delete"] },
 ];
 
 let onSignIn;
@@ -41,15 +41,34 @@ export function renderMasthead() {
   const link = connection();
   const isActive = me() && cluster();
   const part = (id, ...children) => update(document.getElementById(id), children);
-  document.body.classList.toggle("stale", link.state === "lost");
-  part("navigation", isActive && SECTIONS.filter(({ roles }) => roles?.some((role) => can(role)) ?? true).map(sectionLink));
-  part("status", isActive && [
-    h("span", { class: "cluster-name", title: "Cluster" }, cluster().cluster),
-    link.state === "lost" ? badge("muted", "Unknown") : health(cluster()),
-    link.state !== "lost" && h("span", { class: "muted", title: "The node in use" }, "via ", nodeLabel(link.node)),
-  ]);
+  document.body.classList.toggle("stale", link.state === "lost" || (Boolean(outage()) && current().path !== "/"));
+  part("navigation", isActive && SECTIONS.filter(isOffered).map(sectionLink));
+  part("status", isActive && (isDatabase() ? databaseStatus(link) : clusterStatus(link)));
   part("account", isActive && account(), themeButton());
   part("connection", isActive && connectionNotice(link));
+}
+
+function isOffered({ needsNodes, roles, databaseRoles = roles }) {
+  if (isDatabase() && needsNodes) return false;
+  return (isDatabase() ? databaseRoles : roles)?.some((role) => can(role)) ?? true;
+}
+
+function clusterStatus({ state, node }) {
+  return [
+    h("span", { class: "cluster-name", title: "Cluster" }, cluster().cluster),
+    state === "lost" ? badge("muted", "Unknown") : health(cluster()),
+    state !== "lost" && h("span", { class: "muted", title: "The node in use" }, "via ", nodeLabel(node)),
+  ];
+}
+
+function databaseStatus({ state }) {
+  const [kind, text] =
+    state === "lost" ? ["muted", "Unknown"]
+    : outage() ? ["bad", "Database unavailable"]
+    : isReadOnly() ? ["info", "Read-only"]
+    : cluster().refuses_writes ? ["bad", "No writes"]
+    : ["ok", "Database up"];
+  return h("span", { title: cluster().database }, badge(kind, text));
 }
 
 function sectionLink({ label, paths }) {
@@ -72,8 +91,11 @@ function connectionNotice({ state, node, home, lostSince }) {
   if (state === "moved") {
     return notice("warn", h("strong", null, `Node ${home} is not responding.`), ` The console continues through ${node}.`);
   }
+  if (state === "home" && outage()) {
+    return notice("bad", h("strong", null, "The database is unavailable."), ` ${sentence(outage().message)} The console keeps trying.`);
+  }
   return state === "lost" && notice("bad",
-    h("strong", null, "No node is reachable."),
+    h("strong", null, isDatabase() ? "The server is not reachable." : "No node is reachable."),
     ` The data on this page is stale since ${time(lostSince)}. The console keeps trying.`);
 }
 

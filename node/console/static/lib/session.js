@@ -1,11 +1,13 @@
 /** Who is signed in, what that user may do, and the cluster's latest status, which one poll fetches for all views. */
 
 import { ApiError, authenticate, get } from "./api.js";
-import { currentBase, learnMembers, tryHome } from "./connection.js";
+import { connection, currentBase, learnMembers, tryHome } from "./connection.js";
 import { poll, sleep } from "./poll.js";
 
 const TOKEN_KEY = "allsource.token";
 const STATUS_MS = 2000;
+/** A node has its status in memory, but that of a database takes several statements. */
+const DATABASE_STATUS_MS = 5000;
 const STATUS_TIMEOUT_MS = 3000;
 const GRANTS_MS = 15_000;
 const NODE_COLORS = 8;
@@ -14,6 +16,8 @@ const updates = new EventTarget();
 const colors = new Map();
 let identity = null;
 let status = null;
+let statusError = null;
+let hasPollFailed = false;
 let isTokenOptional = false;
 let polling = new AbortController();
 let onChange = () => {};
@@ -43,6 +47,31 @@ export function can(role, name, kind = role === "consume" ? "groups" : "streams"
   if (kind === "streams" && name?.startsWith("$")) return role === "read" && (identity.unrestricted || can("ops"));
   const covers = (pattern) => (pattern.endsWith("*") ? name.startsWith(pattern.slice(0, -1)) : pattern === name);
   return identity.grants.some((grant) => grant.roles.includes(role) && (name == null || grant[kind].some(covers)));
+}
+
+/** `can` for an action that changes the store. A server with `--read-only` allows none. */
+export function canChange(role, name, kind) {
+  return !isReadOnly() && can(role, name, kind);
+}
+
+/** Whether the server is `allsource serve`, which has one database and no nodes. */
+export function isDatabase() {
+  return status?.database !== undefined;
+}
+
+/** Whether the server runs with `--read-only`. */
+export function isReadOnly() {
+  return Boolean(status?.read_only);
+}
+
+/** The ApiError that says why the database is unavailable, or null. `cluster()` is stale meanwhile. */
+export function outage() {
+  return statusError;
+}
+
+/** Call `callback` once, when a poll of the status succeeds after a failed one. */
+export function onceAvailable(callback) {
+  updates.addEventListener("available", callback, { once: true });
 }
 
 /** The latest response to `GET /v1/cluster`. Views are rendered only after the first one. */
@@ -108,7 +137,7 @@ async function begin(token) {
   polling.abort();
   const { signal } = (polling = new AbortController());
   const later = (fn, ms) => sleep(ms, signal).then(() => poll(fn, ms, signal));
-  later(() => fetchStatus(signal), STATUS_MS);
+  later(() => fetchStatus(signal), isDatabase() ? DATABASE_STATUS_MS : STATUS_MS);
   later(tryHome, STATUS_MS);
   later(checkIdentity, GRANTS_MS);
   onChange();
@@ -120,15 +149,32 @@ async function end() {
   sessionStorage.removeItem(TOKEN_KEY);
   authenticate(null, () => {});
   isTokenOptional = Boolean(reason) && (await get("/v1/me", null, { timeoutMs: STATUS_TIMEOUT_MS }).then(Boolean, () => false));
-  identity = status = null;
+  identity = status = statusError = null;
   onChange(reason);
 }
 
 async function fetchStatus(signal) {
-  status = await get("/v1/cluster", null, { signal, timeoutMs: STATUS_TIMEOUT_MS });
+  const wasReadOnly = isReadOnly();
+  const mayBeDatabase = isDatabase() || connection().home === null;
+  // The server must give up on a hanging database before the browser gives up on the server.
+  const headers = mayBeDatabase ? { "x-request-timeout": STATUS_TIMEOUT_MS - 500 } : {};
+  try {
+    status = await get("/v1/cluster", null, { headers, signal, timeoutMs: STATUS_TIMEOUT_MS });
+    statusError = null;
+  } catch (error) {
+    hasPollFailed = true;
+    if (isDatabase() ? error.status >= 500 : mayBeDatabase && error.code === "unavailable") {
+      statusError = error;
+      if (status) updates.dispatchEvent(new Event("status"));
+    }
+    throw error;
+  }
   learnMembers(status, currentBase());
   for (const node of status.nodes) nodeColor(node.id);
   updates.dispatchEvent(new Event("status"));
+  if (hasPollFailed) updates.dispatchEvent(new Event("available"));
+  hasPollFailed = false;
+  if (identity && wasReadOnly !== isReadOnly()) onChange(); // the server has restarted with other options
 }
 
 let isChecking = false;

@@ -2,7 +2,7 @@
 
 import { onConnection } from "./connection.js";
 import { h, name as userText, nodes, svg } from "./dom.js";
-import { nodeColor } from "./session.js";
+import { isDatabase, nodeColor, onceAvailable } from "./session.js";
 
 const TOAST_MS = 4000;
 const PRESSED_MS = 50;
@@ -133,7 +133,7 @@ export function loading() {
   return h("div", { class: "loading", role: "status" }, "Loading…");
 }
 
-/** An error, with a button if `retry` is given. After a lost connection it retries when a node responds again. */
+/** An error, with a button if `retry` is given. It retries by itself after a lost connection or an outage of the database. */
 export function errorBox(error, retry) {
   const box = h("div", { class: "notice bad", role: "alert" },
     icon("bad"),
@@ -147,11 +147,12 @@ export function errorBox(error, retry) {
       if (box.isConnected) retry();
     }, waiting.signal);
   }
+  if (retry && error.status === 503 && isDatabase()) onceAvailable(() => box.isConnected && retry());
   return box;
 }
 
 /** A node's messages begin in lower case and have no full stop. */
-function sentence(text) {
+export function sentence(text) {
   return text.replace(/^[a-z]+ /, (word) => word[0].toUpperCase() + word.slice(1)).replace(/(?<![.?!])$/, ".");
 }
 

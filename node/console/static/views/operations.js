@@ -2,7 +2,7 @@
 
 import { h } from "../lib/dom.js";
 import { href } from "../lib/router.js";
-import { can } from "../lib/session.js";
+import { can, isDatabase, isReadOnly } from "../lib/session.js";
 import { card, empty, page, tabs } from "../lib/ui.js";
 import { renderAudit } from "./operations/audit.js";
 import { renderBackups } from "./operations/backups.js";
@@ -12,19 +12,20 @@ import { renderRetention } from "./operations/retention.js";
 import { renderScavenging } from "./operations/scavenging.js";
 
 const TABS = [
-  { id: "membership", label: "Membership", render: renderMembership, roles: ["ops", "admin"] },
+  { id: "membership", label: "Membership", render: renderMembership, needsNodes: true, roles: ["ops", "admin"] },
   { id: "retention", label: "Retention", render: renderRetention, roles: ["ops", "delete"] },
-  { id: "scavenging", label: "Scavenging", render: renderScavenging, roles: ["admin"] },
-  { id: "backups", label: "Backups", render: renderBackups, roles: ["ops"] },
-  { id: "audit", label: "Audit log", render: renderAudit, roles: ["ops"] },
-  { id: "delete", label: "Delete", render: renderDeletion, roles: ["delete"] },
+  { id: "scavenging", label: "Scavenging", render: renderScavenging, needsNodes: true, roles: ["admin"] },
+  { id: "backups", label: "Backups", render: renderBackups, needsNodes: true, roles: ["ops"] },
+  { id: "audit", label: "Audit log", render: renderAudit, needsNodes: true, roles: ["ops"] },
+  { id: "delete", label: "Delete", render: renderDeletion, needsWrites: true, roles: ["delete"] },
 ];
 
 export const routes = { "/operations": render };
 
 function render(root, params, signal) {
-  const allowed = TABS.filter(({ roles }) => roles.some((role) => can(role)));
-  const tab = TABS.find(({ id }) => id === params.get("tab")) ?? allowed[0] ?? TABS[0];
+  const present = TABS.filter(({ needsNodes, needsWrites }) => !(needsNodes && isDatabase()) && !(needsWrites && isReadOnly()));
+  const allowed = present.filter(({ roles }) => roles.some((role) => can(role)));
+  const tab = present.find(({ id }) => id === params.get("tab")) ?? allowed[0] ?? present[0];
   const links = allowed.map(({ id, label }) => ({ id, label, href: href("/operations", { tab: id }) }));
   const body = h("div", { class: "stack operations" });
   root.append(page("Operations", null, links.length > 0 && tabs(links, tab.id), body));

@@ -2,12 +2,13 @@
 
 import { get } from "../lib/api.js";
 import { poll } from "../lib/poll.js";
-import { can, cluster, me } from "../lib/session.js";
+import { can, cluster, isDatabase, me, onceAvailable } from "../lib/session.js";
 import { watch } from "./groups/sampling.js";
 import { backupTimeOf } from "./operations/backups.js";
 import { askMembers } from "./operations/members.js";
 
 const GROUPS_MS = 10_000;
+const DATABASE_GROUPS_MS = 30_000;
 const BACKUP_MS = 15_000;
 const MEMBERS_MS = 10_000;
 
@@ -32,10 +33,12 @@ export function followChecks(callback, signal) {
         groups.push(...found.groups);
         after = found.next_after;
       } while (after !== null);
-      checks.groups = groups;
+      Object.assign(checks, { groups, groupsError: null });
       report("consumer groups", seesAllGroups);
     } catch (error) {
       if (error.name !== "ApiError") throw error;
+      checks.groupsError = error;
+      if (isDatabase() && [0, 503].includes(error.status)) onceAvailable(refreshGroups);
       report("consumer groups", false);
     }
     return 2 * groups.length + 4;
@@ -59,10 +62,12 @@ export function followChecks(callback, signal) {
 
   const seesGroups = seesAllGroups || can("consume");
   checks[seesGroups ? "pending" : "unchecked"].add("consumer groups");
-  checks[isOperator ? "pending" : "unchecked"].add("backups");
-  checks.pending.add("other nodes' warnings");
+  const refreshGroups = seesGroups && watch(loadGroups, signal, isDatabase() ? DATABASE_GROUPS_MS : GROUPS_MS);
+  if (!isDatabase()) {
+    checks[isOperator ? "pending" : "unchecked"].add("backups");
+    checks.pending.add("other nodes' warnings");
+    poll(loadMemberWarnings, MEMBERS_MS, signal);
+    if (isOperator) poll(loadBackup, BACKUP_MS, signal);
+  }
   callback(checks);
-  poll(loadMemberWarnings, MEMBERS_MS, signal);
-  if (seesGroups) watch(loadGroups, signal, GROUPS_MS);
-  if (isOperator) poll(loadBackup, BACKUP_MS, signal);
 }

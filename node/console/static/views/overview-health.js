@@ -1,5 +1,5 @@
 /**
- * Decides what the overview says about a cluster: its health, and the warnings with what to do. Pure.
+ * Decides what the overview says about a cluster or a database: its health, and the warnings with what to do. Pure.
  *
  * The commands name no config file, and so use $ALLSOURCE_CONFIG or ./allsource.yaml.
  * `cluster` is the response of GET /v1/cluster, and `lag` is that field of GET /v1/cluster/activity.
@@ -12,6 +12,7 @@
  *
  * @typedef {object} Checks
  * @property {object[]} groups The consumer groups, as GET /v1/groups lists them.
+ * @property {?Error} [groupsError] Why the latest request for the groups failed.
  * @property {object[]} [memberWarnings] The `warnings` in the other members' statuses.
  * @property {Map<string, ?string[]>} [memberStops] The `stop_waits_for` that each other member reports of itself.
  * @property {?number} [backupAgeMs] The age of the newest backup; null if there is none, undefined if unknown.
@@ -30,7 +31,7 @@ const GROUP_LAG_MAX = 10_000;
 /** The threshold of the alerts AllsourceConsumerGroupRetrying and AllsourceConsumerGroupStalled. */
 const GROUP_STUCK_MS_MAX = 300_000;
 const BACKUP_AGE_MS_MAX = 26 * 3_600_000;
-const TIMER_LATE_MS_MAX = 60_000;
+export const TIMER_LATE_MS_MAX = 60_000;
 const GROUP_WARNINGS_MAX = 5;
 
 const STATUS = "allsource cluster status";
@@ -111,6 +112,39 @@ export function healthOf(cluster, partitions, warnings, checks) {
   const up = cluster.nodes.filter((node) => node.state === "up").length;
   const sentence = `${plural(up, "node")} ${up === 1 ? "is" : "are"} up, and ${all} writes.`;
   return pending.size || unchecked.size ? { level: "info", sentence, margin } : { level: "ok", sentence: `Healthy: ${sentence}`, margin };
+}
+
+/** `warningsOf` for the status of one database. */
+export function databaseWarningsOf(status, checks) {
+  return [refusedWrites, reported, suspension, holds, overdueDatabaseTimers, consumerGroups].flatMap((rule) => rule(status, [], checks));
+}
+
+/** `healthOf` for the status of one database. Its fields are null for a user who may not see them. */
+export function databaseHealthOf(status, warnings, checks) {
+  const isRedacted = status.stored_bytes === null;
+  const unchecked = [...checks.unchecked, ...(isRedacted ? ["retention", "timers"] : [])];
+  const pending = [...checks.pending, ...(!isRedacted && status.retention_holds === null ? ["retention"] : [])];
+  const gaps = [unchecked.length && `Not checked: ${listed(unchecked)}.`, pending.length && `Still checking ${listed(pending)}.`].filter(Boolean);
+  const margin = gaps.join(" ") || "Checked: consumer groups, retention and timers.";
+  if (warnings.some((one) => one.level === "bad")) return { level: "bad", sentence: "The database accepts no writes.", margin };
+  const state = `the database ${status.read_only ? "responds" : "accepts writes"}`;
+  const problems = warnings.filter((one) => one.level === "warn").length;
+  if (problems) return { level: "warn", sentence: `${capitalized(state)}, but ${plural(problems, "warning needs", "warnings need")} attention.`, margin };
+  if (gaps.length || status.refuses_writes) return { level: "info", sentence: `${capitalized(state)}.`, margin };
+  return { level: "ok", sentence: `Healthy: ${state}, and nothing needs attention.`, margin };
+}
+
+/** A server with `--read-only` may use a standby on purpose. */
+function refusedWrites({ refuses_writes: why, read_only: isReadOnly }) {
+  if (!why) return [];
+  const text = isReadOnly ? "If applications write elsewhere, this page can be out of date." : "Appends, consumer groups and timers cannot continue here.";
+  return { level: isReadOnly ? "info" : "bad", title: `The database refuses writes: ${why.replaceAll("`", "")}`, steps: [{ text }] };
+}
+
+function overdueDatabaseTimers({ timers_late_ms: lateMs, refuses_writes: waiting, read_only: isReadOnly }) {
+  const warning = overdueTimers({ timers: { late_ms: lateMs, waiting } });
+  if (isReadOnly) warning.steps?.push({ text: "A read-only server fires no timers. Check that your application or a worker is running." });
+  return warning;
 }
 
 /** Why a node's `/health/stoppable` fails. Only the node itself decides that. */
@@ -271,7 +305,7 @@ function security(cluster) {
 }
 
 function holds(cluster) {
-  return cluster.retention_holds.map(({ group, prefix, events, by_parked: byParked = 0 }) => ({
+  return (cluster.retention_holds ?? []).map(({ group, prefix, events, by_parked: byParked = 0 }) => ({
     level: "warn",
     title: `Consumer group “${group}” holds back ${plural(events, "expired event")}${prefix ? ` under “${prefix}”` : ""}`,
     steps: [
@@ -297,7 +331,8 @@ function consumerGroups(cluster, partitions, { groups }) {
   return [...warnings, { level: "warn", title: `Consumer groups have ${plural(rest.length, "more problem")}`, steps }];
 }
 
-function groupWarnings({ group, status, lag, parked, last_error: error, retries = [], oldest_unhandled_age_s: age }) {
+/** @returns {Warning[]} The problems of one group. */
+export function groupWarnings({ group, status, lag, parked, last_error: error, retries = [], oldest_unhandled_age_s: age }) {
   const warning = (problem, text, verb) =>
     ({ level: "warn", title: `Consumer group “${group}” ${problem}`, steps: [{ text, command: about(verb, group) }] });
   const waiting = `${plural(lag, "event")} to handle`;

@@ -122,7 +122,8 @@ function render(root, params, signal) {
   owners.addEventListener("focusin", describe);
 }
 
-function healthSummary({ level, sentence, margin }) {
+/** A verdict of `overview-health.js`. */
+export function healthSummary({ level, sentence, margin }) {
   return h("div", { class: ["health-summary", level] },
     icon(level), h("div", null, h("p", { class: "health-sentence" }, sentence), h("p", { class: "muted" }, margin)));
 }
@@ -134,7 +135,8 @@ function incidentLink(incident) {
   ];
 }
 
-function warningBox({ level, title, steps, isLastResort }, isOpen) {
+/** A `Warning` with its steps. */
+export function warningBox({ level, title, steps, isLastResort }, isOpen) {
   const step = ({ text, command }) =>
     h("li", null, h("span", null, visible(text)), command && commandLine(command));
   const list = h("ul", null, steps.map(step));

@@ -5,6 +5,7 @@
 import { h } from "../../lib/dom.js";
 import { plural } from "../../lib/format.js";
 import { go } from "../../lib/router.js";
+import { isDatabase } from "../../lib/session.js";
 import { button, card, empty, errorBox, field, loading } from "../../lib/ui.js";
 import { UUID } from "../streams/append.js";
 import { textInput } from "../streams/filters.js";
@@ -76,5 +77,5 @@ function search(result, id, signal) {
 function outcome(events) {
   if (events.length) return card(`Found ${plural(events.length, "event")}`, listOf(events, { isOpen: true }));
   const title = canReadAll("") ? "No event has this id" : "No event that you can read has this id";
-  return card(null, empty(title, "All partitions were searched. The search omits deleted events, $cluster and $audit."));
+  return card(null, empty(title, `All partitions were searched. The search omits deleted events${isDatabase() ? "" : ", $cluster and $audit"}.`));
 }

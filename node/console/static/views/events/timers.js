@@ -1,7 +1,7 @@
 /** The pending timers of the whole store, or of the `stream` in the URL, the earliest first. */
 import { h } from "../../lib/dom.js";
 import { count, duration, plural } from "../../lib/format.js";
-import { cluster, onCluster } from "../../lib/session.js";
+import { cluster, isDatabase, onCluster } from "../../lib/session.js";
 import { badge, card, empty, facts, loading, update } from "../../lib/ui.js";
 import { sourceLink } from "../streams/links.js";
 import { PAGE_EVENTS } from "../streams/source.js";
@@ -20,7 +20,7 @@ export function renderTimers(content, params, signal) {
     const hint = complete ? plural(timers.length, "timer") : `The ${count(timers.length)} that are due first`;
     const nothing = complete
       ? empty("No pending timers", "An append sets a timer. It leaves this list when it fires.")
-      : empty("No timers found", "The node examined only the earliest timers. A stream's page lists all of its own.");
+      : empty("No timers found", `The ${isDatabase() ? "server" : "node"} examined only the earliest timers. A stream's page lists all of its own.`);
     return card({ title, hint: timers.length > 0 && hint }, timers.length ? timerList(timers, now, !stream) : nothing);
   }, signal);
 }

@@ -3,12 +3,12 @@
 import { send } from "../../lib/api.js";
 import { h, name } from "../../lib/dom.js";
 import { count, plural } from "../../lib/format.js";
-import { can } from "../../lib/session.js";
+import { canChange } from "../../lib/session.js";
 import { button, dialog, empty, errorBox, field, toast, update } from "../../lib/ui.js";
 
 /** The controls of the group `id`. `onChange` is called after each request. Call `setGroup` with each new state. */
 export function controlsOf(id, onChange) {
-  const isAllowed = can("consume", id);
+  const isAllowed = canChange("consume", id);
   let group = null;
 
   const post = (action, body) => send("POST", `/v1/groups/-/${action}`, { query: { id }, body }).finally(onChange);

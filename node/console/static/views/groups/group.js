@@ -4,7 +4,7 @@ import { lineChart } from "../../lib/chart.js";
 import { h, name } from "../../lib/dom.js";
 import { count, plural, time } from "../../lib/format.js";
 import { go, href } from "../../lib/router.js";
-import { can } from "../../lib/session.js";
+import { can, isReadOnly } from "../../lib/session.js";
 import { button, card, empty, facts, loading, notice, page, table, update } from "../../lib/ui.js";
 import { controlsOf } from "./controls.js";
 import { parkedEvents } from "./parked.js";
@@ -39,7 +39,7 @@ export function renderGroup(root, params, signal) {
       card({ title: "Lag by partition", hint: "Stored events that pass the group's filter and are not handled yet." },
         bars,
         h("details", { class: "group-positions" }, h("summary", null, "Show as a table"), positions))),
-    h("div", { class: "columns" }, card("Members", members), card("Controls", buttons)),
+    h("div", { class: "columns" }, card("Members", members), !isReadOnly() && card("Controls", buttons)),
     parked.element);
   const body = h("div", null, loading());
   const back = h("a", { href: href("/groups") }, "Consumer groups");

@@ -4,7 +4,7 @@ import { get } from "../../lib/api.js";
 import { h, name, svg, visible } from "../../lib/dom.js";
 import { count } from "../../lib/format.js";
 import { go, href } from "../../lib/router.js";
-import { can, me } from "../../lib/session.js";
+import { can, isDatabase, me } from "../../lib/session.js";
 import { button, card, copyButton, empty, loading, page, table, update } from "../../lib/ui.js";
 import { program } from "../streams/snippets.js";
 import { failed, oldestOf, pager, statusBadge } from "./parts.js";
@@ -73,7 +73,8 @@ function searchForm(prefix) {
   return h("form", { class: "actions", role: "search", onsubmit }, input, button("Search", null, { type: "submit" }));
 }
 
-function groupTable(groups) {
+/** A table of groups from a new response. It adds a sample to each group's trend. */
+export function groupTable(groups) {
   if (!groups.length) return empty("No group matches", h("a", { href: href("/groups") }, "Show all groups"));
   return table(COLUMNS, groups.map((group) => [
     [
@@ -102,8 +103,9 @@ function sparkline(samples) {
 
 function firstUse() {
   const code = program(EXAMPLE).replace(/ +$/gm, "");
+  const setting = isDatabase() ? "ALLSOURCE_NODE to the database's URL" : "ALLSOURCE_SECRET to the client secret or a token";
   return h("div", { class: "group-first-use" },
-    empty("No consumer groups yet", "A group appears here when its first worker starts. Set ALLSOURCE_SECRET to the client secret or a token, and run this one:"),
+    empty("No consumer groups yet", `A group appears here when its first worker starts. Set ${setting}, and run this one:`),
     h("pre", { tabindex: 0 }, h("code", null, code)),
     copyButton("Copy the code", () => code));
 }

@@ -5,10 +5,12 @@
 
 import { get } from "../../lib/api.js";
 import { poll } from "../../lib/poll.js";
-import { cluster, me } from "../../lib/session.js";
+import { cluster, isDatabase, me } from "../../lib/session.js";
 
 /** The pause for each read of a partition that a response took. It keeps a node under 1 % of a core. */
 const PAUSE_MS_PER_READ = 12;
+/** On one database, the reads are statements that compete with those of the application. */
+const DATABASE_PAUSE_MS_PER_READ = 36;
 const PAUSE_MS_MIN = 2000;
 const TICK_MS = 200;
 export const HISTORY_MS = 15 * 60_000;
@@ -40,7 +42,7 @@ export function watch(load, signal, pauseMsMin = PAUSE_MS_MIN) {
     const consistency = isRequested ? "linearizable" : "local";
     isRequested = false;
     const reads = (await load(consistency)) * cluster()?.partitions.length;
-    due = performance.now() + Math.max(pauseMsMin, reads * PAUSE_MS_PER_READ || 0);
+    due = performance.now() + Math.max(pauseMsMin, reads * (isDatabase() ? DATABASE_PAUSE_MS_PER_READ : PAUSE_MS_PER_READ) || 0);
   }, TICK_MS, signal);
   return () => {
     isRequested = true;

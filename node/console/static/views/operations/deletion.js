@@ -2,6 +2,7 @@
 
 import { h } from "../../lib/dom.js";
 import { go, href } from "../../lib/router.js";
+import { isDatabase } from "../../lib/session.js";
 import { button, card, field } from "../../lib/ui.js";
 
 const ACTIONS = [
@@ -16,7 +17,7 @@ export function renderDeletion(root) {
     event.preventDefault();
     go("/stream", { id: stream.value.trim() });
   };
-  const hint = "These actions are on the stream's page. Each asks you to type the stream's name, and is audited.";
+  const hint = `These actions are on the stream's page. Each asks you to type the stream's name, and is ${isDatabase() ? "logged" : "audited"}.`;
   root.append(card({ title: "Delete or erase a stream", hint },
     h("div", { class: "stack" },
       h("dl", { class: "deletion-kinds" }, ACTIONS.map(([term, text]) => [h("dt", null, term), h("dd", null, text)])),

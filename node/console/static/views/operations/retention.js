@@ -5,7 +5,7 @@ import { h, name } from "../../lib/dom.js";
 import { count, plural } from "../../lib/format.js";
 import { poll } from "../../lib/poll.js";
 import { href } from "../../lib/router.js";
-import { can, cluster } from "../../lib/session.js";
+import { canChange, cluster } from "../../lib/session.js";
 import { button, card, dialog, empty, errorBox, facts, field, loading, notice, table, toast, update } from "../../lib/ui.js";
 
 const POLL_MS = 5000;
@@ -42,15 +42,19 @@ function prefixLabel(prefix) {
   return prefix ? h("span", { class: "mono" }, name(prefix)) : h("em", { class: "nowrap" }, "All streams");
 }
 
-function policyList(stored) {
+/** The policies without their actions, for an overview. */
+export async function loadPolicyTable(signal) {
+  const response = await request("GET", "/v1/retention", { signal });
+  return policyTable(decode(await response.text()).policies, () => null);
+}
+
+function policyTable(policies, actionsOf) {
   const limit = (value) => (value == null ? h("span", { class: "muted" }, "–") : /^\d+$/.test(value) ? count(BigInt(value)) : value);
   const row = (policy) => [
     prefixLabel(policy.prefix),
     ...LIMITS.map(({ key }) => limit(policy[key])),
     policy.wait_for_groups === false ? "No" : "Yes",
-    can("delete", `${policy.prefix}*`) && h("div", { class: "actions end row-actions" },
-      button("Edit", () => edit(stored, policy)),
-      button("Remove", () => remove(stored, policy))),
+    actionsOf(policy),
   ];
   const columns = [
     "Prefix",
@@ -58,24 +62,30 @@ function policyList(stored) {
     "Waits for groups",
     h("span", { class: "visually-hidden" }, "Actions"),
   ];
+  return policies.length ? table(columns, policies.map(row)) : empty("No policies", "Every event is kept until you delete it.");
+}
+
+function policyList(stored) {
+  const actionsOf = (policy) => canChange("delete", `${policy.prefix}*`) && h("div", { class: "actions end row-actions" },
+    button("Edit", () => edit(stored, policy)),
+    button("Remove", () => remove(stored, policy)));
   const header = {
     title: "Retention policies",
     hint: "A stream follows the policy with the longest matching prefix. Events beyond any of its limits are deleted.",
-    actions: can("delete") && button("Add policy", () => edit(stored), { kind: "primary" }),
+    actions: canChange("delete") && button("Add policy", () => edit(stored), { kind: "primary" }),
   };
-  return card(header,
-    stored.policies.length ? table(columns, stored.policies.map(row)) : empty("No policies", "Every event is kept until you delete it."));
+  return card(header, policyTable(stored.policies, actionsOf));
 }
 
 function suspension(stored) {
   const text = h("p", null, "The policies will delete the expired events, and later ones as they expire.");
   return notice("warn",
     "A restore has suspended retention. No policy deletes events until you resume them. ",
-    can("delete") && button("Resume", () => changeDialog(stored, "Resume retention", text, null).requestSubmit()));
+    canChange("delete") && button("Resume", () => changeDialog(stored, "Resume retention", text, null).requestSubmit()));
 }
 
 function holds() {
-  return cluster().retention_holds.map(({ group, prefix, events, by_parked: byParked }) =>
+  return cluster().retention_holds?.map(({ group, prefix, events, by_parked: byParked }) =>
     notice("warn",
       "The consumer group ", h("a", { href: href("/group", { id: group }) }, name(group)),
       ` holds back ${plural(events, "expired event")} under `, prefixLabel(prefix), ".",

@@ -2,7 +2,7 @@
 import { h, name } from "../../lib/dom.js";
 import { count } from "../../lib/format.js";
 import { href } from "../../lib/router.js";
-import { can } from "../../lib/session.js";
+import { canChange } from "../../lib/session.js";
 import { button, card, empty, errorBox, loading, page, tabs } from "../../lib/ui.js";
 import { followStandings } from "../groups/standings.js";
 import { openAppend } from "./append.js";
@@ -22,7 +22,7 @@ export function renderEvents(kind, root, params, signal) {
   const isLive = params.has("live");
   const facts = h("span");
   const content = h("div", { class: "stack" });
-  const removals = kind === "stream" && can("delete", id) && h("div", { class: "actions" },
+  const removals = kind === "stream" && canChange("delete", id) && h("div", { class: "actions" },
     button("Erase…", () => eraseStream(id), { class: "destructive" }),
     button("Delete…", () => deleteStream(id), { class: "destructive" }));
   const actions = [
@@ -106,6 +106,7 @@ export function denied(params, path) {
 
 function absenceOf({ code, details }) {
   if (code === "stream_deleted") return empty("This stream is deleted forever", "Its name cannot be used again.");
+  if (code === "needs_nodes") return empty("A database does not have this stream", "The server writes these records to its log.");
   if (code !== "not_found") return null;
   if (!details.deleted_at) return empty("This stream does not exist", "The first append creates it.");
   return empty("This stream is deleted", `An append reopens it at version ${count(details.deleted_at + 1)}.`);

@@ -12,6 +12,7 @@
  */
 import { stream } from "../../lib/api.js";
 import { poll, sleep } from "../../lib/poll.js";
+import { isDatabase } from "../../lib/session.js";
 import { parseEvents } from "./json.js";
 import { PAGE_EVENTS } from "./source.js";
 
@@ -78,7 +79,7 @@ export function sourceFollower(source, types, sink) {
 }
 
 function restored() {
-  return new Error("Events that this view has shown no longer exist: the cluster was restored or created again.");
+  return new Error(`Events that this view has shown no longer exist: the ${isDatabase() ? "database" : "cluster"} was restored or created again.`);
 }
 
 /**

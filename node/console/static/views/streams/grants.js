@@ -1,5 +1,5 @@
 /** What the user's grants allow on streams, tags and prefixes. The node checks every request again. */
-import { can, me } from "../../lib/session.js";
+import { can, canChange, me } from "../../lib/session.js";
 
 /** A stream's `{tag}`, or "": the text between its first `{` and the next `}`. */
 export function tagOf(stream) {
@@ -20,7 +20,7 @@ export function canRead({ kind, id, prefix = "" }) {
 
 /** An append also advances the numbers of the stream's tag. */
 export function canAppend(stream) {
-  return can("append", stream) && (!tagOf(stream) || can("append", tagOf(stream), "tags"));
+  return canChange("append", stream) && (!tagOf(stream) || canChange("append", tagOf(stream), "tags"));
 }
 
 /** The `prefixes` and the single `names` of a kind ("streams" or "tags") on which the user has a role. */

@@ -1,7 +1,7 @@
 /** The list of events: one line for each, which opens to show the whole event. */
 import { h, name } from "../../lib/dom.js";
 import { count, time } from "../../lib/format.js";
-import { can } from "../../lib/session.js";
+import { canChange } from "../../lib/session.js";
 import { badge, button, copyButton, errorBox, loading, notice } from "../../lib/ui.js";
 import { causesSection } from "./causes.js";
 import { eraseEvent } from "./deletions.js";
@@ -127,7 +127,7 @@ function eventBody(source, event, closed) {
       h("div", { class: "actions" },
         copyButton("Copy as curl", () => curl(origin.locate(read))),
         copyButton("Copy as Python", () => pythonRead(origin, read)),
-        data && can("delete", event.stream) && button("Erase this event…", () => eraseEvent(event), { class: "destructive" }))),
+        data && canChange("delete", event.stream) && button("Erase this event…", () => eraseEvent(event), { class: "destructive" }))),
     !event.stream.startsWith("$") && causesSection(event, closed),
   ].filter(Boolean);
 }

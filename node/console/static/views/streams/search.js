@@ -4,7 +4,7 @@ import { h, name } from "../../lib/dom.js";
 import { count, time } from "../../lib/format.js";
 import { sleep } from "../../lib/poll.js";
 import { go, href } from "../../lib/router.js";
-import { can, cluster } from "../../lib/session.js";
+import { can, canChange, cluster } from "../../lib/session.js";
 import { button, card, empty, errorBox, field, loading, page, table } from "../../lib/ui.js";
 import { openAppend } from "./append.js";
 import { canReadAll, granted, tagOf } from "./grants.js";
@@ -58,7 +58,7 @@ export function renderSearch(root, params, signal) {
     event.preventDefault();
     results.querySelector("a")?.focus();
   };
-  const append = can("append") && button("Append event", () => openAppend(input.value), { kind: "primary" });
+  const append = canChange("append") && button("Append event", () => openAppend(input.value), { kind: "primary" });
   const system = canReadAll("$") && h("a", { class: "button quiet", href: href("/streams", { prefix: "$" }) }, "System streams");
   root.append(page("Streams", { subtitle: "Find a stream by the beginning of its name.", actions: [system, follow, append] },
     h("div", { class: "toolbar stream-search" },

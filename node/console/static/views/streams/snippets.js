@@ -1,9 +1,10 @@
 /**
  * The console's requests as curl commands for a POSIX shell, and as Python programs. Both take the credential
- * from the environment variable `ALLSOURCE_SECRET`, so a snippet is safe to share.
+ * from the environment variable `ALLSOURCE_SECRET`, so a snippet is safe to share. On one database, Python
+ * connects to the URL in `ALLSOURCE_NODE` instead.
  */
 import { baseUrl } from "../../lib/api.js";
-import { cluster, hasToken } from "../../lib/session.js";
+import { cluster, hasToken, isDatabase } from "../../lib/session.js";
 
 const shell = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 /** Every JSON string that `JSON.stringify` writes is also a Python literal with the same value. */
@@ -105,8 +106,9 @@ export function program(lines, { imports = [], names = [] } = {}) {
     "",
     `from allsource import ${list([...["BlockingClient", ...names].sort(), usesTls && "tls_context"])}`,
     "",
-    `addresses = [${list(addresses.map(python))}]`,
-    `with BlockingClient(${list(options)}) as client:`,
+    ...(isDatabase()
+      ? ['with BlockingClient(os.environ["ALLSOURCE_NODE"]) as client:']
+      : [`addresses = [${list(addresses.map(python))}]`, `with BlockingClient(${list(options)}) as client:`]),
     ...lines.map((line) => `    ${line}`),
     "",
   ].join("\n");
