@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import signal
 from collections.abc import Generator
 
@@ -45,6 +46,8 @@ def _survivors_frozen() -> None:
 
 @pytest.hookimpl(trylast=True)  # after the terminal reporter's hook
 def pytest_configure(config: pytest.Config) -> None:
+    for name in ("ALLSOURCE_NODE", "ALLSOURCE_CONFIG"):  # no test may reach the developer's own store
+        os.environ.pop(name, None)
     terminal = config.pluginmanager.get_plugin("terminalreporter")
     if isinstance(terminal, pytest.TerminalReporter):
         config.pluginmanager.register(_FailuresAtOnce(terminal), "failures-at-once")

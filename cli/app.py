@@ -18,7 +18,7 @@ from typing import Any
 
 import click
 
-from allsource.cli.database_rules import check_command, without_passwords
+from allsource.cli.database_rules import NODE_VARIABLE, check_command, without_passwords
 from allsource.cli.output import echo, note
 from allsource.config.load import ConfigFault
 from allsource.config.version import VERSION
@@ -207,6 +207,7 @@ def _escape_unencodable_output() -> None:
 
 
 def _report_error(arguments: Sequence[str], message: str, status: int) -> int:
+    arguments = [*arguments, os.environ.get(NODE_VARIABLE, "")]
     with contextlib.suppress(OSError):  # standard error may be closed; the status still reports it
         note(f"allsource: {without_passwords(message, arguments)}")
     return status

@@ -8,6 +8,8 @@ from itertools import pairwise
 
 import click
 
+NODE_VARIABLE = "ALLSOURCE_NODE"
+
 CREATE_A_STORE = frozenset({"append", "import", "relay"})
 """The other commands refuse a schema without a store, because its name may be mistyped."""
 ONLY_READ = frozenset(
@@ -61,8 +63,16 @@ def only_reads() -> bool:
     """Whether the running command must leave a database as it is."""
     if (context := click.get_current_context(silent=True)) is None:
         return False
-    name = context.command_path.removeprefix(context.find_root().command_path).strip()
-    return name in ONLY_READ or bool(context.params.get("dry_run"))
+    return _name_of(context) in ONLY_READ or bool(context.params.get("dry_run"))
+
+
+def needs_cluster() -> bool:
+    """Whether the running command's `--node` cannot be a database. That of `move` is the destination."""
+    return _name_of(click.get_current_context()).partition(" ")[0] in {*NEED_NODES, "move"}
+
+
+def _name_of(context: click.Context) -> str:
+    return context.command_path.removeprefix(context.find_root().command_path).strip()
 
 
 def without_passwords(message: str, arguments: Sequence[str]) -> str:

@@ -1,7 +1,8 @@
 """The options that select a cluster and the credentials for it.
 
 `--config FILE` selects the cluster by its config file, and `--node HOST:PORT` by a node's peer port. The
-default is the file that `config_file` finds. `--node postgresql://...` selects a database instead.
+default is `$ALLSOURCE_NODE`, then the file that `config_file` finds. `--node postgresql://...` selects a
+database instead.
 
 The caller authenticates with an access token or the client secret (from `--secret-file` or the
 environment), or with a certificate. Without these, the secrets in the config file are used.
@@ -22,20 +23,25 @@ import click
 
 from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE, find_config, require_config
 from allsource.cli.config_file import DEFAULT_CONFIG as DEFAULT_CONFIG
-from allsource.cli.database_rules import CREATE_A_STORE, only_reads
+from allsource.cli.database_rules import CREATE_A_STORE, needs_cluster, only_reads
+from allsource.cli.database_rules import NODE_VARIABLE as NODE_VARIABLE
 from allsource.cli.loop import run_loop
+from allsource.cli.output import note
 from allsource.cli.web import PLAIN, Web, web_of
 from allsource.client import Client, tls_context
-from allsource.client.arguments import database_of
+from allsource.client.arguments import database_of, seeds
 from allsource.client.client import without_maintenance
-from allsource.config.load import load_settings
+from allsource.config.load import ConfigFault, load_settings
 from allsource.config.schema import Settings
+from allsource.config.server import lists_nodes
 from allsource.config.text_file import NotText, read_text_file, trimmed
 from allsource.config.values import written_address
+from allsource.storage.model.errors import InvalidRequest
 
 SECRET_VARIABLE = "ALLSOURCE_SECRET"
-NODE_VARIABLE = "ALLSOURCE_NODE"
 
+_NAMES_DATABASE = re.compile(r"^[\w+]+:|(?:^|\s)(?:host|hostaddr|dbname|service)\s*=")
+"""Distinguishes a connection string from other text of the form `key=value`."""
 _WITH_UNIT = re.compile(r"([0-9]*\.?[0-9]+) ?(ms|s|secs?|seconds?|m|mins?|minutes?|h|hours?)")
 _SECONDS = {"s": 1, "m": 60, "h": 3600}
 
@@ -126,7 +132,7 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         multiple=True,
         metavar="HOST:PORT",
         help="A node's peer port; repeatable. Or a database, postgresql://USER@HOST/DATABASE, with its"
-        " password in $PGPASSWORD or ~/.pgpass.",
+        f" password in $PGPASSWORD or ~/.pgpass. Without --config, by default ${NODE_VARIABLE}.",
     )
     @click.option(
         "--secret-file",
@@ -163,6 +169,8 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         timeout: float,
         **options: Any,
     ) -> Any:
+        if config is None and not nodes:
+            config, nodes = _default_store(is_cluster=needs_cluster() or any((secret_file, ca, cert, key)))
         target = find_target(config, nodes, secret_file, timeout, TlsFiles(ca, cert, key))
         if target.database and not _may_create_store():
             from allsource.cli.database import require_store  # other targets need no storage code
@@ -177,6 +185,46 @@ def nodes_in_environment() -> tuple[str, ...]:
     """The values of `--node` that the variable gives: one database, or addresses separated by commas."""
     text = trimmed(os.environ.get(NODE_VARIABLE, ""))
     return (text,) if database_of(text) else tuple(text.replace(",", " ").split())
+
+
+def _default_store(*, is_cluster: bool) -> tuple[Path | None, tuple[str, ...]]:
+    """The values of `--config` and `--node` if the user gives neither. Warns if it ignores the variable,
+    or prefers it to the config file of another store. The variable's value may contain a password."""
+    if not (nodes := nodes_in_environment()):
+        return None, ()
+    if reason := _why_unusable(nodes, is_cluster=is_cluster):
+        note(f"allsource: warning: ignoring ${NODE_VARIABLE}, because {reason}")
+        return None, ()
+    if (file := find_config()) is None:
+        return None, nodes
+    listed = _addresses_in(file)
+    if listed is not None and set(nodes) <= listed:
+        return file, nodes  # the file has the secret and the TLS settings of these nodes
+    if listed is None or listed:
+        kind = "database" if database_of(nodes) else "nodes"
+        note(f"allsource: warning: using the {kind} in ${NODE_VARIABLE}; to use {file}, pass --config")
+    return None, nodes
+
+
+def _why_unusable(nodes: tuple[str, ...], *, is_cluster: bool) -> str:
+    if _NAMES_DATABASE.search(database_of(nodes)):
+        return "it names a database, and this command or its options need a cluster" if is_cluster else ""
+    try:
+        seeds(nodes)
+    except InvalidRequest:
+        return "it is neither HOST:PORT nor postgresql://USER@HOST/DATABASE"
+    return ""
+
+
+def _addresses_in(file: Path) -> set[str] | None:
+    """The addresses of a config file's nodes, or None if they are unknown."""
+    if not file.is_file():  # a pipe can be read only once
+        return None
+    try:
+        nodes = load_settings(file, as_client=True).nodes if lists_nodes(file) else ()
+    except ConfigFault:
+        return None
+    return {written_address(node.host, node.port) for node in nodes}
 
 
 def _may_create_store() -> bool:
@@ -217,6 +265,7 @@ def find_target(
         raise click.UsageError(
             "--node needs an access token or the client secret: pass --secret-file or set"
             f" ${SECRET_VARIABLE}"
+            + (f" (${NODE_VARIABLE} stands for --node)" if nodes_in_environment() else "")
         )
     web = known.web if known else PLAIN
     web = web._replace(secret="") if is_certified else web.with_credential(given)

@@ -136,6 +136,14 @@ def test_a_misplaced_address_is_refused_without_its_password(cli, line):
     cli(line, 2)
 
 
+def test_the_variable_stands_for_the_option(cli, on_database, url, monkeypatch):
+    monkeypatch.setenv("ALLSOURCE_NODE", url)
+    assert "has no event store" in cli("read order-1", 1)
+    cli("append order-1 7 --type Placed --timeout 60")
+    monkeypatch.setenv("ALLSOURCE_NODE", UNUSED)
+    assert "Placed" in on_database("read order-1")
+
+
 async def fill(url):
     """Let a group park the versions 2 to 4 of a stream, and set a timer that is long due."""
 
