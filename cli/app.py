@@ -75,7 +75,7 @@ _SECTIONS = {
         "scavenge": ("deletion.scavenge:scavenge", "Remove deleted and erased data from the nodes' files."),
     },
     "Configure and secure": {
-        "config": ("nodes.configure:config", "Check config files and generate secrets."),
+        "config": ("nodes.configure:config", "Check config files; print secrets and alert rules."),
         "certs": ("certs.command:certs", "Create, renew and check TLS certificates."),
         "users": ("users.command:users", "Manage users, their access tokens and grants."),
     },

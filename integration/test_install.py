@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -19,12 +20,13 @@ from contextlib import contextmanager
 from importlib import metadata
 from pathlib import Path
 
+import httpx
 import pytest
 from packaging.requirements import Requirement
 
 from allsource.cli.control.cluster import write_config
 from allsource.node.compiled import building, loading
-from integration.harness import PARTITIONS, SECRET
+from integration.harness import DEADLINE_S, PARTITIONS, SECRET
 from tests.support.samples import slow_after
 
 pytestmark = pytest.mark.tooling
@@ -84,15 +86,19 @@ class Installation:
         (installed,) = metadata.distributions(path=[str(self.packages)])
         self._link_requirements(installed)
 
+    def add_extra(self, extra: str) -> None:
+        (installed,) = metadata.distributions(name="allsource", path=[str(self.packages)])
+        self._link_requirements(installed, extra)
+
     def _link(self, name: str) -> None:
         found = metadata.distribution(name)
         for top in {file.parts[0] for file in found.files} - {"..", "__pycache__"}:
             if not (self.packages / top).exists():
                 (self.packages / top).symlink_to(found.locate_file(top))
 
-    def _link_requirements(self, distribution: metadata.Distribution) -> None:
+    def _link_requirements(self, distribution: metadata.Distribution, extra: str = "") -> None:
         for one in map(Requirement, distribution.requires or ()):
-            if one.marker is None or one.marker.evaluate({"extra": ""}):
+            if one.marker is None or one.marker.evaluate({"extra": extra}):
                 self._link(one.name)
                 self._link_requirements(metadata.distribution(one.name))
 
@@ -138,7 +144,36 @@ def check_first_steps(installation: Installation, *, compiled: bool) -> None:
     installation.allsource("drill", "kill-node", "--rounds", "1", "--config", str(config))
 
 
-def test_from_a_wheel(source: Path, tmp_path: Path) -> None:
+def check_server(installation: Installation, database: str) -> None:
+    installation.add_extra("postgres")
+    command = [installation.command, "serve", "--create", "--port", "0"]
+    environment = {**ENVIRONMENT, "ALLSOURCE_NODE": database}
+    with subprocess.Popen(
+        command,
+        cwd=installation.directory,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    ) as server:
+        try:
+            log = ""
+            while not (url := re.search(r"http://127\.0\.0\.1:\d+", log)):
+                line = server.stdout.readline()
+                assert line, log
+                log += line
+            with httpx.Client(base_url=url[0], trust_env=False, timeout=DEADLINE_S) as http:
+                assert "<script" in http.get("/ui/").raise_for_status().text
+                path = "/v1/streams/order-2/events"
+                http.post(path, json={"events": [{"type": "Paid", "data": 7}]}).raise_for_status()
+                assert [event["data"] for event in http.get(path).json()["events"]] == [7]
+        finally:
+            server.terminate()
+            server.communicate()
+    assert server.returncode == 0
+
+
+def test_from_a_wheel(source: Path, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """The wheel is compiled if the checkout is, as in a full run. `scripts/wheel` reuses that build."""
     compiled = loading.usable() is not None
     if compiled:
@@ -147,7 +182,11 @@ def test_from_a_wheel(source: Path, tmp_path: Path) -> None:
         assert wheel.name.endswith(f"-{python}-{python}-{sysconfig.get_platform().replace('-', '_')}.whl")
     else:
         wheel = wheel_of(source, tmp_path)
-    check_first_steps(Installation(wheel, tmp_path), compiled=compiled)
+    installation = Installation(wheel, tmp_path)
+    check_first_steps(installation, compiled=compiled)
+    for name, file in {"alerts": "prometheus/alerts.yaml", "dashboard": "grafana/dashboard.json"}.items():
+        assert installation.allsource("config", name).stdout == (ROOT / "deploy" / file).read_text()
+    check_server(installation, request.getfixturevalue("server").dsn)  # only this step needs PostgreSQL
 
 
 def test_without_a_compiler(source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,8 +1,9 @@
-"""`allsource config`: validates a config file before it is used, and generates secrets."""
+"""`allsource config`: validates a config file, generates secrets, and prints the files for monitoring."""
 
 from __future__ import annotations
 
 import secrets
+from importlib.resources import files
 from os import R_OK, access
 from pathlib import Path
 
@@ -32,7 +33,7 @@ _SECRET_BYTES = 32
 
 @click.group()
 def config() -> None:
-    """Check config files and generate secrets."""
+    """Check config files; print secrets and alert rules."""
 
 
 @config.command()
@@ -165,3 +166,19 @@ def client_secret(file: Path) -> int:
     for sentence in settings.warnings:
         note(f"allsource: warning: {sentence}")
     return 0
+
+
+@config.command()
+def alerts() -> None:
+    """Print the alert rules for Prometheus."""
+    _print_packaged("prometheus-alerts.yml")
+
+
+@config.command()
+def dashboard() -> None:
+    """Print the dashboard for Grafana."""
+    _print_packaged("grafana-dashboard.json")
+
+
+def _print_packaged(name: str) -> None:
+    echo((files("allsource.config") / name).read_text(encoding="utf-8").rstrip())

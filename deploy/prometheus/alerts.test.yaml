@@ -399,3 +399,104 @@ tests:
         eval_time: 5m
         exp_samples:
           - {labels: '{alertname="AllsourceConsumerGroupParkedEvents"}', value: 1}
+
+  - name: servers need no node, and an unready server, a database outage and their death each raise one alert
+    interval: 1m
+    input_series:
+      - series: 'allsource_server_info{job="api", instance="s1", cluster="db", store="database"}'
+        values: 1+0x49 stale
+      - series: 'allsource_server_info{job="api", instance="s2", cluster="db", store="database"}'
+        values: 1+0x49 stale
+      - series: 'allsource_ready{job="api", instance="s1"}'
+        values: 1+0x9 0+0x19 1+0x19 stale
+      - series: 'allsource_ready{job="api", instance="s2"}'
+        values: 1+0x19 0+0x9 1+0x19 stale
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="AllsourceNodeNotReady", instance="s1"}', value: 1}
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 29m
+        exp_samples:
+          - {labels: '{alertname="AllsourceNoServerReady"}', value: 1}
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 39m
+        exp_samples: []
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 59m
+        exp_samples:
+          - {labels: '{alertname="AllsourceNoServerReady"}', value: 1}
+
+  - name: two servers and a worker raise each alert once, and the worker continues without them
+    interval: 1m
+    input_series:
+      - series: 'up{job="allsource", instance="s1"}'
+        values: 1+0x20 stale
+      - series: 'allsource_ready{job="allsource", instance="s1"}'
+        values: 1+0x20 stale
+      - series: 'allsource_server_info{job="allsource", instance="s1", cluster="db", store="database"}'
+        values: 1+0x20 stale
+      - series: 'allsource_database_size_bytes{job="allsource", instance="s1", cluster="db", store="database"}'
+        values: 1+0x20 stale
+      - series: 'allsource_group_events_behind{job="allsource", instance="s1", cluster="db", store="database", group="mail"}'
+        values: 20000+60x20 stale
+      - series: 'allsource_group_parked_events{job="allsource", instance="s1", cluster="db", store="database", group="mail"}'
+        values: 20000+60x20 stale
+      - series: 'allsource_group_retry_age_seconds{job="allsource", instance="s1", cluster="db", store="database", group="mail"}'
+        values: 20000+60x20 stale
+      - series: 'allsource_group_oldest_unhandled_age_seconds{job="allsource", instance="s1", cluster="db", store="database", group="mail"}'
+        values: 20000+60x20 stale
+      - series: 'allsource_timers_late_seconds{job="allsource", instance="s1", cluster="db", store="database"}'
+        values: 20000+60x20 stale
+      - series: 'up{job="allsource", instance="s2"}'
+        values: 1+0x20 stale
+      - series: 'allsource_ready{job="allsource", instance="s2"}'
+        values: 1+0x20 stale
+      - series: 'allsource_server_info{job="allsource", instance="s2", cluster="db", store="database"}'
+        values: 1+0x20 stale
+      - series: 'allsource_database_size_bytes{job="allsource", instance="s2", cluster="db", store="database"}'
+        values: 1+0x20 stale
+      - series: 'allsource_group_events_behind{job="allsource", instance="s2", cluster="db", store="database", group="mail"}'
+        values: 20000+60x20 stale
+      - series: 'allsource_group_parked_events{job="allsource", instance="s2", cluster="db", store="database", group="mail"}'
+        values: 20000+60x20 stale
+      - series: 'allsource_group_retry_age_seconds{job="allsource", instance="s2", cluster="db", store="database", group="mail"}'
+        values: 20000+60x20 stale
+      - series: 'allsource_group_oldest_unhandled_age_seconds{job="allsource", instance="s2", cluster="db", store="database", group="mail"}'
+        values: 20000+60x20 stale
+      - series: 'allsource_timers_late_seconds{job="allsource", instance="s2", cluster="db", store="database"}'
+        values: 20000+60x20 stale
+      - series: 'allsource_worker_info{job="shop", instance="w1", cluster="db", store="database"}'
+        values: 1+0x45
+      - series: 'allsource_group_events_behind{job="shop", instance="w1", cluster="db", store="database", group="mail"}'
+        values: 20000+60x45
+      - series: 'allsource_group_parked_events{job="shop", instance="w1", cluster="db", store="database", group="mail"}'
+        values: 20000+60x45
+      - series: 'allsource_group_retry_age_seconds{job="shop", instance="w1", cluster="db", store="database", group="mail"}'
+        values: 20000+60x45
+      - series: 'allsource_group_oldest_unhandled_age_seconds{job="shop", instance="w1", cluster="db", store="database", group="mail"}'
+        values: 20000+60x45
+      - series: 'allsource_timers_late_seconds{job="shop", instance="w1", cluster="db", store="database"}'
+        values: 20000+60x45
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AllsourceConsumerGroupLagging", job="allsource"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupParkedEvents", job="allsource"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupRetrying", job="allsource"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupStalled", job="allsource"}', value: 1}
+          - {labels: '{alertname="AllsourceTimersLate", job="allsource"}', value: 1}
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - {labels: '{alertname="AllsourceNoServerReady", job="allsource"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupLagging", job="shop"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupParkedEvents", job="shop"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupRetrying", job="shop"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupStalled", job="shop"}', value: 1}
+          - {labels: '{alertname="AllsourceTimersLate", job="shop"}', value: 1}

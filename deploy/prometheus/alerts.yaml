@@ -1,6 +1,7 @@
 # Alert rules for allsource. See docs/operating/monitoring.md. AllsourceNodeDown expects the job `allsource`.
 # A rule about a whole cluster takes the label `cluster` from allsource_node_info, so clusters can share the job.
-# The rules about groups read a cluster's nodes, or a database's workers, so that each fault raises one alert.
+# So that each fault raises one alert, the rules about groups and timers read a cluster's nodes or a database's
+# servers. They read a database's workers only if no server has reported its size for 3 minutes.
 groups:
   - name: allsource
     rules:
@@ -10,7 +11,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
-          description: "Start the node, or check the network and the scrape credentials."
+          description: "Start the node or the server, or check the network and the scrape credentials."
       - alert: AllsourceNoNodeUp
         # A dead node exports no cluster name, so the rule remembers the names of the last day.
         expr: >-
@@ -18,13 +19,26 @@ groups:
           unless count by (job, cluster) (allsource_node_info)
           or on () absent(up{job="allsource"} == 1)
           unless on () last_over_time(allsource_worker_info{store="database"}[1d])
+          unless on () last_over_time(allsource_server_info[1d])
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "Prometheus can scrape no node of {{ or $labels.cluster $labels.job }}."
           description: "Start the nodes, or check the scrape configuration."
+      - alert: AllsourceNoServerReady
+        # A server has no label `cluster` until it has read its database.
+        expr: >-
+          count by (job, cluster) (last_over_time(allsource_server_info{cluster!=""}[1d]))
+          unless count by (job, cluster) (allsource_server_info and on (job, instance) allsource_ready == 1)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No server of the database {{ $labels.cluster }} is ready."
+          description: "Check the database, and that allsource serve runs. Its log has the reason."
       - alert: AllsourceNodeNotReady
-        expr: allsource_ready == 0
+        expr: >-
+          allsource_ready == 0 unless on (job, instance)
+          (allsource_server_info and on (job, cluster) ALERTS{alertname="AllsourceNoServerReady"})
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -56,7 +70,8 @@ groups:
         expr: >-
           max by (job, cluster, group)
           (allsource_group_events_behind * on (job, instance) group_left (cluster) allsource_node_info
-          or allsource_group_events_behind{store="database"}) > 10000
+          or allsource_group_events_behind{store="database"} unless on (job, instance)
+          (allsource_worker_info and on (cluster) last_over_time(allsource_database_size_bytes[3m]))) > 10000
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -67,7 +82,8 @@ groups:
         expr: >-
           last_over_time((max by (job, cluster, group)
           (allsource_group_parked_events * on (job, instance) group_left (cluster) allsource_node_info
-          or allsource_group_parked_events{store="database"}))[3m:15s]) > 0
+          or allsource_group_parked_events{store="database"} unless on (job, instance)
+          (allsource_worker_info and on (cluster) last_over_time(allsource_database_size_bytes[3m]))))[3m:15s]) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -78,7 +94,8 @@ groups:
         expr: >-
           max_over_time((max by (job, cluster, group)
           (allsource_group_retry_age_seconds * on (job, instance) group_left (cluster) allsource_node_info
-          or allsource_group_retry_age_seconds{store="database"}))[3m:15s]) > 300
+          or allsource_group_retry_age_seconds{store="database"} unless on (job, instance)
+          (allsource_worker_info and on (cluster) last_over_time(allsource_database_size_bytes[3m]))))[3m:15s]) > 300
         labels: {severity: warning}
         annotations:
           summary: "The consumer group {{ $labels.group }} of {{ $labels.cluster }} has retried one call for over 5 minutes."
@@ -88,10 +105,12 @@ groups:
         expr: >-
           last_over_time((max by (job, cluster, group)
           (allsource_group_oldest_unhandled_age_seconds * on (job, instance) group_left (cluster) allsource_node_info
-          or allsource_group_oldest_unhandled_age_seconds{store="database"}))[3m:15s]) > 300
+          or allsource_group_oldest_unhandled_age_seconds{store="database"} unless on (job, instance)
+          (allsource_worker_info and on (cluster) last_over_time(allsource_database_size_bytes[3m]))))[3m:15s]) > 300
           unless delta((max by (job, cluster, group)
           (allsource_group_oldest_unhandled_age_seconds * on (job, instance) group_left (cluster) allsource_node_info
-          or allsource_group_oldest_unhandled_age_seconds{store="database"}))[5m:15s]) < 0
+          or allsource_group_oldest_unhandled_age_seconds{store="database"} unless on (job, instance)
+          (allsource_worker_info and on (cluster) last_over_time(allsource_database_size_bytes[3m]))))[5m:15s]) < 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -161,12 +180,15 @@ groups:
           summary: "Events on {{ $labels.instance }} are dated in the future."
           description: "Check NTP on every node."
       - alert: AllsourceTimersLate
-        expr: allsource_timers_late_seconds > 60
+        expr: >-
+          allsource_timers_late_seconds{store!="database"} > 60
+          or max by (job, cluster) (allsource_timers_late_seconds{store="database"} unless on (job, instance)
+          (allsource_worker_info and on (cluster) last_over_time(allsource_database_size_bytes[3m]))) > 60
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Timers on {{ $labels.instance }} are more than a minute late."
-          description: "Check that every partition has a leader, that no disk is nearly full, and the clocks. On a database, an application must have a client open."
+          summary: "Timers on {{ or $labels.instance $labels.cluster }} are more than a minute late."
+          description: "Check that every partition has a leader, that no disk is nearly full, and the clocks. On a database, an application must have a client open, or allsource serve must run without --read-only."
       - alert: AllsourceBackupOld
         expr: >-
           min by (job, cluster)

@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 from string import Template
 
+import pytest
 import yaml
 
 from integration.deploy.tools import DEPLOY, run, tool
@@ -45,12 +46,18 @@ def series_of(cluster: str, last_minutes: dict[str, int]) -> list[dict[str, str]
     return series
 
 
-def test_the_dashboard_follows_the_death_of_each_node_beside_a_healthy_cluster(tmp_path: Path) -> None:
+def dashboard_queries() -> dict[str, str]:
+    """The first query of each panel, and the numbers of values that the variables offer."""
     dashboard = json.loads((DEPLOY / "grafana/dashboard.json").read_text())
-    first = {panel["title"]: panel["targets"][0] for panel in dashboard["panels"] if "targets" in panel}
-    (variable,) = (one for one in dashboard["templating"]["list"] if one["name"] == "node")
-    queries = {title: target["expr"] for title, target in first.items()}
-    queries["choices"] = f"count{variable['definition'].removeprefix('query_result')}"
+    queries = {one["title"]: one["targets"][0]["expr"] for one in dashboard["panels"] if "targets" in one}
+    variables = {one["name"]: one for one in dashboard["templating"]["list"]}
+    for title, name in {"stores": "cluster", "choices": "node"}.items():
+        queries[title] = f"count{variables[name]['definition'].removeprefix('query_result')}"
+    return queries
+
+
+def test_the_dashboard_follows_the_death_of_each_node_beside_a_healthy_cluster(tmp_path: Path) -> None:
+    queries = dashboard_queries()
     queries["rows"], queries["rows up"] = f"count({queries['Nodes']})", f"sum({queries['Nodes']})"
     expected = {  # with 3, 2, 1 and 0 nodes; None means no data
         "choices": [3, 3, 3, 3],
@@ -73,6 +80,35 @@ def test_the_dashboard_follows_the_death_of_each_node_beside_a_healthy_cluster(t
     ]
     series = series_of("shop", {"n1": 30, "n2": 20, "n3": 10})
     series += series_of("staging", {"n1": 60, "n2": 60, "n3": 60, "n4": 60})
+    case = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump({"tests": [case]}))
+    assert "SUCCESS" in run(tool("promtool"), "test", "rules", tmp_path / "test.yaml")
+
+
+@pytest.mark.parametrize("processes", [["server"], ["worker"], ["server", "worker"]], ids="+".join)
+def test_the_dashboard_shows_a_database_beside_a_cluster(tmp_path: Path, processes: list[str]) -> None:
+    series = series_of("staging", {"n1": 60, "n2": 60})
+    for kind in processes:
+        labels = f'instance="{kind}", cluster="db", store="database"'
+        series += [
+            {"series": f"allsource_{kind}_info{{{labels}}}", "values": "1"},
+            {"series": f'allsource_group_events_behind{{{labels}, group="mail"}}', "values": "7"},
+            {"series": f"allsource_timers_late_seconds{{{labels}}}", "values": "90"},
+        ]
+    no_nodes = -1  # the panels show it as a text
+    expected = {"stores": 2, "choices": len(processes), "Consumer group lag": 7, "Delay of timers": 90}
+    expected |= dict.fromkeys(("Nodes ready", "Nodes down", "Partitions without a leader"), no_nodes)
+    queries, variables = (
+        dashboard_queries(),
+        {"cluster": "db", "node": "|".join(processes), "__range": "30m"},
+    )
+    checks = [
+        {
+            "expr": f"sum({Template(queries[title]).substitute(variables)})",
+            "exp_samples": [{"labels": "{}", "value": value}],
+        }
+        for title, value in expected.items()
+    ]
     case = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
     (tmp_path / "test.yaml").write_text(yaml.safe_dump({"tests": [case]}))
     assert "SUCCESS" in run(tool("promtool"), "test", "rules", tmp_path / "test.yaml")

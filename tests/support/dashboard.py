@@ -10,10 +10,13 @@ import aiohttp
 import pytest
 import structlog
 
+from allsource.cli.serve.status import SERVER_METRICS
+from allsource.node.observe.prometheus import METRICS
 from allsource.storage.model.events import NewEvent
 from tests.node.observe.exposition import families_of
 from tests.node.observe.promql import labels_in, metrics_in
 from tests.support.nodes import Nodes, settings_in
+from tests.support.worker_metrics import WORKER_GAUGES
 
 ROOT = Path(__file__).resolve().parents[2]
 PATH = ROOT / "config" / "grafana-dashboard.json"
@@ -27,12 +30,20 @@ Labels = dict[str, set[str]]
 
 @pytest.fixture(scope="module")
 def shown(tmp_path_factory: pytest.TempPathFactory) -> Labels:
-    """The series, with their labels, of a node that leads, follows and has served requests."""
+    """The series, with their labels, of a node that leads, follows and has served requests, and the
+    gauges that servers and workers add."""
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     found: Labels = {}
     for family in families_of(asyncio.run(page_of_a_node(tmp_path_factory.mktemp("nodes")))).values():
         for sample in family.samples:
             found.setdefault(sample.name, set()).update(sample.labels, OF_THE_TARGET)
+    of_servers = {
+        f"allsource_{name}": metric.labels
+        for name, metric in SERVER_METRICS.items()
+        if metric is not METRICS.get(name)
+    }
+    for name, labels in (*of_servers.items(), *WORKER_GAUGES.items()):
+        found.setdefault(name, set()).update(labels, OF_THE_TARGET)
     return found
 
 

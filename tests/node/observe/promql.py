@@ -40,7 +40,9 @@ def labels_in(expression: str) -> Iterator[Use]:
     plain = _blank(expression)
     for found in _GROUPING.finditer(plain):
         word, labels = found.groups()
-        operand = _operand(plain, found.end()) if word in ("by", "without") else plain
+        operand = (
+            _operand(plain, found.end()) if word in ("by", "without") else _enclosing(plain, found.start())
+        )
         for label in filter(None, map(str.strip, labels.split(","))):
             # The result of a join has the labels of one side.
             of_one_side = word.startswith("group_") or (word == "by" and _JOIN.search(operand) is not None)
@@ -76,3 +78,11 @@ def _operand(plain: str, start: int) -> str:
         if depth == 0:
             return plain[begin : at + 1]
     raise ValueError(f"unbalanced: {plain}")
+
+
+def _enclosing(plain: str, position: int) -> str:
+    """The innermost parenthesized expression around `position`, or the whole one."""
+    for at in reversed(range(position)):
+        if plain[at] == "(" and at + len(inner := _operand(plain, at)) > position:
+            return inner
+    return plain

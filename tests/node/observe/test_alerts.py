@@ -9,17 +9,14 @@ import yaml
 from tests.examples import page
 from tests.node.observe.promql import grouped_by, metrics_in
 from tests.support.dashboard import OF_THE_TARGET, PATH, ROOT, Labels, errors_of, shown
-from tests.support.worker_metrics import WORKER_GAUGES
 
 __all__ = ["shown"]
 
 RULES = yaml.safe_load((ROOT / "deploy/prometheus/alerts.yaml").read_text())["groups"][0]["rules"]
 
 
-def test_every_rule_uses_metrics_and_labels_that_a_node_or_a_worker_exports(shown: Labels) -> None:
-    series = {**shown, "up": OF_THE_TARGET}
-    for name, labels in WORKER_GAUGES.items():
-        series[name] = series.get(name, OF_THE_TARGET) | labels
+def test_every_rule_uses_metrics_and_labels_that_are_exported(shown: Labels) -> None:
+    series = {**shown, "up": OF_THE_TARGET, "ALERTS": {"alertname", "cluster", *OF_THE_TARGET}}
     for rule in RULES:
         assert list(errors_of(rule["alert"], rule["expr"], series)) == []
         labels = grouped_by(rule["expr"]) or set().union(
@@ -36,3 +33,7 @@ def test_the_manual_lists_every_alert() -> None:
 
 def test_deploy_has_the_packaged_dashboard_and_no_copy() -> None:
     assert (ROOT / "deploy/grafana/dashboard.json").resolve() == PATH
+
+
+def test_the_package_has_the_rules_of_deploy_and_no_copy() -> None:
+    assert (ROOT / "config/prometheus-alerts.yml").resolve() == ROOT / "deploy/prometheus/alerts.yaml"

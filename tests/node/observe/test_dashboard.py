@@ -38,7 +38,7 @@ def expressions() -> Iterator[tuple[str, str]]:
             yield f"${name}", re.fullmatch(r"(?:label_values|query_result)\((.*?)(?:, \w+)?\)", query)[1]  # type: ignore[index]
 
 
-def test_every_query_uses_metrics_that_a_node_exports(shown: Labels) -> None:
+def test_every_query_uses_metrics_that_are_exported(shown: Labels) -> None:
     faults = [fault for where, text in expressions() for fault in errors_of(where, text, shown)]
     for title, target in targets():
         left = grouped_by(target["expr"])

@@ -6,8 +6,9 @@ import ast
 import re
 from pathlib import Path
 
+from allsource.cli.serve.status import SERVER_METRICS
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.observe.prometheus import STORAGE_METRICS, render
+from allsource.node.observe.prometheus import METRICS, STORAGE_METRICS, render
 from tests.examples import page
 from tests.node.observe.exposition import families_of
 
@@ -27,11 +28,18 @@ def wanted() -> list[str]:
 
 def test_the_page_has_every_metric_and_what_it_means() -> None:
     told = re.findall(
-        r"^\| `allsource_.*\|$", page("reference/metrics").partition("## Workers")[0], re.MULTILINE
+        r"^\| `allsource_.*\|$", page("reference/metrics").partition("## Servers")[0], re.MULTILINE
     )
     lines = [f"missing: {row}" for row in wanted() if row not in told]
     lines += [f"no more: {row}" for row in told if row not in wanted()]
     assert not lines, "\n".join(["docs/reference/metrics.md:", *lines])
+
+
+def test_the_page_has_every_metric_that_a_server_adds() -> None:
+    section = page("reference/metrics").partition("## Servers")[2].partition("\n## ")[0]
+    assert dict(re.findall(r"^\| `allsource_(\w+)` \| (.*) \|$", section, re.MULTILINE)) == {
+        name: metric.text for name, metric in SERVER_METRICS.items() if metric is not METRICS.get(name)
+    }
 
 
 def statuses_in_the_code() -> set[int]:
