@@ -124,6 +124,10 @@ class LabelErasure:
         return sum(self.streams.values())
 
 
+_REFUSES_EVERY_WRITE = (StorageFault.code, "read_only", "store_moved")
+"""The errors of a database or its server that a write reveals, but not the check of the grants."""
+
+
 class _Removals:
     """Counts the commands that may have changed the store."""
 
@@ -135,8 +139,8 @@ class _Removals:
         self.possible_changes += 1
         try:
             await self._remove(command)
-        except StorageFault as error:
-            if error.code == StorageFault.code:  # a database checks its privileges only at a write
+        except AllsourceError as error:
+            if error.code in _REFUSES_EVERY_WRITE:
                 self.possible_changes -= 1
             raise
 
