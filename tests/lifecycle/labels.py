@@ -19,7 +19,7 @@ def labels_for(first_id: bytes) -> tuple[str, ...]:
 
 
 async def labels_are_found(world: World) -> None:
-    """`find` returns exactly the events with the labels that are neither deleted nor erased."""
+    """`find` returns exactly the events with the labels that are neither deleted nor erased (rule 103)."""
 
     async def check(labels: tuple[str, ...]) -> None:
         found = [event async for event in world.client.find(labels=labels)]
@@ -38,7 +38,7 @@ async def labels_are_found(world: World) -> None:
 
 
 def no_file_holds_removed_labels(world: World, files: Mapping[Path, bytes], removed: list[Stored]) -> None:
-    """An append's own label leaves the files with the last of its events."""
+    """An append's own label leaves the files with the last of its events (rule 112)."""
     kept = {label for event in world.model.live() for label in event.visible_labels}
     for label in {event.labels[0] for event in removed if event.labels} - kept:
         holders = [path for path, content in files.items() if label.encode() in content]

@@ -847,7 +847,8 @@ async def interrupt_restore(world: World, chosen: Backup, cluster: Cluster, *wor
 @step(4, back=(0, 0, 1, 2), until=(0, 0, 1, 3, 6), undelete=SELDOM)
 async def restore(world: World, back: int, until: int, undelete: bool, before_deletion: str = "") -> None:
     """Restore the backup that is `back` from the newest, or the time `until` steps before it. If a stream
-    was deleted in the next step, `before_deletion` can name it in place of that time."""
+    was deleted in the next step, `before_deletion` can name it in place of that time. It undoes no
+    deletion unasked, and names what is missing (rules 127, 128 and 130)."""
     only_if(world.backups)
     chosen = world.backups[max(0, len(world.backups) - 1 - back)]
     moment, point = chosen.moment, ("--backup", chosen.id)
@@ -949,7 +950,8 @@ async def undo_deletion(
     world: World, stream: str, how: str, scavenges: bool, replaces: bool = False
 ) -> None:
     """Delete a stream's events between two backups, and restore to just before that. Only `scavenge` loses
-    the events that the first backup lacks, even if the stream's leader is new since that backup."""
+    the events that the first backup lacks, even if the stream's leader is new since that backup
+    (rules 117, 118 and 130)."""
     needs_nodes(world)
     model = world.model
     only_if(world.cluster.is_complete and not (world.wrong_clock or model.may_be_postdated))

@@ -40,6 +40,7 @@ async def resolved_quotations(world: World) -> set[bytes]:
 
 
 def no_file_holds_removed_errors(world: World, files: Mapping[Path, bytes], removed: list[Stored]) -> None:
+    """The files hold no stored error that quotes a removed event (rule 107)."""
     kept = {event.data for event in world.model.live() if not event.erased}
     for event in [event for event in removed if event.data and event.data not in kept]:
         quotation = quotation_of(event.data).encode()

@@ -246,11 +246,11 @@ class ScavengeContract(TimerLogContract):
         ("commands", "kept"),
         [
             ([[1], [3], [5], 6, 7], [3, 5]),
-            ([[1], "delete", "delete"], [1, 3]),
+            ([[1], "delete", "delete", "delete"], [1, 2, 4]),
             (["delete", 9], [1, 2]),
-            (["delete", 9, "delete"], [3]),
-            ([4, [1], [5]], [2, 3]),
-            ([4, [1], None], [3]),
+            (["delete", 9, "delete"], [1, 3]),
+            ([4, [1], [5]], [1, 2, 3]),
+            ([4, [1], None], [1, 3]),
         ],
     )
     def test_the_records_that_exports_and_restores_need_stay(self, storage, commands, kept, at_once):

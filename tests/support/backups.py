@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 from contextlib import closing
@@ -11,7 +12,9 @@ from allsource.cli.backup.archive import Archive
 from allsource.cli.backup.copying import take_backup
 from allsource.cli.targets import find_target
 from allsource.client import NewEvent
+from allsource.cluster.protocol.requests import AppendResult
 from allsource.config.load import load_settings
+from allsource.node.requests.internal import call
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.model.cleanup.scavenge import Scavenge
 from allsource.storage.rocksdb.storage import RocksStorage
@@ -57,6 +60,11 @@ class Site:
     async def fill(self, count, stream="s-{}"):
         for number in range(count):
             await self.client.append(stream.format(number), NewEvent.json("T", number))
+
+    def submit(self, *requests):
+        """The node receives the requests in one loop iteration, so they share a log entry."""
+        submit = self.nodes.running["n1"].parts.participation.member.service.submit
+        return asyncio.gather(*(call(submit, request, AppendResult) for request in requests))
 
     def scavenge(self, *, window_has_passed=True):
         """Scavenge now, by default as if the deduplication window had passed."""

@@ -24,7 +24,7 @@ class BackupWait(NamedTuple):
         """Whether a record of that period waits."""
         if state.by_retention or is_snapshot_stream(command.stream):
             return False
-        return command.only_truncates or command.operation == "delete"
+        return command.deletes_events
 
 
 def newest_backup(known_us: int, reported_us: int, now_us: int) -> int:

@@ -194,6 +194,8 @@ class Scavenge:
         """The index and ordinal of each deletion record that a collected one `replaces`."""
         self._replaced_after: dict[tuple[str, int], int] = {}
         """By a collected record's mark and index, where its search ended. A later search skips to there."""
+        self._deleted_by_user: dict[str, int] = {}
+        """By stream, the first version that the newest collected deletion by a user leaves."""
         self._wait = wait
         self._current = DeletionView(store, partition, bound)
         """The states before the first record that waits."""
@@ -298,6 +300,7 @@ class Scavenge:
                 self._timers_cleared.clear()
                 self._replaced.clear()
                 self._replaced_after.clear()
+                self._deleted_by_user.clear()
             if not due:
                 return
 
@@ -316,6 +319,10 @@ class Scavenge:
             indexes.update({previous_index, piece.index} - {0})  # its own entry may hold an earlier record
             if not command.only_truncates:
                 yield from self._collect_replaced(command, state, piece.index, indexes)
+            if state.by_user:
+                if command.stream not in self._deleted_by_user:
+                    yield from self._collect_kept(command.stream, previous_index, indexes)
+                self._deleted_by_user[command.stream] = state.first_version
             ranges = [(max(1, previous.first_version - 1), state.first_version - 1)]
         else:
             erased = set(state.erased).difference(previous.erased)
@@ -355,6 +362,20 @@ class Scavenge:
             bound = self._replaced_after.get((name, mark.index), mark.index - 1)
             yield
         self._replaced_after[name, index] = bound
+
+    def _collect_kept(self, stream: str, bound: int, indexes: set[int]) -> Iterator[None]:
+        """Add the stream's records from `bound` back to the last with which a user deleted events. That one
+        has stayed for `--before-deletion` (rule 114)."""
+        first_version = 0
+        while bound:
+            state, index = state_at(self._store, self._partition, stream, bound)
+            if not index or state.first_version < first_version:
+                return
+            if state.by_user:
+                first_version = state.first_version
+            indexes.add(index)
+            bound = index - 1
+            yield
 
     def _last_firing(self, stream: str, indexes: set[int]) -> Generator[None, None, int]:
         """The last of these entries in which a timer of the stream has fired, or 0. The timer records
@@ -522,9 +543,10 @@ class Scavenge:
 
     def _is_needed(self, entry: Entry, ordinal: int, record: LocatedPart) -> bool:
         """Whether exports and restores need a deletion record that is superseded (rule 114)."""
-        if (entry.index, ordinal) in self._replaced:
-            return False
-        return not record_in(entry.chunks(record)[0])[0].only_truncates
+        command, state = record_in(entry.chunks(record)[0])
+        if state.by_user and state.first_version >= self._deleted_by_user.get(command.stream, 0):
+            return True
+        return not command.only_truncates and (entry.index, ordinal) not in self._replaced
 
     def _is_forgotten(self, part: Part) -> bool:
         if is_filler(part):

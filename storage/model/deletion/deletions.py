@@ -116,6 +116,11 @@ class Deletion(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
         return self.operation == "truncate" and self.before > 1
 
     @property
+    def deletes_events(self) -> bool:
+        """Whether it is a `delete`, or a truncation of events."""
+        return self.operation == "delete" or self.only_truncates
+
+    @property
     def is_timer_barrier(self) -> bool:
         """Whether it is a `timer_barrier`."""
         return self.stream.startswith(DELETIONS) and self == Deletion("truncate", self.stream)
@@ -155,6 +160,9 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
     expired_from: int = 0
     """In a record of retention, the version from which retention alone has deleted the events.
     0 in any other record. Release 0.8 ignores the field, and never writes it."""
+    by_user: bool | None = None
+    """In the record of a `delete` or a truncation of events, whether a user has deleted anything with it.
+    None in any other record, and in those of releases up to 0.8 (rule 109)."""
 
     @property
     def by_retention(self) -> bool:
@@ -422,6 +430,7 @@ def applied(command: Deletion, state: DeletionState, version: int) -> DeletionSt
     count = state.archived_before + sum(high - low + 1 for low, high in archived)
     errors_only = erases_errors(command)
     archives = errors_only or (command.operation == "erase" and len(erased) > RANGES_MAX)
+    has_effect = (first, deleted_at) != (state.first_version, state.deleted_at)
     return DeletionState(
         first,
         deleted_at,
@@ -432,6 +441,7 @@ def applied(command: Deletion, state: DeletionState, version: int) -> DeletionSt
         errors_only,
         state.remembered_from_us,
         expired_from=(state.expired_from or state.first_version) if command.by_retention else 0,
+        by_user=(has_effect and not command.by_retention) if command.deletes_events else None,
     )
 
 

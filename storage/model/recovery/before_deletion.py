@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from allsource.storage.model.deletion.deletions import Deletion, record_in
+from allsource.storage.model.deletion.deletions import Deletion, DeletionState, record_in
 from allsource.storage.model.entry import EVENTS, Entry, NewAppend, make_entry
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.times import rfc3339
@@ -33,18 +33,19 @@ def user_deletions(entry: Entry, stream: str) -> Iterator[UserDeletion]:
     for ordinal, append in enumerate(entry.appends):
         if append.parts and append.parts[0].stream.startswith(DELETIONS) and append.parts[0].chunks:
             command, state = record_in(entry.content(ordinal)[0][0])
-            if (
-                command.stream == stream
-                and not state.by_retention
-                and _reaches(command, state.first_version)
-            ):
+            if command.stream == stream and _is_by_user(command, state):
                 yield UserDeletion(
                     entry.timestamp_us, entry.index, ordinal, state.first_version, command.operation
                 )
 
 
-def _reaches(command: Deletion, first_version: int) -> bool:
-    return command.operation == "delete" or (command.only_truncates and command.before == first_version)
+def _is_by_user(command: Deletion, state: DeletionState) -> bool:
+    """A record without a label counts as a user's, if it may have deleted anything (rule 109)."""
+    if state.by_user is not None or state.by_retention:
+        return bool(state.by_user)
+    return command.operation == "delete" or (
+        command.only_truncates and command.before == state.first_version
+    )
 
 
 def newest_of(deletions: Iterable[UserDeletion]) -> UserDeletion:

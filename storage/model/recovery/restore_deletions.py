@@ -18,6 +18,8 @@ from functools import cached_property
 from itertools import accumulate
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from allsource.storage.model.chunks import pack_chunks
 from allsource.storage.model.deletion.deletions import (
     INTACT,
@@ -88,7 +90,10 @@ class LaterDeletions:
     def __init__(self, partition: int, partitions: int, *, undelete: bool) -> None:
         self.states: dict[str, DeletionState] = {}
         """The newest state of each stream with such a deletion."""
-        self.only_truncates = True
+        self.by_user = False
+        """Whether the records show that a user has removed anything."""
+        self.unlabelled: set[str] = set()
+        """The streams with a truncation whose record does not say who made it (rule 109)."""
         self.barrier: tuple[int, int] | None = None
         """The timestamp and index of the last timer barrier."""
         self._undelete = undelete
@@ -121,7 +126,10 @@ class LaterDeletions:
                 self.states[command.stream] = state
                 self._placeholders.tags[tag_of(command.stream)] = 1, 1
                 self._archived.setdefault(command.stream, []).extend(state.archived)
-                self.only_truncates &= command.only_truncates
+                if state.by_user or not command.only_truncates:
+                    self.by_user = True
+                elif state.by_user is None:
+                    self.unlabelled.add(command.stream)
             elif is_same_backup:
                 self._next_versions.setdefault(part.stream, part.first_version)
                 self._next_numbers.setdefault(tag_of(part.stream), part.first_tag_number)
@@ -273,7 +281,8 @@ class LaterDeletions:
                 outcome = applied(command, state, version)
                 if not isinstance(outcome, DeletionState):
                     raise outcome
-                state, number = outcome, number + 1
+                state = replace(outcome, by_user=False) if outcome.by_user else outcome
+                number += 1
                 marks = record_marks(name, number, state, blocks.get)
                 blocks.update((mark.name, mark) for mark in marks[1:])
                 yield self._record(marks, next(event_ids), command, state)

@@ -12,19 +12,20 @@ from contextlib import AsyncExitStack
 from datetime import timedelta
 from pathlib import Path
 
+import msgspec
 import pytest
 import structlog
 
-from allsource import Timer
+from allsource import RetentionPolicy, Timer
 from allsource.cli.app import run
 from allsource.client import BINARY, NewEvent
-from allsource.cluster.protocol.requests import AppendResult
 from allsource.config.load import load_settings
-from allsource.node.requests.internal import call
 from allsource.storage.model.appends.append import deletion_request
-from allsource.storage.model.deletion.deletions import deletion, expiry
+from allsource.storage.model.deletion.deletions import DeletionState, deletion, expiry, truncation
 from allsource.storage.model.errors import Unavailable
 from allsource.storage.model.events import new_event_id
+from allsource.storage.model.partition import partition_of
+from allsource.storage.model.recovery.before_deletion import user_deletions
 from allsource.storage.model.times import read_time, rfc3339
 from tests.examples import fenced, page
 from tests.node.appends import append
@@ -151,15 +152,9 @@ async def versions_before_deletion(site):
     return [event[3] for event in restored if event[2] == "order-1"]
 
 
-def submitted(site, *requests):
-    """The node receives the requests in one loop iteration, so they share a log entry."""
-    submit = site.nodes.running["n1"].parts.participation.member.service.submit
-    return asyncio.gather(*(call(submit, request, AppendResult) for request in requests))
-
-
 async def test_the_restore_ends_before_the_newest_deletion_by_a_user(site):
     await fill_around_backup(site)
-    await submitted(site, deletion_request(expiry("order-1", 2), new_event_id(), PARTITIONS))
+    await site.submit(deletion_request(expiry("order-1", 2), new_event_id(), PARTITIONS))
     await site.client.erase("order-1", [2])
     await site.backup()
     status, said = site.restore("--before-deletion", "order-1")
@@ -169,18 +164,58 @@ async def test_the_restore_ends_before_the_newest_deletion_by_a_user(site):
     for before in (3, 5, 5, 4):  # the last two remove nothing
         await site.client.truncate("order-1", before=before)
     await site.client.append("order-1", NewEvent.json("Paid", 3))
-    await submitted(site, deletion_request(expiry("order-1", 7), new_event_id(), PARTITIONS))
+    await site.submit(deletion_request(expiry("order-1", 7), new_event_id(), PARTITIONS))
     await site.backup()
     site.scavenge()
     await site.backup(full=True)  # it has neither the events nor the records
     assert await versions_before_deletion(site) == [3, 4, 5, 6]
 
 
+async def test_a_truncation_is_undone_if_its_first_backup_follows_the_window(site):
+    await fill_around_backup(site)
+    await site.backup()
+    removals = truncation("order-1", 3), expiry("order-1", 5)
+    await site.submit(*(deletion_request(each, new_event_id(), PARTITIONS) for each in removals))
+    site.scavenge()
+    await site.backup()
+    assert await versions_before_deletion(site) == [1, 2, 3, 4, 5, 6]
+    await site.client.truncate("order-1", before=6)
+    site.scavenge()
+    storage, partition = site.nodes.running["n1"].parts.storage, partition_of("order-1", PARTITIONS)
+    log = storage.entries(partition, 1, storage.load(partition).last_index, 1 << 20)
+    assert [found.first_version for entry in log for found in user_deletions(entry, "order-1")] == [6]
+
+
+async def test_a_restore_refuses_at_a_truncation_by_a_user_under_a_policy(site):
+    await site.client.set_retention([RetentionPolicy("order-", max_count=100)])
+    moment = await fill_around_backup(site)
+    await site.client.truncate("order-1", before=2)
+    await site.submit(deletion_request(expiry("order-1", 3), new_event_id(), PARTITIONS))
+    site.scavenge()
+    await site.backup()
+    status, said = site.restore("--until", moment)
+    assert (status, "--undelete" in said) == (2, True)
+
+
+async def test_the_policies_decide_about_a_truncation_without_a_label(site, monkeypatch):
+    def encode_like_0_8(state):
+        return msgspec.json.encode(DeletionState(state.first_version))
+
+    monkeypatch.setattr(DeletionState, "encode", encode_like_0_8)
+    await site.client.set_retention([RetentionPolicy("order-10", max_count=100)])
+    moment = await fill_around_backup(site)
+    for stream, status in (("order-10", 0), ("order-1", 2)):
+        await site.client.truncate(stream, before=2)
+        await site.backup()
+        assert site.restore("--until", moment)[0] == status
+    assert site.restore("--before-deletion", "order-1")[0] == 0
+
+
 async def test_an_append_in_the_entry_of_the_deletion_comes_back(site):
     await fill_around_backup(site)
     removal = deletion_request(deletion("order-1"), new_event_id(), PARTITIONS)
-    last, record, _ = await submitted(
-        site, append(("order-1", packed())), removal, append(("order-1", packed()))
+    last, record, _ = await site.submit(
+        append(("order-1", packed())), removal, append(("order-1", packed()))
     )
     assert last.index == record.index
     await site.backup()
@@ -245,7 +280,7 @@ async def test_the_records_of_retention_hide_no_waiting_deletion(
     await site.client.append("order-1", [NewEvent.json("Paid", n) for n in range(6)])
     await site.client.truncate("order-1", before=2)
     for before in range(3, 12):
-        await submitted(site, deletion_request(expiry("order-1", before), new_event_id(), PARTITIONS))
+        await site.submit(deletion_request(expiry("order-1", before), new_event_id(), PARTITIONS))
     await site.client.delete("order-1")
     status = await asyncio.to_thread(site.command, "backup", "status", "--timeout", 60)
     waiting = status[1]["waiting"]

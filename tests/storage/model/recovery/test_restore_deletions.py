@@ -14,6 +14,7 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.reads.pages import ReadPartition, ReadStream, ReadTag
 from allsource.storage.model.recovery import restore_deletions
+from allsource.storage.model.recovery.before_deletion import user_deletions
 from allsource.storage.model.recovery.restore_deletions import LaterDeletions
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.reader import LogReader
@@ -134,6 +135,7 @@ def test_forgotten_versions_are_replaced_up_to_a_limit(monkeypatch, limit, first
     extend(log, old)
     new, missing = restore(log, point, undelete=True)
     assert missing == {(stream, version) for version in range(first_missing, 2403)}
+    assert not [found for entry in new.entries() for found in user_deletions(entry, stream)]
     assert not list(new.storage.verify(P))
 
 
