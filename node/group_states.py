@@ -69,11 +69,6 @@ class GroupFigures(NamedTuple):
             yield "group_oldest_unhandled_age_seconds", self.oldest_unhandled_age_s, group
 
 
-def pause_after(round_s: float) -> float:
-    """The pause after a round of measuring that took this long."""
-    return max(REFRESH_S, min(PAUSE_MAX_S, _PAUSE_FACTOR * round_s))
-
-
 class GroupStates:
     """A periodically refreshed table of the groups' figures. A group that cannot be read keeps its last
     ones."""
@@ -109,7 +104,7 @@ class GroupStates:
                     with suppress(AllsourceError):
                         await self._measure(reads, name)
         now = time.monotonic()
-        self._refresh_at = now + pause_after(now - began)
+        self._refresh_at = now + max(REFRESH_S, min(PAUSE_MAX_S, _PAUSE_FACTOR * (now - began)))
 
     async def _measure(self, reads: _Reads, name: str) -> None:
         if group_exists(await newest_type(reads, name)):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from time import monotonic
 
 import msgspec
@@ -18,7 +18,7 @@ from allsource.cli.nodes.database_status import retention_holds, store_view
 from allsource.cli.serve.service import DatabaseService
 from allsource.config.server import NAME
 from allsource.config.version import VERSION
-from allsource.node.group_states import GroupStates, pause_after
+from allsource.node.group_states import GroupStates
 from allsource.node.http.database import DatabaseView
 from allsource.node.observe import metrics as names
 from allsource.node.observe.certificate_watch import CertificateWatch
@@ -31,6 +31,8 @@ from allsource.storage.model.errors import AllsourceError, Unavailable
 
 PROBE_EVERY_S = 2.0
 PROBE_TIMEOUT_S = 5.0
+HOLDS_EVERY_S, _HOLDS_SHARE = 10.0, 0.02
+"""The shortest pause between two counts of the holds, and the share of the time that counting may take."""
 
 _STORE = ("cluster", "store")
 """The labels that a worker gives the same metrics, so that the alert rules cover both."""
@@ -118,9 +120,14 @@ class ServerStatus:
         while await self._are_holds_wanted.wait():
             self._are_holds_wanted.clear()
             began = monotonic()
-            with suppress(AllsourceError):  # the probe reports an outage
+            try:
                 self._holds = await self._service.with_store(retention_holds)
-            await asyncio.sleep(pause_after(monotonic() - began))
+            except AllsourceError as error:
+                self._holds = None
+                self._log.warning("cannot count the events that groups hold back", reason=error.message)
+                await asyncio.sleep(HOLDS_EVERY_S)
+            else:
+                await asyncio.sleep(max(HOLDS_EVERY_S, (monotonic() - began) / _HOLDS_SHARE))
 
     def reads_wait_for(self) -> list[str]:
         """Why the server cannot serve reads. The probes are public, so the details are only in the log."""

@@ -31,6 +31,8 @@ POLICIES = {"policies": [{"prefix": "order-", "max_count": 1}]}
 @pytest.fixture
 async def http(monkeypatch):
     monkeypatch.setattr(status, "PROBE_EVERY_S", 0.1)
+    monkeypatch.setattr(status, "HOLDS_EVERY_S", 0.1)
+    monkeypatch.setattr(status, "_HOLDS_SHARE", 1)
     monkeypatch.setattr(group_states, "REFRESH_S", 0.1)
     monkeypatch.setattr(group_states, "PAUSE_MAX_S", 0.1)
     async with aiohttp.ClientSession() as session:
