@@ -92,7 +92,7 @@ class ServerStatus:
             "version": VERSION,
             "read_only": self._service.read_only,
             "warnings": [warning for source in sources for warning in source.warnings()],
-            "retention_holds": self._holds and [hold._asdict() for hold in self._holds],
+            "retention_holds": None if self._holds is None else [hold._asdict() for hold in self._holds],
         }
         return msgspec.convert(view, DatabaseView)
 
