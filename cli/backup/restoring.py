@@ -341,7 +341,7 @@ class BackupRestore(Restore):
 
     def _later_deletions(self, known: list[Manifest], *, undelete: bool) -> dict[int, LaterDeletions]:
         """By partition, the deletions after the restore point that affect the result. Without `undelete`,
-        raises `InvalidRequest` if a user has made one (rule 127)."""
+        raises `InvalidRequest` for one that the restore cannot repeat (rule 127)."""
         deleting = [
             partition
             for partition, end in enumerate(self._ends)
@@ -370,12 +370,12 @@ class BackupRestore(Restore):
                 if partition in scavenged
             }
         by_backup = {partition: self._read_later(partition, known, undelete) for partition in deleting}
-        history = self._policy_history if any(later.unlabelled for later in by_backup.values()) else []
+        history = self._policy_history if any(later.by_users for later in by_backup.values()) else []
         policies = tuple({policy.prefix: policy for _, some in history for policy in some}.values())
         if by_users := [
             partition
             for partition, later in by_backup.items()
-            if later.by_user or not all(policy_for(policies, stream) for stream in later.unlabelled)
+            if not (later.only_truncates and all(policy_for(policies, each) for each in later.by_users))
         ]:
             raise InvalidRequest(
                 f"{_deleted_in(by_users)}, and the restore would make them readable again. Pass --undelete"

@@ -90,10 +90,9 @@ class LaterDeletions:
     def __init__(self, partition: int, partitions: int, *, undelete: bool) -> None:
         self.states: dict[str, DeletionState] = {}
         """The newest state of each stream with such a deletion."""
-        self.by_user = False
-        """Whether the records show that a user has removed anything."""
-        self.unlabelled: set[str] = set()
-        """The streams with a truncation whose record does not say who made it (rule 109)."""
+        self.only_truncates = True
+        self.by_users: set[str] = set()
+        """The streams with a deletion that counts as a user's (rule 109)."""
         self.barrier: tuple[int, int] | None = None
         """The timestamp and index of the last timer barrier."""
         self._undelete = undelete
@@ -126,10 +125,9 @@ class LaterDeletions:
                 self.states[command.stream] = state
                 self._placeholders.tags[tag_of(command.stream)] = 1, 1
                 self._archived.setdefault(command.stream, []).extend(state.archived)
-                if state.by_user or not command.only_truncates:
-                    self.by_user = True
-                elif state.by_user is None:
-                    self.unlabelled.add(command.stream)
+                self.only_truncates &= command.only_truncates
+                if state.by_user is not False:
+                    self.by_users.add(command.stream)
             elif is_same_backup:
                 self._next_versions.setdefault(part.stream, part.first_version)
                 self._next_numbers.setdefault(tag_of(part.stream), part.first_tag_number)

@@ -24,11 +24,8 @@ from allsource.client import Backoff, NewEvent
 from allsource.config.load import load_settings
 from allsource.node import backups
 from allsource.storage.files.directory import RESTORING
-from allsource.storage.model.appends.append import deletion_request
-from allsource.storage.model.deletion.deletions import expiry
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import Corrupt, InvalidRequest, Unavailable, WrongExpectedVersion
-from allsource.storage.model.events import new_event_id
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.stream_names.groups import PARKED, mark_of_group, parked_stream
 from allsource.storage.model.times import rfc3339
@@ -695,8 +692,7 @@ async def test_a_repeated_truncation_takes_no_event_that_a_restored_group_needs(
         await task
     await site.fill(2, "m")
     before, first = await events_of(client), await site.backup()
-    command = expiry("m", 2 if state in ("parked", "done") else 3)
-    await site.submit(deletion_request(command, new_event_id(), PARTITIONS))
+    await client.truncate("m", before=2 if state in ("parked", "done") else 3)
     await client.set_retention([RetentionPolicy("m", max_count=100, wait_for_groups=False)])
     await site.backup()
     status, said = site.restore("--backup", first.manifest.id)

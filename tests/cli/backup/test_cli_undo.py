@@ -186,15 +186,14 @@ async def test_a_truncation_is_undone_if_its_first_backup_follows_the_window(sit
     assert [found.first_version for entry in log for found in user_deletions(entry, "order-1")] == [6]
 
 
-async def test_a_restore_refuses_at_a_truncation_by_a_user_under_a_policy(site):
+async def test_a_restore_repeats_a_truncation_by_a_user_under_a_policy(site):
     await site.client.set_retention([RetentionPolicy("order-", max_count=100)])
     moment = await fill_around_backup(site)
     await site.client.truncate("order-1", before=2)
     await site.submit(deletion_request(expiry("order-1", 3), new_event_id(), PARTITIONS))
     site.scavenge()
     await site.backup()
-    status, said = site.restore("--until", moment)
-    assert (status, "--undelete" in said) == (2, True)
+    assert site.restore("--until", moment)[0] == 0
 
 
 async def test_the_policies_decide_about_a_truncation_without_a_label(site, monkeypatch):
