@@ -15,8 +15,10 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 from uuid import uuid4
+
+import msgspec
 
 from allsource.storage.interface import INDEX_MAX, Checked, Refusal, checked
 from allsource.storage.model.entry import FORMAT_WITH_ARCHIVES, Entry, Place
@@ -47,8 +49,10 @@ from allsource.storage.model.lookups import until_bytes
 from allsource.storage.model.partition import PARTITION_COUNT
 from allsource.storage.model.recovery.verification import audit
 
+_CLOSED = "this storage was closed"
 
-class _Undo(NamedTuple):
+
+class _Undo(msgspec.Struct, frozen=True):
     """The state of one partition before a write."""
 
     partition: int
@@ -92,9 +96,10 @@ class MemoryStorage:
                 _Undo(write.partition, hard, removed[0].first_index - 1 if removed else last_index, removed)
             )
             for entry in write.entries:
-                self.has_deletions |= entry.needs_deletions
-                self.has_format_4 |= entry.has_format_4
-                self.has_format_5 |= entry.has_format_5
+                if not entry.has_format_2:
+                    self.has_deletions |= entry.needs_deletions
+                    self.has_format_4 |= entry.has_format_4
+                    self.has_format_5 |= entry.has_format_5
         self._unsynced.append(undo)
 
     def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None:
@@ -272,12 +277,13 @@ class MemoryStorage:
             self._closed = True
 
     def _log(self, partition: int) -> _MemoryLog:
-        self._check_open()
+        if self._closed:
+            raise StorageFault(_CLOSED)
         return self._logs[partition]
 
     def _check_open(self) -> None:
         if self._closed:
-            raise StorageFault("this storage was closed")
+            raise StorageFault(_CLOSED)
 
 
 def _first_position(entry: Entry) -> int:

@@ -18,7 +18,7 @@ from allsource.testing.node import MemoryNode
 pytestmark = pytest.mark.process
 
 PROJECT = tomllib.loads((Path(__file__).parent.parent / "pyproject.toml").read_text())["project"]
-NATIVE = {"rocksdict", "uvloop", "cryptography"}
+NATIVE = {"rocksdict", "uvloop", "zlib-ng", "cryptography"}
 
 
 def installed(requirements, python, system, machine, implementation="CPython"):
@@ -40,9 +40,9 @@ def installed(requirements, python, system, machine, implementation="CPython"):
         ("3.11 linux x86_64", NATIVE),
         ("3.14 linux aarch64", NATIVE),
         ("3.13 darwin arm64", NATIVE),
-        ("3.13 darwin x86_64", {"rocksdict", "uvloop"}),
-        ("3.15 linux x86_64", {"uvloop", "cryptography"}),
-        ("3.15 darwin arm64", {"uvloop", "cryptography"}),
+        ("3.13 darwin x86_64", {"rocksdict", "uvloop", "zlib-ng"}),
+        ("3.15 linux x86_64", {"uvloop", "zlib-ng", "cryptography"}),
+        ("3.15 darwin arm64", {"uvloop", "zlib-ng", "cryptography"}),
         ("3.16 linux x86_64", {"cryptography"}),
         ("3.13 win32 AMD64", {"cryptography"}),
         ("3.13 win32 ARM64", {"cryptography"}),
@@ -68,7 +68,7 @@ def test_the_extra_forces_the_same_rocksdict_on_any_platform():
 
 NO_WHEELS = """
 import sys
-sys.modules.update(dict.fromkeys(["rocksdict", "uvloop", "cryptography"]))
+sys.modules.update(dict.fromkeys(["rocksdict", "uvloop", "zlib_ng", "cryptography"]))
 """
 NO_POSIX = f"""{NO_WHEELS}
 import asyncio, os, signal, socket, time

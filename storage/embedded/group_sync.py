@@ -61,12 +61,22 @@ class GroupSync:
             self._lone_syncs = 0  # this also makes the test rare on a loop with thousands of tasks
         return self._lone_syncs > 0
 
+    def sync_instantly(self) -> None:
+        """Sync a storage whose sync `is_instant`, or set `failure`."""
+        try:
+            self._storage.sync()
+        except Exception as error:
+            self.failure = error
+        except BaseException:  # as in `_sync_on_loop`
+            self.sync_instantly()
+            raise
+
     def request(self, done: asyncio.Event, appends: int = 1, *, blocks: bool = False) -> None:
         """Set `done` when a write of this many appends is durable, or `failure` is set. `blocks` is the
-        result of `may_block`."""
+        result of `may_block`. It is not for an instant sync."""
         if self.failure is not None:
             done.set()
-        elif self.is_instant or blocks:
+        elif blocks:
             self._sync_on_loop(done)
         else:
             if appends > 1 or self._waiting:

@@ -12,10 +12,9 @@ from __future__ import annotations
 import asyncio
 import heapq
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
-from operator import attrgetter
 from pathlib import Path
 from time import time_ns
 from types import TracebackType
@@ -42,8 +41,14 @@ from allsource.storage.model.answers import (
     PartitionStats,
     StreamInfo,
 )
-from allsource.storage.model.appends.append import AppendRequest, compressed, may_change_timers
-from allsource.storage.model.appends.append_fields import wire_bytes
+from allsource.storage.model.appends.append import (
+    AppendPart,
+    AppendRequest,
+    compressed,
+    may_change_timers,
+    size_of,
+    with_parts,
+)
 from allsource.storage.model.appends.append_results import result_of, result_of_retry
 from allsource.storage.model.appends.conditions import Unfinished
 from allsource.storage.model.appends.decision import DuplicateIds, ExpectationFailed, decide
@@ -123,7 +128,6 @@ LARGE_APPEND_BYTES = 128 << 10
 _STEP_EVENTS = 4 * CHUNK_EVENTS_MAX
 """How many events one step packs. It is a whole number of chunks, so the steps do not change the chunks.
 Smaller steps cost throughput, and do not shorten a read's wait."""
-_chunks_of = attrgetter("chunks")
 _PAGE = 1000
 _PAGE_LIMITS = Limits(read_bytes_max=256 << 10)
 """The limits of one page. Other tasks run between the pages of a scan."""
@@ -144,7 +148,7 @@ async def _compressed_in_steps(request: AppendRequest) -> AppendRequest:
                 size = chunk.raw_size
             chunks += compress_chunks([chunk])
         parts.append(part._replace(chunks=tuple(chunks)))
-    return request._replace(parts=tuple(parts))
+    return with_parts(request, parts)
 
 
 class LogRepository(EventStreamRepository):
@@ -206,7 +210,7 @@ class LogRepository(EventStreamRepository):
         self._writer = LogWriter(
             lambda: self._still(storage),
             self._sync,
-            self._stored_end,
+            self._ends,
             self._scavenger.window_start_us,
             self._timers_changed,
         )
@@ -252,25 +256,36 @@ class LogRepository(EventStreamRepository):
 
     # -- appending
 
-    async def _append_checked(
+    def _append_checked(
         self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]
-    ) -> AppendResult:
-        size, is_packed = wire_bytes(request), all(map(_chunks_of, request.parts))
-        if not is_packed or size >= LARGE_APPEND_BYTES:
-            storage = self._storage
-            self._sync.check_loop()
-            # The caller may reuse its list meanwhile.
-            events = [some if isinstance(some, EventBatch) else tuple(some) for some in events]
-            valid = await self._order.prepare(self._validated_in_steps(request, events))
-            self._still(storage)
-            return await self._append_valid(*valid)
-        partition, request, checked = self._validated(request)
+    ) -> Awaitable[AppendResult]:
+        size = 0
+        for _, _, chunks in request.parts:
+            size += size_of(chunks) if chunks else LARGE_APPEND_BYTES  # too many events to pack at once
+        if size >= LARGE_APPEND_BYTES:
+            return self._append_large(request, events)
+        partition, request, checked = self._validated(request, events)
         if size >= COMPRESS_FROM and self._compresses:
             request = compressed(request)
-        if not self._order.is_clear:
-            self._sync.check_loop()
-            await self._order.wait()
-        return await self._append_valid(partition, request, checked)
+        if self._order.is_clear:
+            return self._append_valid(partition, request, checked)
+        return self._append_after_large((partition, request, checked))
+
+    async def _append_after_large(self, valid: ValidAppend) -> AppendResult:
+        self._sync.check_loop()
+        await self._order.wait()
+        return await self._append_valid(*valid)
+
+    async def _append_large(
+        self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]
+    ) -> AppendResult:
+        storage = self._storage
+        self._sync.check_loop()
+        # The caller may reuse its list meanwhile.
+        events = [some if isinstance(some, EventBatch) else tuple(some) for some in events]
+        valid = await self._order.prepare(self._validated_in_steps(request, events))
+        self._still(storage)
+        return await self._append_valid(*valid)
 
     async def _validated_in_steps(
         self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]
@@ -278,20 +293,21 @@ class LogRepository(EventStreamRepository):
         """Pack, validate and compress a large append. Other tasks, if there are any, run between the
         steps. No step changes the store, so a cancellation leaves nothing behind."""
         is_shared = has_other_work(asyncio.get_running_loop())
-        parts = []
-        for part, rows in zip(request.parts, events, strict=True):
-            chunks = part.chunks
-            for start in range(0, 0 if chunks else len(rows), _STEP_EVENTS):
+        parts, total = [], 0
+        for (stream, expected, chunks), rows in zip(request.parts, events, strict=True):
+            count = len(rows)
+            for start in range(0, 0 if chunks else count, _STEP_EVENTS):
                 if is_shared:
                     await asyncio.sleep(0)
-                chunks += pack_rows(rows, start, min(start + _STEP_EVENTS, len(rows)), compress=False)
-            parts.append(part._replace(chunks=chunks))
-        if is_shared and sum(map(len, events)) > _STEP_EVENTS:
+                chunks += pack_rows(rows, start, min(start + _STEP_EVENTS, count), compress=False)
+            parts.append(AppendPart(stream, expected, chunks))
+            total += count
+        if is_shared and total > _STEP_EVENTS:
             await asyncio.sleep(0)
-        partition, request, checked = self._validated(request._replace(parts=tuple(parts)))
+        partition, request, checked = self._validated(with_parts(request, parts), events)
         if self._compresses:
             request = await _compressed_in_steps(request) if is_shared else compressed(request)
-        if is_shared:
+        if is_shared and (self._compresses or request.data_bytes() >= LARGE_APPEND_BYTES):
             await asyncio.sleep(0)
         return partition, request, checked
 
@@ -323,24 +339,39 @@ class LogRepository(EventStreamRepository):
                     self._still(storage)
                     is_queued, checked_to = False, max(checked_to, decision.checked_to)
                     decision, timestamp_us = self._decide(partition, request, checked, checked_to, scan)
-        # Callers act on every outcome, so the entry that decides the outcome must be durable first.
-        match decision:
-            case DuplicateIds((index, ordinal), unmade):
-                entry = storage.entries_at(partition, [index])[0]
-                await self._wait_for_cause(partition, index)
-                answer = result_of_retry(request, entry.stored(ordinal), entry.content(ordinal), unmade)
-                if isinstance(answer, EventIdConflict):
-                    raise answer
-                return answer
-            case ExpectationFailed(error, index):
-                await self._wait_for_cause(partition, index)
-                raise error
-            case decided:
-                if (refusal := storage.pressure()) and refusal.applies_to(request):
-                    raise refusal.as_error(partition)
-                # The delays of timers count from the timestamp.
-                keeps_time = request.timestamp_us is not None or bool(request.timers)
-                return await self._write(partition, decided, timestamp_us, keeps_time)
+        if not isinstance(decision, NewAppend):
+            return await self._without_write(storage, partition, request, decision)
+        if (refusal := storage.pressure()) and refusal.applies_to(request):
+            raise refusal.as_error(partition)
+        # The delays of timers count from the timestamp.
+        keeps_time = request.timestamp_us is not None or bool(request.timers)
+        durable, positions = self._durable, self._durable_positions  # reopening replaces them
+        stored, next_position = await self._writer.append(partition, decision, timestamp_us, keeps_time)
+        if self._holds_timers:
+            self._holds_timers = False
+            self._firing.wake()
+        if stored.index > durable[partition]:
+            durable[partition], positions[partition] = stored.index, next_position
+        return result_of(stored, duplicate=False)
+
+    async def _without_write(
+        self,
+        storage: Storage,
+        partition: int,
+        request: AppendRequest,
+        decision: DuplicateIds | ExpectationFailed,
+    ) -> AppendResult:
+        """Callers act on every outcome, so the entry that decides the outcome must be durable first."""
+        if isinstance(decision, ExpectationFailed):
+            await self._wait_for_cause(partition, decision.index)
+            raise decision.error
+        index, ordinal = decision.place
+        entry = storage.entries_at(partition, [index])[0]
+        await self._wait_for_cause(partition, index)
+        answer = result_of_retry(request, entry.stored(ordinal), entry.content(ordinal), decision.unmade)
+        if isinstance(answer, EventIdConflict):
+            raise answer
+        return answer
 
     def _decide(
         self,
@@ -367,7 +398,7 @@ class LogRepository(EventStreamRepository):
             if scan is not None:
                 room = self._limits.append_bytes_max
                 decision = with_timers(request, decision, log, timestamp_us, room, scan)
-            if isinstance(decision, NewAppend | Unfinished) or not writer.is_ahead(partition):
+            if isinstance(decision, (NewAppend, Unfinished)) or not writer.is_ahead(partition):
                 return decision, timestamp_us
             writer.flush()  # the outcome may rest on an append whose write fails, so decide again
 
@@ -376,18 +407,6 @@ class LogRepository(EventStreamRepository):
         if self._sync.is_instant and index > self._durable[partition]:
             await asyncio.sleep(0)
         await self._wait_until_durable(partition, index)
-
-    async def _write(
-        self, partition: int, append: NewAppend, timestamp_us: int, keeps_time: bool
-    ) -> AppendResult:
-        durable, positions = self._durable, self._durable_positions  # reopening replaces them
-        stored, next_position = await self._writer.append(partition, append, timestamp_us, keeps_time)
-        if self._holds_timers:
-            self._holds_timers = False
-            self._firing.wake()
-        if stored.index > durable[partition]:
-            durable[partition], positions[partition] = stored.index, next_position
-        return result_of(stored, duplicate=False)
 
     async def _wait_until_durable(self, partition: int, index: int) -> None:
         if index <= self._durable.get(partition, 0):
@@ -667,7 +686,7 @@ class LogRepository(EventStreamRepository):
     def _storage(self) -> Storage:
         if self._opened is None:
             raise StorageFault("this repository is not open, or was closed; use it in `async with`")
-        if self._process != os.getpid() and not isinstance(self._opened, MemoryStorage):
+        if not isinstance(self._opened, MemoryStorage) and self._process != os.getpid():
             raise StorageFault(
                 "this repository was opened before the process forked, and works only in the parent"
             )

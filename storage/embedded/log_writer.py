@@ -11,12 +11,14 @@ repository has no such cache, and a read decodes the heads of a whole entry, so 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+
+import msgspec
 
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.interface import Storage
 from allsource.storage.model.appends.decision import size_in_record
-from allsource.storage.model.entry import EVENTS, Entry, NewAppend, Place, StoredAppend, make_entry
+from allsource.storage.model.entry import EVENTS, NewAppend, Place, StoredAppend, TimedAppend, make_entry
 from allsource.storage.model.errors import OutcomeUnknown
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import HardState, PartitionState, PartitionWrite, forks_in
@@ -31,26 +33,17 @@ WRITE_BYTES_MAX = 1 << 20
 _TERM = 1  # a single writer needs one term; a log from a node continues in its last term
 
 
-class _Batch:
+class _Batch(msgspec.Struct):
     """The appends that will form one entry."""
 
-    __slots__ = (
-        "appends",
-        "first_position",
-        "index",
-        "keeps_time",
-        "next_position",
-        "size",
-        "timestamp_us",
-    )
-
-    def __init__(self, index: int, first_position: int) -> None:
-        self.index = index
-        self.first_position = self.next_position = first_position
-        self.appends: list[NewAppend] = []
-        self.size = self.timestamp_us = 0
-        self.keeps_time = False
-        """Whether one of its appends needs exactly this timestamp."""
+    index: int
+    first_position: int
+    next_position: int
+    appends: list[NewAppend] = []
+    size: int = 0
+    timestamp_us: int = 0
+    keeps_time: bool = False
+    """Whether one of its appends needs exactly this timestamp."""
 
     def accepts(self, size: int, timestamp_us: int) -> bool:
         """Whether an append can join. The entry gets the latest timestamp of its appends."""
@@ -59,16 +52,17 @@ class _Batch:
         return self.size + size <= ENTRY_BYTES_MAX and len(self.appends) < ENTRY_APPENDS_MAX
 
 
-class _Write:
+class _Write(msgspec.Struct):
     """The batches of all partitions that share one write, and its outcome."""
 
-    __slots__ = ("appends", "batches", "done", "error", "size")
-
-    def __init__(self) -> None:
-        self.batches: dict[int, list[_Batch]] = {}
-        self.appends = self.size = 0
-        self.done = asyncio.Event()
-        self.error: Exception | None = None
+    done: asyncio.Event | None
+    """None with an instant sync, for which nobody waits."""
+    batches: dict[int, list[_Batch]] = {}
+    with_timers: list[int] = []
+    """The partition of each append that changes timers."""
+    appends: int = 0
+    size: int = 0
+    error: Exception | None = None
 
 
 class LogWriter:
@@ -78,15 +72,16 @@ class LogWriter:
         self,
         storage: Callable[[], Storage],
         sync: GroupSync,
-        end_of: Callable[[int], PartitionState],
+        ends: Mapping[int, PartitionState],
         window_start_us: Callable[[], int],
         on_timers: Callable[[int], None],
     ) -> None:
-        """`storage` raises if nothing may be written any more. `end_of` returns the end of a partition's
-        log, which each write advances. `on_timers` receives a partition whose timers a write changed."""
+        """`storage` raises if nothing may be written any more. `ends` must have the end of a partition's
+        log before its first append, and each write advances it. `on_timers` receives a partition whose
+        timers a write changed."""
         self._storage = storage
         self._sync = sync
-        self._end_of = end_of
+        self._ends = ends
         self._window_start_us = window_start_us
         self._on_timers = on_timers
         self._views: dict[int, LogView] = {}
@@ -103,7 +98,7 @@ class LogWriter:
         return view
 
     def _lineage(self, partition: int) -> Lineage:
-        return forks_in(self._end_of(partition).configurations)
+        return forks_in(self._ends[partition].configurations)
 
     def is_ahead(self, partition: int) -> bool:
         """Whether the partition has accepted appends that are not written yet."""
@@ -113,7 +108,7 @@ class LogWriter:
         """The partition's newest timestamp, written or not."""
         if self._open is not None and (batches := self._open.batches.get(partition)):
             return batches[-1].timestamp_us
-        return self._end_of(partition).last_timestamp_us
+        return self._ends[partition].last_timestamp_us
 
     async def append(
         self, partition: int, new: NewAppend, timestamp_us: int, keeps_time: bool
@@ -122,7 +117,7 @@ class LogWriter:
         position after its entry. Unless it `keeps_time`, it may get the timestamp of a later append."""
         write, blocks = self._open, False
         if write is None:
-            write = self._open = _Write()
+            write = self._open = _Write(None if self._sync.is_instant else asyncio.Event())
             blocks = not self._yielding if self._sync.is_instant else self._sync.may_block()
             if not blocks:
                 asyncio.get_running_loop().call_soon(self.flush)
@@ -138,9 +133,11 @@ class LogWriter:
         batch.keeps_time |= keeps_time
         write.appends += 1
         write.size += size
+        if type(new.append) is TimedAppend:
+            write.with_timers.append(partition)
         if blocks or write.size >= WRITE_BYTES_MAX:
             self.flush(blocks=blocks)
-        if self._sync.is_instant:
+        if write.done is None:
             self._yielding += 1
             try:
                 await asyncio.sleep(0)  # a loop of appends must not starve other tasks; `flush` runs first
@@ -158,10 +155,12 @@ class LogWriter:
     def _batch_for(self, write: _Write, partition: int, size: int, timestamp_us: int) -> _Batch:
         batches = write.batches.get(partition)
         if batches is None:
-            end = self._end_of(partition)
-            batches = write.batches[partition] = [_Batch(end.last_index + 1, end.next_position)]
-        elif not batches[-1].accepts(size, timestamp_us):
-            batches.append(_Batch(batches[-1].index + 1, batches[-1].next_position))
+            end = self._ends[partition]
+            batches = write.batches[partition] = [
+                _Batch(end.last_index + 1, end.next_position, end.next_position)
+            ]
+        elif not (last := batches[-1]).accepts(size, timestamp_us):
+            batches.append(_Batch(last.index + 1, last.next_position, last.next_position))
         return batches[-1]
 
     def flush(self, *, blocks: bool = False) -> None:
@@ -180,18 +179,23 @@ class LogWriter:
         except BaseException:  # Ctrl-C
             self._fail(write, OutcomeUnknown("the write was interrupted, and may be stored"))
             raise
-        for change in changes:
-            self._written(change.partition, change.entries[-1])
-        self._sync.request(write.done, write.appends, blocks=blocks)
-        for change in changes:
-            for entry in change.entries:
-                if entry.has_format_4 and any(append.timers for append in entry.appends):
-                    self._on_timers(change.partition)
+        for partition, batches in write.batches.items():
+            end, last = self._ends[partition], batches[-1]
+            end.last_index, end.next_position = last.index, last.next_position
+            end.last_timestamp_us = last.timestamp_us
+            self._views[partition].written()
+        if write.done is None:
+            self._sync.sync_instantly()
+        else:
+            self._sync.request(write.done, write.appends, blocks=blocks)
+        for partition in write.with_timers:
+            self._on_timers(partition)
 
     def _change(self, partition: int, batches: list[_Batch]) -> PartitionWrite:
-        term = self._end_of(partition).last_term or _TERM
-        entries = [
-            make_entry(
+        term = self._ends[partition].last_term or _TERM
+        entries = []
+        for batch in batches:
+            entry = make_entry(
                 partition=partition,
                 index=batch.index,
                 term=term,
@@ -200,18 +204,12 @@ class LogWriter:
                 timestamp_us=batch.timestamp_us,
                 appends=batch.appends,
             )
-            for batch in batches
-        ]
-        return PartitionWrite(partition, HardState(term, "", batches[-1].index), None, entries)
-
-    def _written(self, partition: int, last: Entry) -> None:
-        end = self._end_of(partition)
-        end.last_index, end.next_position = last.index, last.next_position
-        end.last_timestamp_us = last.timestamp_us
-        self._views[partition].written()
+            entries.append(entry)
+        return PartitionWrite(partition, new_tuple(HardState, (term, "", batches[-1].index)), None, entries)
 
     def _fail(self, write: _Write, error: Exception) -> None:
         for partition in write.batches:
             self._views[partition].forget()
         write.error = error
-        write.done.set()
+        if write.done is not None:
+            write.done.set()

@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from datetime import datetime
 from functools import partial
@@ -57,7 +57,6 @@ from allsource.storage.model.answers import (
 )
 from allsource.storage.model.appends.append import (
     AppendRequest,
-    append_part,
     check_append,
     deletion_request,
     partition_of_append,
@@ -97,6 +96,7 @@ from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.log import MarkAt
+from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import (
     POLICY_STREAM,
     EntityId,
@@ -327,7 +327,7 @@ class EventStreamRepository(ABC):
         self, entity_id: str, events: Events, expected_version: Expectation = "any"
     ) -> AppendResult:
         """Prefer `append`, which takes these arguments too."""
-        return await self.append(StreamAppend(entity_id, events, expected_version))
+        return await self.append(new_tuple(StreamAppend, (entity_id, events, expected_version)))
 
     async def append(
         self,
@@ -355,19 +355,11 @@ class EventStreamRepository(ABC):
         A `Rejected` error, such as `WrongExpectedVersion` or `DiskFull`, means that nothing was written.
         After `OutcomeUnknown`, reopen the repository and retry with the same ids.
         """
-        is_plain = stream is None and events is None and expected_version is None and timeout_s is None
-        has_options = labels != () or timers != () or cancel_timers != ()
-        if is_plain and not has_options and appends and type(appends[0]) is StreamAppend:  # the usual case
-            return await self._append_parts("appends", appends, expected_tag, marks, fail_if, compare)
         parts = queries.stream_appends(
-            appends,
-            stream,
-            events,
-            expected_version,
-            labels=labels,
-            timers=timers,
-            cancel_timers=cancel_timers,
+            appends, stream, events, expected_version, labels, timers, cancel_timers
         )
+        if timeout_s is None:
+            return await self._append_parts("appends", parts, expected_tag, marks, fail_if, compare)
         async with self._call(timeout_s, writes=True):
             return await self._append_parts("appends", parts, expected_tag, marks, fail_if, compare)
 
@@ -394,7 +386,7 @@ class EventStreamRepository(ABC):
                 "parts", list(parts), expected_tag, marks, fail_if, compare, timestamp
             )
 
-    async def _append_parts(
+    def _append_parts(
         self,
         argument: str,
         parts: Sequence[Any],
@@ -403,7 +395,8 @@ class EventStreamRepository(ABC):
         fail_if: Condition | None,
         compare: Comparison,
         timestamp: datetime | None = None,
-    ) -> AppendResult:
+    ) -> Awaitable[AppendResult]:
+        """This step and the next ones return an awaitable, because a wake-up resumes every coroutine."""
         if expected_tag == ANY and compat.tolerates("any_tag"):
             expected_tag = None
         rows: list[Sequence[PackedEvent]] = []
@@ -415,15 +408,17 @@ class EventStreamRepository(ABC):
             marks,
             fail_if,
             compress=self._compresses and not self._compresses_later,
-            part_of=partial(append_part, rows=rows, packed_max=self._packed_max),
+            rows=rows,
+            packed_max=self._packed_max,
             given_timers=given,
         )
-        request = queries.with_timestamp(request, timestamp)
+        if timestamp is not None:
+            request = queries.with_timestamp(request, timestamp)
         if compare != "all":
             request = queries.with_comparison(request, compare)
         if given:
-            return await append_timers(request, given, partial(self._append_checked, events=rows))
-        return await self._append_checked(request, rows)
+            return append_timers(request, given, partial(self._append_checked, events=rows))
+        return self._append_checked(request, rows)
 
     async def move_marks(
         self, partition: int, marks: Iterable[tuple[str, int, int]], *, timeout_s: float | None = None
@@ -433,31 +428,38 @@ class EventStreamRepository(ABC):
         async with self._call(timeout_s, writes=True):
             return await self._append_checked(request, ())
 
-    async def _append_checked(
+    def _append_checked(
         self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]
-    ) -> AppendResult:
-        return await self._append_valid(*self._validated(request))
+    ) -> Awaitable[AppendResult]:
+        return self._append_valid(*self._validated(request, events))
 
-    def _validated(self, request: AppendRequest) -> ValidAppend:
-        partition = partition_of_append(request, self.partition_count)
-        if partition == self.partition_count:  # at most a format-1 stream, which was hashed like any name
+    def _validated(
+        self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]] = ()
+    ) -> ValidAppend:
+        count = self.partition_count
+        partition = partition_of_append(request, count)
+        if partition == count:  # at most a format-1 stream, which was hashed like any name
             if len({part.stream for part in request.parts}) > 1:
                 raise InvalidRequest("these streams are in different partitions", reason="cross_partition")
-            partition = partition_of_tag(request.parts[0].stream, self.partition_count)
+            partition = partition_of_tag(request.parts[0].stream, count)
         # An embedded store has no system streams; `append_part` has warned about a reserved name.
-        return partition, request, check_append(request, self._limits, is_system=True)
+        return partition, request, check_append(request, self._limits, is_system=True, rows=events)
 
-    async def _append_valid(
+    def _append_valid(
+        self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
+    ) -> Awaitable[AppendResult]:
+        if CONTEXT.get() is not None or is_output(request):
+            return self._append_in_context(partition, request, checked)
+        return self._append_and_notify(partition, request, checked)
+
+    async def _append_in_context(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        if (current := CONTEXT.get()) is not None or is_output(request):
+        async def send(rest: AppendRequest) -> AppendResult:
+            own = checked if rest is request else check_append(rest, self._limits, is_system=True)
+            return await self._append_and_notify(partition, rest, own)
 
-            async def send(rest: AppendRequest) -> AppendResult:
-                own = checked if rest is request else check_append(rest, self._limits, is_system=True)
-                return await self._append_and_notify(partition, rest, own)
-
-            return await append_in_context(request, current, send, compress=self._compresses)
-        return await self._append_and_notify(partition, request, checked)
+        return await append_in_context(request, CONTEXT.get(), send, compress=self._compresses)
 
     async def _append_and_notify(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]

@@ -42,6 +42,8 @@ IS_NATIVE = _module is not twins
 if TYPE_CHECKING:
     from allsource.storage.kernels.twins import all_distinct as all_distinct
     from allsource.storage.kernels.twins import all_json as all_json
+    from allsource.storage.kernels.twins import derive_ids as derive_ids
+    from allsource.storage.kernels.twins import distinct_strings as distinct_strings
     from allsource.storage.kernels.twins import events_of as events_of
     from allsource.storage.kernels.twins import is_json as is_json
     from allsource.storage.kernels.twins import pack_columns as pack_columns
@@ -50,4 +52,5 @@ if TYPE_CHECKING:
 else:
     all_distinct, all_json, events_of = _module.all_distinct, _module.all_json, _module.events_of
     is_json, pack_columns, summarize = _module.is_json, _module.pack_columns, _module.summarize
+    derive_ids, distinct_strings = _module.derive_ids, _module.distinct_strings
     page_events = _module.page_events

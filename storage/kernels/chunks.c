@@ -10,6 +10,7 @@
 #define ID_BYTES 16
 #define EVENTS_MAX 256 /* in a chunk */
 #define FIELDS 5       /* of a packed event */
+#define GOLDEN_RATIO UINT64_C(0x9E3779B97F4A7C15) /* the multiplier of Fibonacci hashing */
 
 enum { FIXARRAY = 0x90, FIXSTR = 0xA0, BIN8 = 0xC4, BIN16, BIN32, UINT8 = 0xCC, UINT64 = 0xCF, STR8 = 0xD9, ARRAY16 = 0xDC };
 
@@ -57,7 +58,7 @@ static int width_of(size_t size) { return size < 1 << 8 ? 1 : size < 1 << 16 ? 2
 
 static size_t bin_size(Span span) { return 1 + (size_t)width_of(span.size) + span.size; }
 
-static uint8_t *put_bin(uint8_t *out, Span span) {
+static inline uint8_t *put_bin(uint8_t *out, Span span) {
     int width = width_of(span.size);
     *out = (uint8_t)(BIN8 + width / 2);
     return put_bytes(put_number(out + 1, span.size, width), span);
@@ -70,7 +71,7 @@ static size_t packed_size(const Packed *event) {
 
 static uint8_t *put_event(uint8_t *out, const Packed *event) {
     *out = FIXARRAY + FIELDS;
-    out = put_bin(out + 1, event->id);
+    out = put_bin(out + 1, (Span){event->id.at, ID_BYTES}); /* a constant size needs no call of memcpy */
     if (event->type.size < 32) {
         *out++ = (uint8_t)(FIXSTR + event->type.size);
     } else {
@@ -82,34 +83,52 @@ static uint8_t *put_event(uint8_t *out, const Packed *event) {
     return out + 1;
 }
 
-/* Reads a row of the four columns after the ids. The spans stay valid while the columns exist. */
-static bool row_of(PyObject *const *columns, Py_ssize_t row, Packed *event) {
-    PyObject *type = PyTuple_GetItem(columns[0], row);
+static bool type_of(PyObject *value, Span *type) {
     Py_ssize_t size;
-    if (!PyUnicode_CheckExact(type)) return false;
-    if ((event->type.at = (const uint8_t *)PyUnicode_AsUTF8AndSize(type, &size)) == NULL) {
+    if (!PyUnicode_CheckExact(value)) return false;
+    if ((type->at = (const uint8_t *)PyUnicode_AsUTF8AndSize(value, &size)) == NULL) {
         PyErr_Clear();
         return false;
     }
-    event->type.size = (size_t)size;
-    event->encoding = (long)natural_of(PyTuple_GetItem(columns[3], row), 1);
-    return size < 1 << 8 && event->encoding >= 0 && span_of(PyTuple_GetItem(columns[1], row), &event->data) &&
-           span_of(PyTuple_GetItem(columns[2], row), &event->metadata);
+    type->size = (size_t)size;
+    return size < 1 << 8;
+}
+
+/* The row that was read last, and those of its objects that the next row usually shares. */
+typedef struct {
+    Packed event;
+    PyObject *metadata, *encoding;
+} Row;
+
+/* Reads a row of the four columns after the ids. The spans stay valid while the columns exist. */
+static bool read_row(PyObject *const *columns, Py_ssize_t number, Row *row) {
+    Packed *event = &row->event;
+    PyObject *metadata = PyTuple_GetItem(columns[2], number), *encoding = PyTuple_GetItem(columns[3], number);
+    if (metadata != row->metadata && !span_of(metadata, &event->metadata)) return false;
+    if (encoding != row->encoding && (event->encoding = (long)natural_of(encoding, 1)) < 0) return false;
+    row->metadata = metadata;
+    row->encoding = encoding;
+    return type_of(PyTuple_GetItem(columns[0], number), &event->type) &&
+           span_of(PyTuple_GetItem(columns[1], number), &event->data) &&
+           (uint64_t)event->data.size + event->metadata.size <= INT32_MAX;
 }
 
 PyObject *chunks_pack_columns(PyObject *const *arguments) {
     Span ids;
-    if (!span_of(arguments[0], &ids) || ids.size % ID_BYTES || ids.size > EVENTS_MAX * ID_BYTES) return NULL;
-    Py_ssize_t count = (Py_ssize_t)(ids.size / ID_BYTES);
+    Py_ssize_t start = (Py_ssize_t)natural_of(arguments[5], INT32_MAX), end = (Py_ssize_t)natural_of(arguments[6], INT32_MAX);
+    if (start < 0 || end < start || end - start > EVENTS_MAX) return NULL;
+    if (!span_of(arguments[0], &ids) || ids.size / ID_BYTES < (size_t)end) return NULL;
     for (int column = 1; column < FIELDS; column++) {
-        if (!PyTuple_CheckExact(arguments[column]) || PyTuple_Size(arguments[column]) != count) return NULL;
+        if (!PyTuple_CheckExact(arguments[column]) || PyTuple_Size(arguments[column]) < end) return NULL;
     }
     Packed events[EVENTS_MAX];
+    Row last = {.metadata = NULL, .encoding = NULL};
+    Py_ssize_t count = end - start;
     uint64_t size = count < 16 ? 1 : 3;
     for (Py_ssize_t row = 0; row < count; row++) {
-        events[row].id = (Span){ids.at + ID_BYTES * row, ID_BYTES};
-        if (!row_of(arguments + 1, row, &events[row])) return NULL;
-        if ((uint64_t)events[row].data.size + events[row].metadata.size > INT32_MAX) return NULL;
+        if (!read_row(arguments + 1, start + row, &last)) return NULL;
+        events[row] = last.event;
+        events[row].id = (Span){ids.at + ID_BYTES * (start + row), ID_BYTES};
         size += packed_size(&events[row]);
     }
     PyObject *chunk = size > INT32_MAX ? NULL : PyBytes_FromStringAndSize(NULL, (Py_ssize_t)size);
@@ -119,6 +138,23 @@ PyObject *chunks_pack_columns(PyObject *const *arguments) {
     if (count >= 16) out = put_number(out, (size_t)count, 2);
     for (Py_ssize_t row = 0; row < count; row++) out = put_event(out, &events[row]);
     return chunk;
+}
+
+/* A column repeats a few objects, so a cache of their addresses saves most lookups in the dictionary. */
+PyObject *chunks_distinct_strings(PyObject *const *arguments) {
+    enum { CACHE_BITS = 8 };
+    if (!PyTuple_CheckExact(arguments[0])) return NULL;
+    PyObject *cache[1 << CACHE_BITS] = {NULL}, *found = PyDict_New();
+    bool is_ok = found != NULL;
+    for (Py_ssize_t row = 0, count = PyTuple_Size(arguments[0]); is_ok && row < count; row++) {
+        PyObject *value = PyTuple_GetItem(arguments[0], row);
+        PyObject **slot = &cache[(uintptr_t)value * GOLDEN_RATIO >> (64 - CACHE_BITS)];
+        is_ok = *slot == value || (PyUnicode_CheckExact(value) && PyDict_SetItem(found, value, Py_None) == 0);
+        *slot = value;
+    }
+    PyObject *distinct = is_ok ? PySequence_Tuple(found) : NULL;
+    Py_XDECREF(found);
+    return distinct;
 }
 
 /* -- reading */
@@ -432,13 +468,33 @@ PyObject *chunks_page_events(PyObject *const *arguments) {
 
 /* -- ids */
 
+PyObject *chunks_derive_ids(PyObject *const *arguments) {
+    enum { SHARED_BYTES = 7, DIGEST_BYTES = 8, VARIANT_AT = 8, BLOCK_IDS = 256 };
+    Span first, digests;
+    long long count = natural_of(arguments[2], INT32_MAX / ID_BYTES);
+    if (count < 1 || !span_of(arguments[0], &first) || first.size != ID_BYTES) return NULL;
+    if (!span_of(arguments[1], &digests) || digests.size / DIGEST_BYTES <= (size_t)(count - 1) / BLOCK_IDS) return NULL;
+    PyObject *joined = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)count * ID_BYTES);
+    if (joined == NULL) return NULL;
+    uint8_t *ids = (uint8_t *)PyBytes_AsString(joined);
+    memcpy(ids, first.at, ID_BYTES);
+    for (size_t row = 1; row < (size_t)count; row++) {
+        uint8_t *id = ids + ID_BYTES * row;
+        memcpy(id, first.at, SHARED_BYTES);
+        memcpy(id + SHARED_BYTES, digests.at + row / BLOCK_IDS * DIGEST_BYTES, DIGEST_BYTES);
+        id[VARIANT_AT] = (uint8_t)((id[VARIANT_AT] & 0x3F) | 0x80);
+        id[ID_BYTES - 1] = (uint8_t)row;
+    }
+    return joined;
+}
+
 /* A universal hash of the four words, mixed so that consecutive ids do not fill consecutive slots. */
 static inline uint32_t hash_of(const uint8_t *id, const HashKey *key) {
     uint32_t words[4];
     memcpy(words, id, ID_BYTES);
     uint64_t hash = key->factors[4];
     for (int at = 0; at < 4; at++) hash += key->factors[at] * words[at];
-    return (uint32_t)((hash ^ hash >> 32) * UINT64_C(0x9E3779B97F4A7C15) >> 32);
+    return (uint32_t)((hash ^ hash >> 32) * GOLDEN_RATIO >> 32);
 }
 
 PyObject *chunks_all_distinct(PyObject *const *arguments, const HashKey *key) {

@@ -13,6 +13,8 @@ typedef struct {
 } HashKey;
 
 PyObject *chunks_pack_columns(PyObject *const *arguments);
+PyObject *chunks_distinct_strings(PyObject *const *arguments);
+PyObject *chunks_derive_ids(PyObject *const *arguments);
 PyObject *chunks_summarize(PyObject *const *arguments);
 PyObject *chunks_events_of(PyObject *const *arguments);
 PyObject *chunks_page_events(PyObject *const *arguments);

@@ -51,8 +51,8 @@ static inline Cursor skip_ordinary(Cursor at, Cursor end) {
 #ifdef HAS_VECTORS
     while (end - at >= VECTOR_BYTES) {
         int count = ordinary_bytes(at);
-        at += count;
-        if (count < VECTOR_BYTES) return at;
+        if (count < VECTOR_BYTES) return at + count;
+        at += VECTOR_BYTES; /* not `count`, for which the next load would wait */
     }
 #else
     (void)end;
@@ -106,13 +106,19 @@ static Cursor skip_escape(Cursor at) {
     return unit >= 0 && (unit & 0xFC00) == 0xDC00 ? at + 12 : NULL;
 }
 
-/* `at` is the opening quote. */
-static inline Cursor skip_string(Cursor at, Cursor end) {
-    for (at++; at != NULL; at = *at == '\\' ? skip_escape(at) : skip_multibyte(at)) {
+/* The rest of a string, from a byte that is not ordinary. */
+static Cursor skip_special(Cursor at, Cursor end) {
+    while (*at != '"') {
+        if ((at = *at == '\\' ? skip_escape(at) : skip_multibyte(at)) == NULL) return NULL;
         at = skip_ordinary(at, end);
-        if (*at == '"') return at + 1;
     }
-    return NULL;
+    return at + 1;
+}
+
+/* `at` is the opening quote. The function is small enough to be inlined. */
+static inline Cursor skip_string(Cursor at, Cursor end) {
+    at = skip_ordinary(at + 1, end);
+    return *at == '"' ? at + 1 : skip_special(at, end);
 }
 
 static inline Cursor skip_digits(Cursor at) {

@@ -5,7 +5,7 @@
 
 #include <string.h>
 
-#define INTERFACE 2 /* as in twins.py */
+#define INTERFACE 3 /* as in twins.py */
 
 typedef struct {
     PyObject *twins;
@@ -34,9 +34,19 @@ static bool is_plain_json(PyObject *value) {
            json_is_plain((const uint8_t *)text, (size_t)size);
 }
 
+/* Loads the beginning of an object into the processor's cache. A prefetch never faults, even beyond the object. */
+static inline void prefetch(const PyObject *value) {
+#ifdef __GNUC__
+    for (uintptr_t offset = 0; offset < 256; offset += 64) __builtin_prefetch((const void *)((uintptr_t)value + offset));
+#else
+    (void)value;
+#endif
+}
+
 static bool are_plain_json(PyObject *texts) {
     if (!PyTuple_CheckExact(texts)) return false;
     for (Py_ssize_t at = 0, count = PyTuple_Size(texts); at < count; at++) {
+        if (at + 2 < count) prefetch(PyTuple_GetItem(texts, at + 2));
         if (!is_plain_json(PyTuple_GetItem(texts, at))) return false;
     }
     return true;
@@ -52,7 +62,9 @@ static PyObject *true_if(bool condition) { return condition ? PyBool_FromLong(1)
 
 KERNEL(is_json, 1, true_if(is_plain_json(arguments[0])))
 KERNEL(all_json, 1, true_if(are_plain_json(arguments[0])))
-KERNEL(pack_columns, 5, chunks_pack_columns(arguments))
+KERNEL(pack_columns, 7, chunks_pack_columns(arguments))
+KERNEL(distinct_strings, 1, chunks_distinct_strings(arguments))
+KERNEL(derive_ids, 3, chunks_derive_ids(arguments))
 KERNEL(summarize, 2, chunks_summarize(arguments))
 KERNEL(all_distinct, 1, chunks_all_distinct(arguments, &((State *)PyModule_GetState(module))->key))
 KERNEL(events_of, 6, chunks_events_of(arguments))
@@ -61,8 +73,8 @@ KERNEL(page_events, 4, chunks_page_events(arguments))
 #define METHOD(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, "See its twin in twins.py."}
 
 static PyMethodDef methods[] = {
-    METHOD(is_json),      METHOD(all_json),  METHOD(pack_columns), METHOD(summarize),
-    METHOD(all_distinct), METHOD(events_of), METHOD(page_events),  {NULL, NULL, 0, NULL},
+    METHOD(is_json),   METHOD(all_json),     METHOD(pack_columns), METHOD(distinct_strings), METHOD(derive_ids),
+    METHOD(summarize), METHOD(all_distinct), METHOD(events_of),    METHOD(page_events),      {NULL, NULL, 0, NULL},
 };
 
 static int draw_key(HashKey *key) {

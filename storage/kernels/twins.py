@@ -16,7 +16,7 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-INTERFACE = 2
+INTERFACE = 3
 """It rises when a function is added or changed, here and in module.c, so that an older build is ignored."""
 
 ID_BYTES = 16
@@ -29,6 +29,7 @@ PackedEvent = tuple[
 ]
 """The id, type, data, metadata and encoding of an event."""
 _EVENTS_MAX = 256
+_LAST_BYTES = bytes(range(256))
 _Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Chunk = tuple[_Natural, _Natural, _Natural, bytes]
 """The count, the uncompressed size, the codec and the bytes."""
@@ -74,10 +75,31 @@ def pack_columns(
     data: tuple[bytes, ...],
     metadata: tuple[bytes, ...],
     encodings: tuple[int, ...],
+    start: int,
+    end: int,
     /,
 ) -> bytes:
-    """The chunk of these events, whose ids are joined."""
-    return _encode(list(zip(split_ids(ids), types, data, metadata, encodings, strict=True)))
+    """The chunk of the rows from `start` until `end`. The ids are joined."""
+    columns = [column[start:end] for column in (types, data, metadata, encodings)]
+    return _encode(list(zip(split_ids(ids[ID_BYTES * start : ID_BYTES * end]), *columns, strict=True)))
+
+
+def distinct_strings(column: tuple[Any, ...], /) -> tuple[str, ...] | None:
+    """Each value once, in order of appearance. None unless all are of the type `str` itself."""
+    return tuple(dict.fromkeys(column)) if set(map(type, column)) <= {str} else None
+
+
+def derive_ids(first: bytes, digests: bytes, count: int, /) -> bytes:
+    """`storage.model.batches.derived_ids`, given the joined hashes: 8 bytes for each 256 ids."""
+    blocks = []
+    for number, start in enumerate(range(0, count, 256)):
+        digest = digests[8 * number : 8 * number + 8]
+        prefix = first[:7] + digest[:1] + bytes([digest[1] & 0x3F | 0x80]) + digest[2:]
+        blocks.append(block := bytearray(prefix + b"\0") * min(256, count - start))
+        block[ID_BYTES - 1 :: ID_BYTES] = _LAST_BYTES[: count - start]
+    if blocks:
+        blocks[0][:ID_BYTES] = first
+    return b"".join(blocks)
 
 
 def summarize(raw: bytes, count: int, /) -> tuple[bytes, tuple[str, ...], int]:

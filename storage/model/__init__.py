@@ -30,6 +30,7 @@ Modules
     answers        the result types of public calls
     queries        builds appends and reads from the arguments of public calls
     entry          the log record: one batch of appends
+    checksum       the CRC-32 of log records
     log            the value types of a partition's log: writes, hard state and index rows
     history        which continuation of a restored or recovered log a position belongs to
     identity       the identity of a data directory

@@ -50,6 +50,8 @@ class StreamAppend(_StreamAppendFields):
         cancel_timers: Iterable[str] = (),
     ) -> Self:
         append = new_tuple(cls, (stream, events, expected_version))
+        if labels == () and timers == () and cancel_timers == ():
+            return append
         for name, value in (("labels", labels), ("timers", timers), ("cancel_timers", cancel_timers)):
             if value != () and value is not None:  # an iterator would be empty in a retry
                 setattr(append, name, tuple(value) if isinstance(value, Iterator) else value)

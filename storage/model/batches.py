@@ -17,7 +17,7 @@ from uuid import UUID
 from allsource.storage import kernels
 from allsource.storage.kernels.twins import ID_BYTES, split_ids
 from allsource.storage.model.arguments import describe_value
-from allsource.storage.model.chunks import Chunk, PackedEvent, pack_chunks, pack_columns
+from allsource.storage.model.chunks import CheckedEvents, Chunk, PackedEvent, pack_chunks, pack_columns
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import (
     BINARY,
@@ -58,6 +58,8 @@ class EventBatch(Sequence[NewEvent]):
     encodings: tuple[int, ...]
 
     _COLUMNS: tuple[str, ...] = ("ids", "types", "data", "metadata", "encodings")
+    _distinct_types: tuple[str, ...] | None = None
+    """Each type once, in order of appearance. Only a batch that the constructor has validated has them."""
 
     def __init__(
         self,
@@ -77,8 +79,10 @@ class EventBatch(Sequence[NewEvent]):
         encodings = _encodings(encoding, count)
         if not is_valid:
             _check_texts(values, encodings)
+        types, distinct_types = _types(types, count)
         vars(self).update(
-            types=_types(types, count),
+            types=types,
+            _distinct_types=distinct_types,
             data=values,
             metadata=_metadata_column(metadata, count),
             encodings=encodings,
@@ -122,7 +126,7 @@ class EventBatch(Sequence[NewEvent]):
         """The same events with ids that are derived from `id`, by default a new one."""
         batch = object.__new__(EventBatch)
         vars(batch).update({name: getattr(self, name) for name in EventBatch._COLUMNS[1:]})
-        vars(batch).update(_ids(id, None, len(self)))
+        vars(batch).update(_ids(id, None, len(self)), _distinct_types=self._distinct_types)
         return batch
 
     def _new_columns(self) -> tuple[tuple[Any, ...], ...]:
@@ -170,8 +174,15 @@ def pack_rows(rows: Sequence[PackedEvent], start: int, end: int, *, compress: bo
     if type(rows) is list or type(rows) is tuple or not isinstance(rows, EventBatch):
         return pack_chunks(rows if end - start == len(rows) else rows[start:end], compress=compress)
     columns = rows.types, rows.data, rows.metadata, rows.encodings
-    ids = rows._joined_ids[ID_BYTES * start : ID_BYTES * end]
-    return pack_columns(ids, [column[start:end] for column in columns], compress=compress)
+    return pack_columns(rows._joined_ids, columns, start, end, compress=compress)
+
+
+def summary_of(rows: Sequence[PackedEvent]) -> CheckedEvents | None:
+    """What `check_chunks` would return for these `rows_of` some events, if they are known to be valid.
+    A list or a stored batch is not: it can repeat an id."""
+    if type(rows) is not EventBatch or rows._distinct_types is None:
+        return None
+    return new_tuple(CheckedEvents, (len(rows.data), rows._joined_ids[:ID_BYTES], rows._distinct_types))
 
 
 # -- stored events
@@ -277,8 +288,6 @@ class StoredBatch(EventBatch):
 
 # -- ids
 
-_LAST_BYTES = bytes(range(256))
-
 
 def derived_ids(first: bytes, count: int) -> bytes:
     """The joined ids of a batch whose first event has the id `first`. A retry depends on this function, so
@@ -288,15 +297,10 @@ def derived_ids(first: bytes, count: int) -> bytes:
     `first` and `row // 256`, and `row % 256`. The hash keeps the batches of consecutive ids apart. The
     shared bytes make the ids cheap to compute and to compress.
     """
-    blocks = []
-    for start in range(0, count, 256):
-        digest = blake2b(first + (start // 256).to_bytes(8), digest_size=8).digest()
-        prefix = first[:7] + digest[:1] + bytes([digest[1] & 0x3F | 0x80]) + digest[2:]
-        blocks.append(block := bytearray(prefix + b"\0") * min(256, count - start))
-        block[ID_BYTES - 1 :: ID_BYTES] = _LAST_BYTES[: count - start]
-    if blocks:
-        blocks[0][:ID_BYTES] = first
-    return b"".join(blocks)
+    digests = []
+    for block in range((count + 255) // 256):
+        digests.append(blake2b(first + block.to_bytes(8), digest_size=8).digest())
+    return kernels.derive_ids(first, b"".join(digests), count)
 
 
 def _ids(first: object, given: object, count: int) -> dict[str, object]:
@@ -370,22 +374,25 @@ def _metadata_column(given: object, count: int) -> tuple[bytes, ...]:
     return _bytes_column("metadata", _column("metadata", given, count), _metadata)
 
 
-def _types(given: object, count: int) -> tuple[str, ...]:
+def _types(given: object, count: int) -> tuple[tuple[str, ...], tuple[str, ...] | None]:
+    """The column, and its distinct values."""
     if isinstance(given, str):
-        return (_type(given, "types"),) * count
+        single = (_type(given, "types"),)
+        return single * count, single
     types = _column("types", given, count)
-    if set(map(type, types)) == {str}:
+    if (distinct := kernels.distinct_strings(types)) is not None:
         try:
-            for type_ in set(types):
+            for type_ in distinct:
                 check_event_type(type_)
-            return types
+            return types, distinct
         except InvalidRequest:
             pass
-    return _converted("types", types, _type)
+    types = _converted("types", types, _type)
+    return types, kernels.distinct_strings(types)
 
 
 def _encodings(given: object, count: int) -> tuple[int, ...]:
-    if isinstance(given, str | _Bytes) or not isinstance(given, Iterable):
+    if type(given) is int or isinstance(given, str | _Bytes) or not isinstance(given, Iterable):
         return (_encoding(given, "encoding"),) * count
     encodings = _column("encoding", given, count)
     if set(map(type, encodings)) == {int} and set(encodings) <= {JSON, BINARY}:

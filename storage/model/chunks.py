@@ -95,32 +95,32 @@ def pack_events(
 def pack_chunks(events: Sequence[PackedEvent], *, compress: bool = True) -> tuple[Chunk, ...]:
     """Like `pack_events`, for events that are already in packed field order."""
     if len(events) > CHUNK_EVENTS_MAX:
-        starts = range(0, len(events), CHUNK_EVENTS_MAX)
-        return tuple(
-            [
-                chunk
-                for start in starts
-                for chunk in pack_chunks(events[start : start + CHUNK_EVENTS_MAX], compress=compress)
-            ]
-        )
+        chunks: list[Chunk] = []
+        for start in range(0, len(events), CHUNK_EVENTS_MAX):
+            chunks += pack_chunks(events[start : start + CHUNK_EVENTS_MAX], compress=compress)
+        return tuple(chunks)
     raw = pack(events)
     if len(raw) <= CHUNK_RAW_MAX or len(events) == 1:
         return (_chunk(len(events), raw, compress),)
     return tuple(_cut(events, compress))
 
 
-def pack_columns(ids: bytes, columns: Sequence[tuple[Any, ...]], *, compress: bool) -> tuple[Chunk, ...]:
-    """Like `pack_chunks`, for the joined ids and the other four fields as columns."""
+def pack_columns(
+    ids: bytes, columns: Sequence[tuple[Any, ...]], start: int, end: int, *, compress: bool
+) -> tuple[Chunk, ...]:
+    """Like `pack_chunks`, for the rows from `start` until `end` of the joined ids and the other four
+    fields as columns."""
+    types, data, metadata, encodings = columns
     chunks: list[Chunk] = []
-    for start in range(0, len(ids) // ID_BYTES, CHUNK_EVENTS_MAX):
-        end = start + CHUNK_EVENTS_MAX
-        types, data, metadata, encodings = [column[start:end] for column in columns]
-        raw = kernels.pack_columns(ids[ID_BYTES * start : ID_BYTES * end], types, data, metadata, encodings)
-        if len(raw) <= CHUNK_RAW_MAX or len(data) == 1:
-            chunks.append(_chunk(len(data), raw, compress))
+    for first in range(start, end, CHUNK_EVENTS_MAX):
+        after = min(first + CHUNK_EVENTS_MAX, end)
+        raw = kernels.pack_columns(ids, types, data, metadata, encodings, first, after)
+        if len(raw) <= CHUNK_RAW_MAX or after - first == 1:
+            chunks.append(_chunk(after - first, raw, compress))
         else:
-            some = split_ids(ids[ID_BYTES * start : ID_BYTES * end])
-            chunks += _cut(list(zip(some, types, data, metadata, encodings, strict=True)), compress)
+            some, rows = split_ids(ids[ID_BYTES * first : ID_BYTES * after]), slice(first, after)
+            events = zip(some, types[rows], data[rows], metadata[rows], encodings[rows], strict=True)
+            chunks += _cut(list(events), compress)
     return tuple(chunks)
 
 
@@ -147,7 +147,7 @@ def _chunk(count: int, raw: bytes, compress: bool) -> Chunk:
     if compress and len(raw) >= COMPRESS_FROM:
         squeezed = _compressed(raw)
         if len(squeezed) <= len(raw) - len(raw) // 8:
-            return Chunk(count, len(raw), ZSTD, squeezed)
+            return new_tuple(Chunk, (count, len(raw), ZSTD, squeezed))
     return new_tuple(Chunk, (count, len(raw), PLAIN, raw))
 
 
@@ -256,7 +256,9 @@ def check_chunks(chunks: Sequence[Chunk], *, events_max: int, event_bytes_max: i
     if len(chunks) == 1:  # the common case
         return _checked(_checked_chunk(chunks[0], events_max, event_bytes_max), event_bytes_max)
     _check_count(chunks, events_max)
-    summaries = [_checked_chunk(chunk, events_max, event_bytes_max) for chunk in chunks]
+    summaries: list[_Summary] = []
+    for chunk in chunks:
+        summaries.append(_checked_chunk(chunk, events_max, event_bytes_max))
     return _checked(_together(summaries), event_bytes_max)
 
 

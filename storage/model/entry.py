@@ -55,7 +55,6 @@ its own size plus about thirty times the size of its heads.
 from __future__ import annotations
 
 import struct
-import zlib
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import chain
@@ -63,6 +62,7 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
+from allsource.storage.model import checksum
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import (
     CHUNK_EVENTS_MAX,
@@ -311,6 +311,11 @@ class Entry(NativeStruct, eq=False, gc=False):
         return _first_index(self.record) if self.kind == GAP else self.index
 
     @property
+    def has_format_2(self) -> bool:
+        """Whether it has no deletions, labels or timer records, as most entries."""
+        return self.record[_FORMAT_AT] == FORMAT
+
+    @property
     def needs_deletions(self) -> bool:
         """Whether only a version that supports deletion can read the record."""
         return _needs_deletions(self.record)
@@ -366,7 +371,7 @@ class Entry(NativeStruct, eq=False, gc=False):
     def chunk(self, head: ChunkHead, at: int) -> Chunk:
         """The chunk with this head at offset `at`. Raises `Corrupt` if it fails its checksum."""
         data = self.record[at : at + head.stored_size]
-        if zlib.crc32(data) != head.crc32:
+        if checksum.crc32(data) != head.crc32:
             raise Corrupt(
                 f"log record {self.partition}/{self.index}: a chunk fails its CRC", partition=self.partition
             )
@@ -428,14 +433,10 @@ class Entry(NativeStruct, eq=False, gc=False):
 
 def chunk_heads(chunks: Sequence[Chunk]) -> tuple[ChunkHead, ...]:
     """The heads of an append's chunks of one stream."""
-    if len(chunks) == 1:  # the common case, on the path of every append
-        return (_head_of(chunks[0]),)
-    return tuple([_head_of(chunk) for chunk in chunks])
-
-
-def _head_of(chunk: Chunk) -> ChunkHead:
-    count, raw_size, codec, data = chunk
-    return ChunkHead(count, raw_size, len(data), codec, zlib.crc32(data))
+    heads = []
+    for count, raw_size, codec, data in chunks:
+        heads.append(ChunkHead(count, raw_size, len(data), codec, checksum.crc32(data)))
+    return tuple(heads)
 
 
 def make_entry(
@@ -454,12 +455,11 @@ def make_entry(
     parts."""
     count, flags, has_format_4 = 0, 0, False
     form = FORMAT_WITH_DELETIONS if rewritten else FORMAT
-    heads: tuple[Append, ...] = ()
+    heads: list[Append] = []
     chunks: list[bytes] = []
     if kind == EVENTS:
-        heads = tuple([new.append for new in appends])
-        payload = pack(heads)
         for new in appends:
+            heads.append(new.append)
             for part in new.append.parts:
                 count += part.count
                 if type(part) is LabelledPart:
@@ -470,14 +470,16 @@ def make_entry(
                 elif _is_deletion(new.append.marks[0]):
                     form = FORMAT_WITH_DELETIONS
             chunks += new.data
+        payload = pack(heads)
     if form == FORMAT_WITH_DELETIONS and any(archives(append.marks) for append in heads):
         form, flags = FORMAT_WITH_ARCHIVES, _WITH_DELETIONS
     elif has_format_4:
         form, flags = FORMAT_WITH_LABELS, _WITH_DELETIONS if form == FORMAT_WITH_DELETIONS else 0
     size = len(payload)
     body = _BODY.pack(form, kind, flags, partition, term, index, first_position, count, timestamp_us, size)
-    record = b"".join([_CRC.pack(zlib.crc32(payload, zlib.crc32(body))), body, payload, *chunks])
-    return Entry(partition, index, term, kind, first_position, count, timestamp_us, heads, record)
+    body += payload
+    record = b"".join([_CRC.pack(checksum.crc32(body)), body, *chunks])
+    return Entry(partition, index, term, kind, first_position, count, timestamp_us, tuple(heads), record)
 
 
 def _needs_deletions(record: bytes) -> bool:
@@ -498,7 +500,7 @@ def with_timestamp(entry: Entry, timestamp_us: int) -> Entry:
     record = entry.record
     end = HEADER_BYTES + _heads_bytes(record)
     body = record[4:_TIMESTAMP_AT] + timestamp_us.to_bytes(8, "big") + record[_HEADS_BYTES_AT:end]
-    return decode_entry(_CRC.pack(zlib.crc32(body)) + body + record[end:], whole=False)
+    return decode_entry(_CRC.pack(checksum.crc32(body)) + body + record[end:], whole=False)
 
 
 def make_gap(last: Entry, first_index: int, first_position: int) -> Entry:
@@ -517,7 +519,7 @@ def make_gap(last: Entry, first_index: int, first_position: int) -> Entry:
         timestamp_us,
         len(payload),
     )
-    record = _CRC.pack(zlib.crc32(body + payload)) + body + payload
+    record = _CRC.pack(checksum.crc32(body + payload)) + body + payload
     return Entry(partition, index, term, GAP, first_position, count, timestamp_us, (), record)
 
 
@@ -536,7 +538,7 @@ def decode_entry(record: bytes, *, whole: bool = True) -> Entry:  # noqa: C901
     end = HEADER_BYTES + heads_bytes
     # Slices copy, and are still quicker than memoryviews up to some 10 kB; most heads are far smaller.
     source: bytes | memoryview = record if end < 10_000 else memoryview(record)
-    if zlib.crc32(source[4:end]) != crc or end > len(record):
+    if checksum.crc32(source[4:end]) != crc or end > len(record):
         raise Corrupt(f"log record fails its CRC (claims partition {partition}, index {index})")
     if (
         (form != FORMAT or flags or kind not in _KINDS)
@@ -611,7 +613,7 @@ def _appends_with_labels(heads: bytes | memoryview, is_format_5: bool) -> tuple[
 def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) -> str:
     """Describe what is wrong with these heads and their chunks, or return "". The heads must account for
     every byte, every event and every chunk's checksum."""
-    at, events_seen, crc32 = end, 0, zlib.crc32
+    at, events_seen, crc32 = end, 0, checksum.crc32
     for append in appends:
         parts, marks = append.parts, append.marks
         for part in parts:
@@ -681,7 +683,7 @@ def check_record(record: bytes, partition: int, index: int) -> int:
     `Corrupt`. The receiver verifies the chunks. Returns the last index that the record stands for."""
     if (
         len(record) < HEADER_BYTES
-        or zlib.crc32(record[4 : HEADER_BYTES + _heads_bytes(record)]) != _CRC.unpack_from(record)[0]
+        or checksum.crc32(record[4 : HEADER_BYTES + _heads_bytes(record)]) != _CRC.unpack_from(record)[0]
     ):
         raise Corrupt(f"log record {partition}/{index} of {len(record)} bytes fails its CRC")
     first, last = indexes_of(record)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from allsource.storage.model.entry import Entry, Part, Place, is_filler, with_content
 from allsource.storage.model.log import MarkAt, StreamSlice, TagSlice
+from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import tag_of
 
 BUCKETS = 1 << 12
@@ -145,9 +146,9 @@ class MemoryIndexes:
         for ordinal, append in enumerate(entry.appends):
             for part in append.parts:
                 if part.chunks or not is_filler(part):
-                    piece = StreamSlice(part.first_version, part.count, index, number, entry.timestamp_us)
-                    self.slices.setdefault(part.stream, []).append(piece)
-                    self.ids[part.first_id] = Place(index, ordinal)
+                    piece = part.first_version, part.count, index, number, entry.timestamp_us
+                    self.slices.setdefault(part.stream, []).append(new_tuple(StreamSlice, piece))
+                    self.ids[part.first_id] = new_tuple(Place, (index, ordinal))
                 if part.first_tag_number:
                     numbers = TagSlice(part.first_tag_number, part.count, index, number)
                     self.tags.setdefault(tag_of(part.stream), []).append(numbers)
@@ -156,8 +157,9 @@ class MemoryIndexes:
                 if name not in self.marks:
                     insort(self.mark_order, name)
                 self.marks.setdefault(name, []).append(MarkAt(position, generation, index, ordinal))
-        for digest, *fields in label_rows(entry):
-            self.labels.setdefault(digest, []).append(TagSlice(*fields))
+        if entry.has_format_4:
+            for digest, *fields in label_rows(entry):
+                self.labels.setdefault(digest, []).append(TagSlice(*fields))
 
     def remove(self, rows: Iterable[Iterable[Row]]) -> None:
         """Remove these rows from each of `INDEXES`."""

@@ -65,7 +65,8 @@ class PartitionState:
 
     def append(self, entry: Entry) -> bool:
         """Record an appended entry. Returns whether it starts a term."""
-        self.end_with(entry)
+        self.last_index, self.last_term = entry.index, entry.term
+        self.next_position, self.last_timestamp_us = entry.first_position + entry.count, entry.timestamp_us
         opens_term = not self.terms or entry.term != self.terms[-1].term
         if opens_term:
             self.terms.append(TermStart(entry.first_index, entry.term))

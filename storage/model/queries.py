@@ -28,6 +28,7 @@ from allsource.storage.model.arguments import (
     text,
     whole_number,
 )
+from allsource.storage.model.batches import EventBatch
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import NO_EVENTS, Events, NewEvent
@@ -50,6 +51,7 @@ NO_LIMIT = 1 << 62
 TIMEOUT_S_MAX = 600.0
 """Nodes abandon a request after this time, whatever timeout it has."""
 _NO_TYPES = ()
+_TUPLE_OR_LIST = (tuple, list)
 
 
 # -- appending
@@ -60,13 +62,20 @@ def stream_appends(
     stream: str | None,
     events: Events | None,
     expected_version: Expectation | None,
-    **options: object,
+    labels: Iterable[str],
+    timers: Iterable[Timer],
+    cancel_timers: Iterable[str],
 ) -> Sequence[Any]:
-    """Convert either form of a repository's `append` arguments to one `StreamAppend` for each stream.
-    `options` are the keywords of a `StreamAppend`."""
-    given: dict[str, Any] = {"stream": stream, "events": events, "expected_version": expected_version}
-    named = {name: value for name, value in given.items() if value is not None}
-    named.update({name: value for name, value in options.items() if value != ()})
+    """Convert either form of a repository's `append` arguments to one `StreamAppend` for each stream."""
+    named: dict[str, Any] = {}
+    if stream is not None:
+        named["stream"] = stream
+    if events is not None:
+        named["events"] = events
+    if expected_version is not None:
+        named["expected_version"] = expected_version
+    if labels != () or timers != () or cancel_timers != ():
+        named.update(labels=labels, timers=timers, cancel_timers=cancel_timers)
     if not named and not (arguments and isinstance(arguments[0], str)):
         return arguments
     try:
@@ -86,13 +95,16 @@ def append_request(
     fail_if: Condition | None = None,
     *,
     compress: bool,
-    part_of: Callable[..., AppendPart] = append_part,
+    part_of: Callable[..., AppendPart] | None = None,
+    rows: list[Any] | None = None,
+    packed_max: int | None = None,
     given_timers: list[Timer] | None = None,
 ) -> AppendRequest:
     """Build an append from a `StreamAppend`, or its three fields, for each stream. `argument` names
     `appends` in error messages. The HTTP API, which validates events itself, has its own `part_of`.
-    `given_timers` receives the caller's object for each of the request's timers."""
-    if type(appends) not in (list, tuple) and (
+    `given_timers` receives the caller's object for each of the request's timers. `rows` and `packed_max`
+    are those of `append_part`."""
+    if type(appends) not in _TUPLE_OR_LIST and (
         isinstance(appends, str | bytes) or not isinstance(appends, Iterable)
     ):
         raise InvalidRequest(f"{argument} must be a list of StreamAppend, not {describe_value(appends)}")
@@ -104,27 +116,35 @@ def append_request(
     timers: list[SetTimer] = []
     cancelled: list[CancelTimer] = []
     for number, append in enumerate(appends):
-        if not isinstance(append, tuple | list) or len(append) != 3:
+        if not isinstance(append, _TUPLE_OR_LIST) or len(append) != 3:
             raise InvalidRequest(
                 f"{argument}[{number}] must be a StreamAppend, or (stream, events, expected_version),"
                 f" not {describe_value(append)}"
             )
         stream, events, expected_version = append
         own_labels: tuple[str, ...] = ()
-        timers_before = len(timers) + len(cancelled)
+        has_timers = False
         if isinstance(append, StreamAppend) and vars(append):
             check_stream_id(stream)
             own_labels = labels_of("labels", append.labels)
             if append.timers != () or append.cancel_timers != ():
+                before = len(timers) + len(cancelled)
                 timers += timers_of(stream, append.timers, given_timers)
                 cancelled += cancellations_of(stream, append.cancel_timers)
+                has_timers = len(timers) + len(cancelled) > before
         if has_events(events):
-            parts.append(part_of(stream, events, expected_version, compress=compress))
+            parts.append(
+                append_part(
+                    stream, events, expected_version, compress=compress, rows=rows, packed_max=packed_max
+                )
+                if part_of is None
+                else part_of(stream, events, expected_version, compress=compress)
+            )
             labels.append(own_labels)
             continue
         check_stream_id(stream)
         expected = parse_expected(expected_version)
-        if own_labels or (expected == ANY and len(timers) + len(cancelled) == timers_before):
+        if own_labels or (expected == ANY and not has_timers):
             raise InvalidRequest(NO_EVENTS)
         if expected != ANY:
             checks.append(StreamCheck(stream, expected))
@@ -147,6 +167,8 @@ def has_events(events: object) -> bool:
     """False for an empty list of events. Other values are validated when they are packed."""
     if type(events) is NewEvent:  # the common case
         return True
+    if type(events) is list or type(events) is EventBatch:
+        return len(events) > 0
     return isinstance(events, str | bytes) or not isinstance(events, Sequence) or len(events) > 0
 
 

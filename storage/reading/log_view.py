@@ -232,7 +232,7 @@ class LogView:
         heads, ids = self._heads, self._ids
         self._is_ahead = True
         for part in new.append.parts:
-            heads[part.stream] = (part.last_version, index)
+            heads[part.stream] = (part.first_version + part.count - 1, index)
             ids[part.first_id] = place
             if part.first_tag_number:
                 tag, last = tag_of(part.stream), part.first_tag_number + part.count - 1

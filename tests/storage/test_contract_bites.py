@@ -227,34 +227,44 @@ class LostUpdate(LogRepository):
         return await super().append(*anything, **more)
 
 
-class Gap(LogRepository):
+class WritesAnotherAppend(LogRepository):
+    def _decide(self, partition: int, *more: Any) -> Any:
+        decision, timestamp_us = super()._decide(partition, *more)
+        is_write = isinstance(decision, NewAppend)
+        return self.instead(partition, decision) if is_write else decision, timestamp_us
+
+    def instead(self, partition: int, append: NewAppend) -> NewAppend:
+        raise NotImplementedError
+
+
+class Gap(WritesAnotherAppend):
     """Every seventh append skips a version."""
 
-    def _write(self, partition: int, append: NewAppend, *more: Any) -> Entry:
+    def instead(self, partition: int, append: NewAppend) -> NewAppend:
         if self._end(partition).last_index % 7 == 6:
             append = _changed(append, lambda part: replace(part, first_version=part.first_version + 1))
-        return super()._write(partition, append, *more)
+        return append
 
 
-class ReusedVersion(LogRepository):
+class ReusedVersion(WritesAnotherAppend):
     """Every seventh append takes the version of the newest event again."""
 
-    def _write(self, partition: int, append: NewAppend, *more: Any) -> Entry:
+    def instead(self, partition: int, append: NewAppend) -> NewAppend:
         if self._end(partition).last_index % 7 == 6:
             append = _changed(
                 append, lambda part: replace(part, first_version=max(1, part.first_version - 1))
             )
-        return super()._write(partition, append, *more)
+        return append
 
 
-class HalfAnAppend(LogRepository):
+class HalfAnAppend(WritesAnotherAppend):
     """Of an append to several streams only the first one is stored."""
 
-    def _write(self, partition: int, append: NewAppend, *more: Any) -> Entry:
+    def instead(self, partition: int, append: NewAppend) -> NewAppend:
         parts, marks, data = append.append.parts, append.append.marks, append.data
         kept = parts[:1]
         chunks = sum(len(part.chunks) for part in kept)
-        return super()._write(partition, NewAppend(Append(kept, marks), data[:chunks]), *more)
+        return NewAppend(Append(kept, marks), data[:chunks])
 
 
 class ChecksTooEarly(LogRepository):

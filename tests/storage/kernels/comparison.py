@@ -121,7 +121,7 @@ def agree(native: ModuleType, name: str, *arguments: object, is_ordinary: bool =
 def json_is_validated_alike(native: ModuleType, random: Random) -> None:
     valid = json_text(random)
     assert agree(native, "is_json", valid, is_ordinary=True) is True
-    assert agree(native, "all_json", (valid, b"1"), is_ordinary=True) is True
+    assert agree(native, "all_json", (valid, b"1", valid), is_ordinary=True) is True
     for _ in range(30):
         agree(native, "is_json", other := damaged(random, valid, JSON_PIECES))
         agree(native, "is_json", b"".join(random.choices(JSON_PIECES, k=random.randrange(5))))
@@ -192,12 +192,41 @@ def pages_are_read_alike(native: ModuleType, random: Random) -> None:
 def columns_are_packed_alike(native: ModuleType, random: Random) -> None:
     events = rows(random)
     ids, *columns = zip(*events, strict=True)
-    packed = agree(native, "pack_columns", b"".join(ids), *columns, is_ordinary=True)
-    assert packed == msgpack.packb(events)
-    agree(native, "pack_columns", b"".join(ids)[: random.choice((-1, -16))], *columns)
+    joined, count = b"".join(ids), len(events)
+    start, end = random.choice(((0, count), sorted(random.choices(range(count + 1), k=2))))
+    packed = agree(native, "pack_columns", joined, *columns, start, end, is_ordinary=True)
+    assert packed == msgpack.packb(events[start:end])
+    twice = 2 * joined, *(2 * column for column in columns)
+    assert agree(native, "pack_columns", *twice, count + start, count + end, is_ordinary=True) == packed
+    bounds = random.choices((0, 0, 1, -1, 257, 2 * count, 2 * count + 1, 1 << 31, 1 << 70, None), k=2)
+    agree(native, "pack_columns", *twice, *bounds)
+    agree(native, "pack_columns", joined[: random.choice((-1, -16))], *columns, start, end)
     at, odd = random.randrange(4), random.choice(("\ud800", "T" * 256, 2, -1, True, None, bytearray(2)))
     columns[at] = random.choice((columns[at][1:], (*columns[at][1:], odd), list(columns[at])))
-    agree(native, "pack_columns", b"".join(ids), *columns)
+    agree(native, "pack_columns", joined, *columns, start, end)
+
+
+class Subclass(str):
+    pass
+
+
+def distinct_strings_are_found_alike(native: ModuleType, random: Random) -> None:
+    names = [f"é{random.randrange(300)}" for _ in range(random.choice((1, 5, 600)))]  # some are equal
+    column = random.choices(names, k=random.choice((0, 1, 9, 900)))
+    assert set(agree(native, "distinct_strings", tuple(column), is_ordinary=True)) == set(column)
+    agree(native, "distinct_strings", random.choice((column, None)))
+    column.insert(random.randint(0, len(column)), random.choice((Subclass(names[0]), b"", None, [])))
+    assert agree(native, "distinct_strings", tuple(column)) is None
+
+
+def ids_are_derived_alike(native: ModuleType, random: Random) -> None:
+    count = random.choice((1, 2, 255, 256, 257, 512, 700))
+    first, digests = random.randbytes(16), random.randbytes(8 * -(-count // 256))
+    ids = agree(native, "derive_ids", first, digests, count, is_ordinary=True)
+    assert (ids[:16], len(set(twins.split_ids(ids)))) == (first, count)
+    agree(native, "derive_ids", random.choice((first[1:], 2 * first, b"", None)), digests, count)
+    agree(native, "derive_ids", first, digests[: random.choice((0, -1, -8))], count)
+    agree(native, "derive_ids", first, digests, random.choice((0, -1, count + 256, 1 << 70, True, None)))
 
 
 def ids_are_compared_alike(native: ModuleType, random: Random) -> None:
@@ -216,6 +245,8 @@ PROPERTIES = {
         chunks_are_read_alike,
         pages_are_read_alike,
         columns_are_packed_alike,
+        distinct_strings_are_found_alike,
+        ids_are_derived_alike,
         ids_are_compared_alike,
     )
 }

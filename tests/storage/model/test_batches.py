@@ -10,8 +10,12 @@ from uuid import RFC_4122, UUID
 import pyarrow as pa
 import pytest
 
-from allsource import BINARY, JSON, EventBatch, InvalidRequest, NewEvent
-from allsource.storage.model.appends.append import append_part
+from allsource import BINARY, JSON, Event, EventBatch, InvalidRequest, NewEvent
+from allsource.config.schema import Limits
+from allsource.storage import kernels
+from allsource.storage.model.appends.append import AppendRequest, append_part, check_append
+from allsource.storage.model.batches import StoredBatch, pack_rows
+from allsource.storage.model.errors import TooLarge
 
 ID = UUID("0190a6e0-1234-7abc-8def-0123456789ab")
 
@@ -133,3 +137,50 @@ def test_batches_share_no_ids() -> None:
     others = [batch.with_new_ids(), *(batch.with_new_ids(UUID(int=n)) for n in range(20))]
     assert len({one for some in (batch, *others) for one in some.ids}) == 22 * 600
     assert {(UUID(bytes=one).version, UUID(bytes=one).variant) for one in batch.ids} == {(7, RFC_4122)}
+
+
+def test_a_range_of_large_events_is_cut_like_a_list() -> None:
+    batch = EventBatch("A", [b"1" * (1 + row) for row in range(900)], b"m")
+    assert pack_rows(batch, 256, 800, compress=False) == pack_rows(list(batch), 256, 800, compress=False)
+
+
+def request_of(*parts) -> AppendRequest:
+    return AppendRequest(tuple(append_part("s", events, "any") for events in parts))
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"types": "A"},
+        {"types": ["C", "A", "C"] * 99 + ["B"] * 3, "metadata": b"m"},
+        {"types": ["B", Kind.A, "A"] * 100, "encoding": BINARY},
+        {"types": "A", "ids": [UUID(int=row) for row in range(300)]},
+    ],
+)
+def test_a_valid_batch_has_the_summary_of_its_chunks_without_being_decoded(given, monkeypatch) -> None:
+    batch = EventBatch(data=[b"1"] * 300, **given)
+    rows = [batch, batch.with_new_ids()]
+    decoded = check_append(request_of(*rows), Limits())
+    monkeypatch.delattr(kernels, "summarize")
+    assert check_append(request_of(*rows), Limits(), rows=rows) == decoded
+
+
+def test_a_slice_has_only_its_own_types() -> None:
+    rows = [EventBatch(["A", "B"], [b"1", b"2"])[1:]]
+    assert check_append(request_of(*rows), Limits(), rows=rows) == [(1, rows[0].ids[0], ("B",))]
+
+
+@pytest.mark.parametrize(("limit", "needed"), [("append_events_max", 301), ("event_bytes_max", 2001)])
+def test_the_limits_apply_to_a_valid_batch(limit, needed) -> None:
+    rows = [EventBatch("A", [b"1"] * 300 + [b"1" * 2000], b"m")]
+    assert check_append(request_of(*rows), Limits(**{limit: needed}), rows=rows)[0].count == 301
+    with pytest.raises(TooLarge):
+        check_append(request_of(*rows), Limits(**{limit: needed - 1}), rows=rows)
+
+
+def test_batches_that_no_constructor_has_validated_are_checked() -> None:
+    event = Event("s", 1, 0, 1, 1, ID.bytes, "A", b"1", b"", JSON)
+    untyped = StoredBatch.of_events([event._replace(type="")])
+    for batch in (StoredBatch.of_events([event, event]), untyped, untyped.with_new_ids()):
+        with pytest.raises(InvalidRequest):
+            check_append(request_of(batch), Limits(), rows=[batch])
