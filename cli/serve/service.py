@@ -54,17 +54,39 @@ from allsource.storage.model.partition import (
     dot_segment_refused,
     tag_of,
 )
+from allsource.storage.model.reads.pages import Page
+from allsource.storage.postgres.group_commit import SmallAppend
 from allsource.storage.postgres.scavenging import preview
 
 _T = TypeVar("_T")
 _OPEN_S = 5.0
+_WAS_CREATED = "SELECT FROM event_streams WHERE stream_id = $1 AND current_version > 0"
 
 
 class _ServedStore(Store):
+    allows_reserved = False
+
     async def _prepare(self, connection: Any) -> None:
         if self._only_reads:  # a command that only reads would still migrate an old schema
             await connection.execute("SET TRANSACTION READ ONLY")
         await super()._prepare(connection)
+
+    def as_small(self, request: AppendRequest, partition: int) -> SmallAppend | None:
+        return None if self._reserved_in(request) else super().as_small(request, partition)
+
+    async def appended(self, request: AppendRequest, partition: int) -> AppendResult:
+        for stream in self._reserved_in(request):
+            if not await self.fetch(_WAS_CREATED, stream):
+                raise dot_segment_refused(stream)
+        return await super().appended(request, partition)
+
+    def _reserved_in(self, request: AppendRequest) -> list[str]:
+        """The streams of an append that must exist already, although their expected versions allow more."""
+        return [
+            stream
+            for stream, expected, _ in request.parts
+            if stream in DOT_SEGMENTS and expected in (ANY, NO_STREAM) and not self.allows_reserved
+        ]
 
 
 def _only_checks_grants(request: AppendRequest) -> bool:
@@ -81,8 +103,9 @@ class DatabaseService:
         self.read_only = read_only
         self._store = _ServedStore(url, maintains=not read_only, only_reads=read_only, limits=limits)
         self._store.expects_events = True
+        self._store.allows_reserved = limits.reserved_streams == "allow"
         self.partitions, self.description = self._store.partition_count, self._store.target.description
-        self._limits, self._accounts, self._instruments = limits, accounts, instruments
+        self._accounts, self._instruments = accounts, instruments
         self._inflight = InflightLimit(limits.queue_capacity, limits.held_bytes_max)
         self._dispatcher = DatabaseDispatcher(self._inflight, HybridClock(monotonic), self._store)
         self._long_polls: dict[RequestSource, set[asyncio.Future[Any]]] = defaultdict(set)
@@ -127,6 +150,8 @@ class DatabaseService:
             self._instruments.refused(error)
             reply(error)
         else:
+            if isinstance(request, PageRead) and request.history is not None:
+                future.add_done_callback(self._count_deleted)
             future.add_done_callback(lambda _: reply(self._outcome_of(future)))
 
     def on_drain(self, source: RequestSource) -> None:
@@ -150,12 +175,8 @@ class DatabaseService:
         if partition == self.partitions:
             check_own_stream(system_stream_of(request))
         has_quota = bool(user) and self._accounts.limits_of(user).tag_bytes is not None
-        for stream, expected, _ in request.parts:
-            if has_quota and tag_of(stream):
-                raise NeedsNodes(f"user {user} has the limit `tag_bytes`, which only nodes can enforce")
-            may_create = expected in (ANY, NO_STREAM)
-            if may_create and stream in DOT_SEGMENTS and self._limits.reserved_streams != "allow":
-                raise dot_segment_refused(stream)
+        if has_quota and any(tag_of(part.stream) for part in request.parts):
+            raise NeedsNodes(f"user {user} has the limit `tag_bytes`, which only nodes can enforce")
         return partition
 
     def _start(self, request: Request, partition: int, timeout_s: float) -> asyncio.Future[Any]:
@@ -165,9 +186,11 @@ class DatabaseService:
             raise (QueueFull if parts else Overloaded)(
                 f"this server has {self._inflight.calls} requests in flight; nothing was done"
             )
-        future = self._dispatcher.start(request, partition, timeout_s, REQUEST_OVERHEAD_BYTES + size).future
-        future.add_done_callback(partial(self._count, monotonic(), size))
-        return future
+        call = self._dispatcher.start(request, partition, timeout_s, REQUEST_OVERHEAD_BYTES + size)
+        if isinstance(request, AppendRequest):  # only the caller may give up a time that is too far ahead
+            call.observed_us = request.after_us
+        call.future.add_done_callback(partial(self._count, monotonic(), size))
+        return call.future
 
     def _track_long_poll(self, source: RequestSource, future: asyncio.Future[Any]) -> None:
         """A long poll gives up its slot, or idle subscriptions would fill their user's window."""
@@ -209,6 +232,10 @@ class DatabaseService:
         elif result.streams:
             self._instruments.appended(1, result.last_position + 1 - result.first_position, size)
             self._instruments.append_waited(took_us)
+
+    def _count_deleted(self, future: asyncio.Future[Page]) -> None:
+        if not future.cancelled() and future.exception() is None and future.result().forward:
+            self._instruments.passed_over(future.result().deleted)
 
     # -- dry runs of retention
 

@@ -42,7 +42,7 @@ _AS_ON_A_NODE = (
     *("certificate_expiring", "certificate_expiry_seconds"),
     *(names.EVENTS, names.APPENDS, names.BYTES, names.DUPLICATES, names.CONFLICTS, names.UNKNOWN_OUTCOMES),
     *(names.REJECTIONS, names.LIMITED, names.ERRORS, names.HTTP_ANSWERS, names.HTTP_BATCHED_APPENDS),
-    *(names.COMMIT, names.QUERY),
+    *(names.COMMIT, names.QUERY, names.DELETED_PASSED),
 )
 SERVER_METRICS = {
     **{name: METRICS[name] for name in _AS_ON_A_NODE},
