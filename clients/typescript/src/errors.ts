@@ -5,9 +5,11 @@ import { recognizeCopies } from "./copies.js";
 
 type Schemas = components["schemas"];
 type NodeErrorCode = Schemas[Extract<keyof Schemas, `Error${number}`>]["error"];
+/** Only `allsource serve` sends these, so the types that are generated from a node lack them. */
+type DatabaseErrorCode = "needs_nodes" | "read_only" | "store_moved";
 
 /** The stable code of an error. A newer node can send a code that is not listed. */
-export type ErrorCode = NodeErrorCode | "events_deleted" | "http_error" | (string & {});
+export type ErrorCode = NodeErrorCode | DatabaseErrorCode | "events_deleted" | "http_error" | (string & {});
 
 type ErrorDetails = Readonly<Record<string, unknown>>;
 

@@ -3,6 +3,7 @@ import { getEventListeners } from "node:events";
 import { test } from "node:test";
 import {
   Client,
+  type ErrorCode,
   InvalidRequestError,
   OutcomeUnknownError,
   RejectedError,
@@ -13,6 +14,7 @@ import {
   APPENDED,
   appended,
   busy,
+  collect,
   EVENT,
   failure,
   hang,
@@ -354,3 +356,27 @@ test("a new client tries the other addresses after a proxy's 404", async () => {
   const error = await failure(wrong.client.append("s", EVENT), RejectedError);
   assert.deepEqual([error.name, wrong.nodes()], ["RejectedError", "abc"]);
 });
+
+/** The codes that the type lists, without its `string`. */
+type Listed<Code> = Code extends unknown ? (string extends Code ? never : Code) : never;
+const OF_A_DATABASE: [number, Listed<ErrorCode>][] = [
+  [403, "read_only"],
+  [409, "store_moved"],
+  [501, "needs_nodes"],
+];
+
+for (const [status, code] of OF_A_DATABASE) {
+  test(`${code} is final for every kind of call`, async () => {
+    const { client, nodes } = scripted([refusal(status, code)]);
+    for (const call of [
+      () => client.append("s", EVENT),
+      () => collect(client.readStream("s")),
+      () => collect(client.subscribe({})),
+      () => client.consume("g", () => {}),
+    ]) {
+      const error = await failure(call(), RejectedError);
+      assert.deepEqual([error.name, error.code], ["RejectedError", code]);
+    }
+    assert.equal(nodes(), "aaaa");
+  });
+}
