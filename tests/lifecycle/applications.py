@@ -103,7 +103,7 @@ class Group:
     def start(self, client: Client, wanted: Filter) -> Member:
         turn = next(self._started) % 2
         make = self._read_model if self.has_table and not turn else self._consumer
-        is_http = turn == OVER_HTTP.get(self.name) and self._urls()
+        is_http = turn == OVER_HTTP.get(self.name)
         consumer = self._http_worker(wanted) if is_http else make(client, wanted)
         self.members.append(Member(wanted, consumer, asyncio.create_task(consumer.run())))
         return self.members[-1]

@@ -10,6 +10,7 @@ import aiohttp
 
 from allsource.client import AppendResult, NewEvent
 from allsource.storage.model.answers import AppendedStream
+from tests.lifecycle.cluster import Cluster
 from tests.lifecycle.labels import labels_for
 from tests.lifecycle.world import World, expect
 from tests.support.http_workers import call
@@ -21,11 +22,11 @@ def item_of(stream: str, event: NewEvent) -> dict[str, Any]:
     return {"stream": stream, "append": {"events": events, "labels": labels_for(event.id)}}
 
 
-async def send(world: World, appends: list[tuple[str, NewEvent]]) -> list[dict[str, Any]]:
+async def send(
+    world: World, appends: list[tuple[str, NewEvent]], store: Cluster | None = None
+) -> list[dict[str, Any]]:
     """The outcomes of a batch, which is repeated while one of them is temporary."""
-    cluster = world.cluster
-    node = cluster.members[min(cluster.running.keys() - cluster.second_processes)]
-    url, outcomes = f"http://{node['host']}:{node['http_port']}/v1/append/batch", []
+    url, outcomes = f"{(store or world.cluster).running_url()}/v1/append/batch", []
 
     async def is_decided() -> None:
         async with aiohttp.ClientSession() as http:

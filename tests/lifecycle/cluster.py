@@ -136,6 +136,10 @@ class Cluster:
         firsts = [node for name, node in self.members.items() if name not in self.second_processes]
         return [f"http://{node['host']}:{node['http_port']}" for node in firsts]
 
+    def running_url(self) -> str:
+        node = self.members[min(self.running.keys() - self.second_processes)]
+        return f"http://{node['host']}:{node['http_port']}"
+
     async def found(self) -> None:
         """Start all nodes for the first time, on empty or restored stores."""
         if self.postgres:

@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 from dataclasses import replace
 
 import pytest
 
 # Imported before a run replaces `time.time_ns`, which these modules would otherwise keep for good.
 from allsource.cli import database as commands
+from allsource.cli.serve.server import Server
+from allsource.client import NewEvent
+from allsource.config.schema import Limits
+from allsource.config.server import ServerSettings
 from allsource.storage.postgres import repository
-from tests.lifecycle import oracle, steps
+from tests.lifecycle import batches, oracle, steps
 from tests.lifecycle.cluster import PARTITIONS, TIMEOUT_S, Cluster, WatchedClient
 from tests.lifecycle.machines import Clocks
 from tests.lifecycle.model import key_of
-from tests.lifecycle.world import World, expect
+from tests.lifecycle.world import World, expect, require
 from tests.support.stores import set_partition_count
 
 
 class Database(Cluster):
-    """A store without nodes."""
+    """A store without nodes. `allsource serve` provides its HTTP API."""
 
     founders = 0
 
@@ -31,7 +36,25 @@ class Database(Cluster):
         return WatchedClient(self._dsn, timeout_s=TIMEOUT_S)
 
     async def start(self) -> None:
-        """The first client creates the store."""
+        """Start the server, which creates the store."""
+        log = self._machines.log_to(self.directory / "serve.log")
+        settings = ServerSettings(limits=Limits(request_timeout_ms=TIMEOUT_S * 1000))
+        server, self._serving = Server(self._dsn, settings, "127.0.0.1", 0, log), AsyncExitStack()
+        await self._serving.enter_async_context(server.running())
+        self._url = f"http://127.0.0.1:{server.http.port}"
+
+    async def stop(self) -> None:
+        await self._serving.aclose()
+
+    def urls(self) -> list[str]:
+        return [self._url]
+
+    def running_url(self) -> str:
+        return self._url
+
+    async def remove(self) -> None:
+        await self.stop()
+        await super().remove()
 
     def restore_dump(self) -> None:
         dump = self.postgres._run("pg_dump", "-n", "allsource", self._dsn)
@@ -60,7 +83,9 @@ async def restore_dump(world: World) -> None:
     running = await steps.stop_members(world)
     await steps.wait_until_members_have_left(world)
     await world.client.close()
+    await database.stop()
     await asyncio.to_thread(database.restore_dump)
+    await database.start()
     world.model.suspended |= bool(world.model.policies)
     world.client = database.client()
     await world.client.open()
@@ -93,6 +118,8 @@ async def move(world: World) -> None:
     await world.enter(world.new_cluster())
     await world.run("move", database.target[1], "--dry-run")
     await world.run("move", database.target[1])
+    [late] = await batches.send(world, [("late", NewEvent.json("T", 1))], database)
+    require(late.get("error", {}).get("error") == "store_moved", f"an append after the move gets {late}")
     await database.remove()
 
     model = world.model = replace(world.model, origin=len(world.clusters) - 1, appends={}, cursors=set())

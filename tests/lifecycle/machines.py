@@ -136,13 +136,16 @@ class InProcess:
         stack.callback(sys.setswitchinterval, sys.getswitchinterval())
         sys.setswitchinterval(0.0005)
 
-    async def start(self, config: Path, node: str) -> Kill:
-        file = self._stack.enter_context(config.with_name(f"{node}.log").open("a"))
-        log = structlog.wrap_logger(
+    def log_to(self, path: Path) -> structlog.typing.FilteringBoundLogger:
+        file = self._stack.enter_context(path.open("a"))
+        return structlog.wrap_logger(
             structlog.WriteLogger(file),
             [structlog.processors.format_exc_info, structlog.processors.KeyValueRenderer()],
             structlog.make_filtering_bound_logger("info"),
         )
+
+    async def start(self, config: Path, node: str) -> Kill:
+        log = self.log_to(config.with_name(f"{node}.log"))
         with patch.object(assembly, "wall_us", lambda: self.clocks.now_us(node)):
             return (await daemon.start_node(load_settings(config), node, log)).stop
 

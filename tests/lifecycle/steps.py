@@ -154,7 +154,6 @@ async def append_everywhere(world: World) -> None:
 @step(2)
 async def append_batch(world: World) -> None:
     """Append twice to every stream in one HTTP request, and repeat the request."""
-    needs_nodes(world)
     model, ids = world.model, [world.random.randbytes(16) for _ in STREAMS * 2]
     appends = [(stream, new_event(world, TYPES[0], ids.pop())) for stream in STREAMS * 2]
     outcomes, repeated = await batches.send(world, appends), await batches.send(world, appends)

@@ -65,7 +65,8 @@ def test_a_seed_holds(backend: str, seed: int) -> None:
 def test_a_run_begins_on_a_database_and_moves_to_a_cluster() -> None:
     steps = parse("""
         append_everywhere(); start_member('ledger', 'orders'); start_member('model', 'all');
-        start_member('search', 'logs'); set_timer('order-2', 0.5); set_timer('log-1', 1.5);
+        start_member('mailer', 'all'); start_member('search', 'logs'); set_timer('order-2', 0.5);
+        set_timer('log-1', 1.5);
         command('order-1', 'first'); command('order-1', 'first'); relay_outbox(True); subscribe('orders');
         break_handler('ledger', 'order-eu-1'); append('order-eu-1', 2); erase('order-eu-1', 3);
         stop_member('ledger', False); append('order-eu-2', 3); set_policy('order-eu-', 'count', False);
@@ -89,7 +90,8 @@ def test_a_run_begins_on_a_database_and_moves_to_a_cluster() -> None:
 def test_groups_run_on_a_restored_database_while_retention_is_suspended() -> None:
     steps = parse("""
         start_member('model', 'all'); append('log-1', 1); set_policy('log-', 'count', False);
-        subscribe('orders'); restore_dump(); append('log-1', 3); append('log-1', 3); scavenge();
+        start_member('mailer', 'all'); subscribe('orders'); restore_dump(); append_batch();
+        append('log-1', 3); append('log-1', 3); scavenge();
         subscribe('orders'); resume_policies(); scavenge()
     """)
     outcome = run(0, steps, backend="database")
